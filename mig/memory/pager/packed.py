@@ -104,6 +104,9 @@ class Chunks:
         while at < end:
             owner = self._owner(chunks, at)
             stop = at + PAGE
+            if owner is not None:  # no page has two
+                its = owner.pages >> (at - owner.addr) // PAGE
+                stop = min(end, at + ((~its & its + 1).bit_length() - 1) * PAGE)
             while stop < end and self._owner(chunks, stop) is owner:
                 stop += PAGE
             yield Run(at, stop, owner)

@@ -104,6 +104,8 @@ class Pager:
             self._look_whether_whole()
         if self.placing and (self.push is None or self.push.sock.fileno() not in fds):  # the line comes first
             self._feed()
+            if not self.pushing:
+                os.sched_yield()  # CRIU and the keeper, for whom the guest waits, may have been woken on this CPU
 
     @property
     def idle(self) -> bool:
@@ -302,16 +304,14 @@ class Pager:
                 if f.length == PAGE and (since := self.asked.pop((f.process, f.addr), None)) is not None:
                     self.latencies.append(time.monotonic() - since)
                 else:
-                    for at in range(f.addr, f.addr + f.length, PAGE):
-                        self.asked.pop((f.process, at), None)
+                    self._came(f.process, f.addr, f.length)
             case Kind.STORE:
                 self.store.put(f.process, f.addr, f.payload)
             case Kind.ZERO:
                 self._are_zero(f.process, f.addr, f.addr + f.length * PAGE)
             case Kind.DAMAGED:
                 self._put(f.process, f.addr, f.length * PAGE, lambda space, start, _, size: uffd.poison(space, start, size))
-                for at in range(f.addr, f.addr + f.length * PAGE, PAGE):
-                    self.asked.pop((f.process, at), None)
+                self._came(f.process, f.addr, f.length * PAGE)
             case Kind.STORED:
                 self.store.mark(f.process, f.addr, f.addr + f.length * PAGE)
             case Kind.ALL:
@@ -338,8 +338,11 @@ class Pager:
         self._place(index, addr, self._page_address, length)
         self.store.forget(index, addr, length)
         self.counts["stored"] += length
-        for at in range(addr, addr + length, PAGE):
-            self.asked.pop((index, at), None)
+        self._came(index, addr, length)
+
+    def _came(self, index: int, addr: int, length: int) -> None:
+        for asked in [k for k in self.asked if k[0] == index and addr <= k[1] < addr + length]:
+            del self.asked[asked]
 
     def _feed(self) -> None:
         """Some of what is in the store, where it belongs."""

@@ -7,8 +7,10 @@ import contextlib
 import ctypes
 import errno
 import mmap
+import os
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig.kernel import pagemap
@@ -22,9 +24,11 @@ from mig.memory.source.reader import Reader, batches
 
 _PIECES = 1024
 """Ranges read at a time (IOV_MAX)."""
-_MOST_BYTES = 1 << 30
-"""Read at a time: the kernel takes no more than 2 GiB."""
-_AGAIN = 64 << 20
+_MOST_BYTES = 8 << 20
+"""Read at a time."""
+_HANDS = 4
+"""Threads that read."""
+_AGAIN = 16 << 20
 """Bytes for which there is room at least, when there was not enough."""
 _PART = 0.5
 """Of the memory that is free on this node, for copies."""
@@ -58,9 +62,13 @@ class Room:
         self._parts.append(part)
         self._used = 0
 
+    def has(self, size: int) -> bool:
+        """Whether so many bytes are there already."""
+        return bool(self._parts) and len(self._parts[-1]) - self._used >= size
+
     def take(self, size: int) -> memoryview:
         """So many bytes in one piece.  Raises ``OSError`` where there is no more."""
-        if not self._parts or len(self._parts[-1]) - self._used < size:
+        if not self.has(size):
             self._grow(size)
         self._used += size
         return memoryview(self._parts[-1])[self._used - size : self._used]
@@ -83,14 +91,13 @@ class Copied:
 
     def copy(self, pid: int, ranges: list[tuple[int, int]], room: Room) -> None:
         """Take these pages, in order, of a process that stands still.  Raises ``OSError`` where one cannot be read."""
-        for batch in _wide(join(ranges)):
-            size = sum(end - start for start, end in batch)
-            to = room.take(size)
-            local = array.array("Q", [ctypes.addressof(ctypes.c_char.from_buffer(to)), size])
-            remote = array.array("Q", [x for start, end in batch for x in (start, end - start)])
-            got = libc.process_vm_readv(pid, local.buffer_info()[0], 1, remote.buffer_info()[0], len(batch), 0)
-            if got != size:
-                raise OSError(ctypes.get_errno() if got < 0 else errno.EFAULT, f"its memory at {batch[0][0]:#x} cannot be read")
+        work = [(batch, room.take(sum(end - start for start, end in batch))) for batch in _wide(join(ranges))]
+        if len(work) > 1:
+            with ThreadPoolExecutor(min(_HANDS, len(os.sched_getaffinity(0)))) as hands:  # the guest's own CPUs are free
+                list(hands.map(lambda part: _read(pid, *part), work))
+        elif work:
+            _read(pid, *work[0])
+        for batch, to in work:
             at = 0
             for start, end in batch:
                 self._add(start, to[at : at + end - start])
@@ -135,6 +142,14 @@ class Copied:
             i += 1
 
 
+def _read(pid: int, batch: list[tuple[int, int]], to: memoryview) -> None:
+    local = array.array("Q", [ctypes.addressof(ctypes.c_char.from_buffer(to)), len(to)])
+    remote = array.array("Q", [x for start, end in batch for x in (start, end - start)])
+    got = libc.process_vm_readv(pid, local.buffer_info()[0], 1, remote.buffer_info()[0], len(batch), 0)
+    if got != len(to):
+        raise OSError(ctypes.get_errno() if got < 0 else errno.EFAULT, f"its memory at {batch[0][0]:#x} cannot be read")
+
+
 def _wide(ranges: list[tuple[int, int]]) -> Iterator[list[tuple[int, int]]]:
     out: list[tuple[int, int]] = []
     size = 0
@@ -160,7 +175,7 @@ def copy(
         memory, copied = memories[p.index], Copied(p.ranges)
         had = [(r.start, r.end) for r in current if r.process == p.index]
         full = [piece for start, end in p.ranges for piece in pagemap.contents(memory.maps, start, end)]
-        if had:
+        if had or room.has(sum(end - start for start, end in full)):
             copied.copy(p.pid, subtract(full, had), room)
         else:  # nobody has watched it, or all of it is written all the time
             current += (Range(p.index, a, b) for a, b in copied.compare(p.pid, p.index, full, room, tracker.known))

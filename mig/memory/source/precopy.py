@@ -37,7 +37,7 @@ class Sink(Protocol):
         """Send the contents of some pages, packed if that pays; blocking; returns bytes on the wire.  Raises ``OSError``."""
 
     def carry(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Carried | None:
-        """Read these ranges of process ``pid`` and send what is neither known nor zero, all without an interpreter; blocking.
+        """Read these ranges of process ``pid`` and send what is neither known nor zero, at once; blocking.
 
         None: it is to be read, looked at and stored one by one.  Raises ``OSError``.
         """

@@ -24,11 +24,14 @@ class Sender:
 
     def send(self, kind: Kind, index: int, addr: int, contents: bytes | memoryview) -> int:
         """One frame; returns its bytes on the wire.  Raises ``OSError``."""
-        codec, payload = pack_best(self._packer, self.chooser, contents)
+        return self.packed(kind, index, addr, len(contents), *pack_best(self._packer, self.chooser, contents))
+
+    def packed(self, kind: Kind, index: int, addr: int, length: int, codec: Codec, payload: bytes | memoryview) -> int:
+        """The same for ``length`` bytes that are in ``codec`` already."""
         if codec == Codec.RAW:
             head = frames.data(kind, index, addr, len(payload))
         else:
-            head = frames.data(kind, index, addr, len(payload) + RAW_LENGTH.size, codec) + RAW_LENGTH.pack(len(contents))
+            head = frames.data(kind, index, addr, len(payload) + RAW_LENGTH.size, codec) + RAW_LENGTH.pack(length)
         began = time.perf_counter()
         sent = self.sock.sendmsg([head, payload])
         if sent < len(head):

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from mig import native
 from mig.memory.frames import PAGE, Kind
 from mig.memory.source.fingerprints import Fingerprints
+from mig.memory.source.packers import Packers
 from mig.memory.source.precopy import Carried
 from mig.memory.source.reader import BATCH
 from mig.memory.source.sender import Sender
@@ -32,16 +33,19 @@ class Store:
         self.sender = sender
         self._lib = native.library()
         self._buffer = ctypes.create_string_buffer(BATCH)
+        self._packers = Packers(sender.chooser)
 
     def store(self, index: int, addr: int, contents: memoryview) -> int:
         """As :class:`mig.memory.source.precopy.Sink`."""
         return self.sender.send(Kind.STORE, index, addr, contents)
 
     def carry(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Carried | None:
-        """As :class:`mig.memory.source.precopy.Sink`: where packing does not pay."""
+        """As :class:`mig.memory.source.precopy.Sink`."""
         size, line = sum(end - start for start, end in ranges), self.sender.sock
-        if not isinstance(line, Direct) or not self.sender.chooser.plain(-(-size // BATCH)):
+        if not isinstance(line, Direct):
             return None
+        if not self.sender.chooser.plain(-(-size // BATCH)):
+            return self._packed(known, pid, index, ranges) if size > BATCH else None
         began, done = time.perf_counter(), _Carried()
         there = (_Range * (len(ranges) + size // PAGE // 2 + 1))()
         given = (_Range * len(ranges))(*(_Range(*r) for r in ranges))
@@ -50,3 +54,13 @@ class Store:
             raise OSError(done.error, os.strerror(done.error))
         self.sender.sent(done.wire, began)
         return Carried(done.wire, done.bytes, [(r.start, r.end) for r in there[: done.ranges]])
+
+    def _packed(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Carried:
+        wire = size = 0
+        there = []
+        for p in self._packers.pieces(known, pid, index, ranges):
+            if p.payload:
+                wire += self.sender.packed(Kind.STORE, index, p.start, p.end - p.start, p.codec, p.payload)
+                size += p.end - p.start
+            there.append((p.start, p.end))
+        return Carried(wire, size, there)
