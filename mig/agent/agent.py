@@ -293,7 +293,7 @@ class Agent:
         return HomesPart(
             version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.board.addr, self.board.port),
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
-            store=kind == "store", home_decides=True, saves=self.survival.checkpoints.wanted or None,
+            store=kind == "store", home_decides=True, opens_ahead=True, saves=self.survival.checkpoints.wanted or None,
             network=self.belongings.network.offer() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None,
         ).to_map()  # fmt: skip

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import os
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -96,11 +96,11 @@ class HomeSource(SourceBase):
                     self.lent = True
                     self.home.belongings.network.hold_here(self.inet)
             case Step.DUMP:
-                home = self.home.belongings
-                await all_of(self._dump(), home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(self.group.procs()))
-                home.pipes.take(pipe_data.unread(self.img))
+                await self._dump()
+                self.home.belongings.pipes.take(pipe_data.unread(self.img))
             case Step.LOCKS:
-                await self.home.belongings.inherit_locks(self.group.procs(), locked=bool(images.locks(self.img)))
+                if images.locks(self.img):
+                    await self.home.belongings.inherit_locks(self.group.procs())
             case Step.SHIP:
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
@@ -132,12 +132,10 @@ class HomeSource(SourceBase):
                         self.group.thaw()
                     self.leave_group()
             case Step.DUMP:
-                await self.undo_dump()
+                await all_of(self.home.belongings.inherit_locks([]), self.undo_dump())
             case Step.FREEZE:
                 self.home.belongings.network.stays()
                 self.thaw()
-            case Step.LOCKS:
-                await self.home.belongings.inherit_locks([])
             case _:
                 pass
 
@@ -165,7 +163,7 @@ class HomeSource(SourceBase):
         """The facts, with copies taken of what is shared; again where that was gone by then.  Raises :class:`CannotMove`, :class:`Gone`."""
         a = self.home
         for left in reversed(range(_LOOKS)):
-            self.seen = _special(procfs.tree(a.pid))
+            self.seen = _special(procfs.targets(procfs.tree(a.pid)))
             facts = gather(a.pid)
             if facts.reasons:
                 if facts.passing and left:
@@ -199,7 +197,7 @@ class HomeSource(SourceBase):
         if why := self.unfit():
             raise Changed(why)
         known = {e.key for e in self.facts.externals}
-        if _special(self.group.procs()) - self.seen - known:
+        if _special(self.targets) - self.seen - known:
             again = gather(self.pid, frozen=True, ignore=[os.getpid()])  # we have its shared memory open
             if again.reasons:
                 raise Changed("it changed while the move was prepared", reasons=again.reasons)
@@ -211,6 +209,12 @@ class HomeSource(SourceBase):
         await self.dump(self.pid, str(self.group.path))
         images.mend_interrupted(self.img, self.calls)
         self.drop_signals = images.pending_signals(self.img, self.pid)
+
+    async def meanwhile(self) -> None:
+        """As :meth:`SourceBase.meanwhile`.  Most hold no lock: then the file server need not be waited for after the dump."""
+        home, pids = self.home.belongings, list(self.targets)
+        await all_of(home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(pids))
+        await home.inherit_locks(pids, locked=False)
 
     def uses(self) -> dict[int, Abilities]:
         """As :meth:`SourceBase.uses`."""
@@ -248,19 +252,9 @@ class HomeSource(SourceBase):
         await super().close()
 
 
-def _special(pids: Iterable[int]) -> set[str]:
-    """Targets of all descriptors of these processes that are not plain files."""
-    out = set()
-    for p in pids:
-        try:
-            directory = f"/proc/{p}/fd"
-            for fd in os.listdir(directory):
-                target = os.readlink(f"{directory}/{fd}")
-                if not target.startswith("/") or target.startswith("/dev/"):
-                    out.add(target)
-        except (FileNotFoundError, ProcessLookupError):
-            continue  # a member that ended meanwhile
-    return out
+def _special(targets: procfs.Targets) -> set[str]:
+    """Those that are not plain files."""
+    return {to for its in targets.values() for to in its.values() if not to.startswith("/") or to.startswith("/dev/")}
 
 
 def _lives(pid: int) -> bool:

@@ -20,7 +20,7 @@ import os
 import select
 import signal
 import socket
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Self
 
 from mig import patience, wire
@@ -28,7 +28,7 @@ from mig.cell import init, opened_once, owners
 from mig.cell.foster import MAX_PACKET, hear, say
 from mig.cell.mounts import TOOLBOX
 from mig.cell.spec import CellError, CellSpec
-from mig.criu import layout, ttys
+from mig.criu import layout, rehearsal, ttys
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.messages import cell as c
@@ -38,6 +38,8 @@ from mig.messages.message import M, Message, read
 __all__ = ["Cell", "CellError", "CellSpec", "Continued", "Event", "Exited", "Stopped"]
 
 Event = Exited | Stopped | Continued
+_AROUND = 24
+"""Bytes that a message, or a name in it, takes beyond its text, at most."""
 
 
 class Cell:
@@ -81,6 +83,7 @@ class Cell:
         """
         layout.rpc()  # imported once here, not in each process of the cell
         ttys.warm_up()
+        rehearsal.made()
         opened_once.warm_up()
         top = Cgroup(spec.cgroup)
         own, guest = Cgroup(top.path / "own"), Cgroup(top.path / "guest")
@@ -142,17 +145,31 @@ class Cell:
 
     # -- the move --------------------------------------------------------------------------------------------------------------
 
-    async def restore(self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None) -> None:
+    async def open(self, mapped: Iterable[str]) -> None:
+        """The guest will be frozen next: see :mod:`mig.cell.opened_once`.  Raises :class:`CellError`."""
+        self._listen()
+        names, room = [], MAX_PACKET - _AROUND
+        for name in mapped:
+            if (room := room - len(os.fsencode(name)) - _AROUND) >= 0:
+                names.append(name)
+        say(self._control, c.Open(names=names))
+        await self._reply(c.Opened)
+
+    async def restore(
+        self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False
+    ) -> None:
         """Restore the guest from the images; returns when it stands still, complete, at CRIU's ``pre-resume``.
 
         ``lazy``: memory that the images do not hold is served by a pager at ``lazy-pages.socket`` in the image directory.
         ``shared``: files with the shared memory that they lack, by the images that would have it.
+        ``same_mapped``: what :meth:`open` has opened may be used.
         ``alternatives``: ids of the externals for which the guest gets ``alt_fd``.  The guest's group has the terminal again, if it had
         it at home.  Raises :class:`CellError` with CRIU's words; the cell is of no use then but to be killed.
         """
         self._listen()
         files = shared or {}
-        say(self._control, c.Restore(alternatives=sorted(alternatives), lazy=lazy, shared=list(files) or None), *files.values())
+        order = c.Restore(alternatives=sorted(alternatives), lazy=lazy, shared=list(files) or None, same_mapped=same_mapped)
+        say(self._control, order, *files.values())
         await self._reply(c.Barrier)
         facts = self.spec.facts
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)

@@ -16,13 +16,14 @@ from collections.abc import Iterator
 from typing import NoReturn
 
 from mig import wire
-from mig.cell import opened_once, shared, terminal
+from mig.cell import shared, terminal
+from mig.cell.opened_once import OpenedOnce
 from mig.cell.ptys import Terminals
 from mig.cell.spec import CellError, CellSpec
-from mig.criu import options, unix_ends
+from mig.criu import options, rehearsal, ttys, unix_ends
 from mig.criu.session import Worker
 from mig.errors import MigError
-from mig.messages.cell import Barrier, Continued, Done, Exited, Failed, Foreground, Go, Restore, Restored, Stopped
+from mig.messages.cell import Barrier, Continued, Done, Exited, Failed, Foreground, Go, Open, Opened, Restore, Restored, Stopped
 from mig.messages.message import M, Message, read
 
 MAX_PACKET = 1 << 16
@@ -65,15 +66,20 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     Nothing here has to run while the keeper holds the guest's cgroup frozen, in which CRIU and the guest are.
     """
     files: list[int] = []
-    word = wait(control, desk, Restore, files)
+    once = OpenedOnce()
+    while isinstance(word := wait(control, desk, Open, Restore, fds=files), Open):
+        once.ahead(word.names)
+        _rehearse(spec.img_fd, once)
+        say(control, Opened())
+    assert isinstance(word, Restore)
     req = options.restore(spec.img_fd, lazy=word.lazy)
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()
         inherit.key, inherit.fd = g.external.key, g.alt_fd if g.external.id in word.alternatives else g.fd
     shared.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
-    # at home opening a file asks nobody
-    once = opened_once.lead(f"/proc/self/fd/{spec.img_fd}") if spec.mode == "remote" else []
+    if spec.mode == "remote":  # at home opening a file asks nobody
+        once.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(word.same_mapped))
     with Terminals(spec.img_fd) as terminals:
         terminals.make()
 
@@ -89,8 +95,15 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
         resp = worker.call(req, notify)
     worker.close()  # ends it: from now on the guest's cgroup holds the guest alone
     say(control, Restored(pid=resp.restore.pid))
-    for fd in once:  # not while somebody waits: each asks home
-        os.close(fd)
+    once.close()
+
+
+def _rehearse(img_fd: int, once: OpenedOnce) -> None:
+    """See :mod:`mig.criu.rehearsal`."""
+    options.restore(img_fd).SerializeToString()
+    with contextlib.suppress(OSError), rehearsal.images(f"/proc/self/fd/{img_fd}") as img:  # without room the images will not come either
+        once.lead(img, same=True)
+        ttys.Images(img).look()
 
 
 class Desk:
@@ -114,14 +127,14 @@ class Desk:
             say(self.sock, Done())
 
 
-def wait(control: socket.socket, desk: Desk | None, due: type[M], fds: list[int] | None = None) -> M:
+def wait(control: socket.socket, desk: Desk | None, *due: type[M], fds: list[int] | None = None) -> M:
     """The keeper's next word on ``control``, obeying orders for the terminal meanwhile.  ``fds``: as for :func:`hear`."""
     while desk is not None:
         ready, _, _ = select.select([control, desk.sock], [], [])
         if control in ready:
             break
         desk.serve_one()
-    return hear(control, due, fds=fds)
+    return hear(control, *due, fds=fds)
 
 
 def attend(guest: int, control: socket.socket, desk: Desk | None, *, leader: int = 0) -> NoReturn:

@@ -58,7 +58,7 @@ class House:
         self.files: mount.FuseMount | None = None
         self.start_times: StartTimes | None = None
         self._proc = -1
-        self._known: tuple[float, frozenset[str]] = 0.0, frozenset()
+        self._known = -KNOWN  # monotonic: when the names of the guest's files were looked up
         self.img_fd = os.open(work / "img", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         if files is not None:
             root = work / "root"
@@ -93,16 +93,18 @@ class House:
     def know(self, names: Sequence[str]) -> None:
         """Have this kernel ask home for these names, as the guest is about to be frozen.  Blocking."""
         if self.root:
-            self._known = time.monotonic(), frozenset(names)
+            self._known = time.monotonic()
             ahead.look_up(self.root, names)
 
+    @property
+    def must_ask(self) -> bool:
+        """Whether this kernel has to ask home for the names of the guest's files."""
+        return bool(self.root) and time.monotonic() - self._known >= KNOWN
+
     def look_up(self, names: Sequence[str]) -> None:
-        """Have this kernel ask home for those of these names that it does not know, side by side, while CRIU starts, which would wait for
-        one answer after the other."""
-        since, known = self._known
-        lately = time.monotonic() - since < KNOWN
-        names = [name for name in names if ahead.is_homes(name) and not (lately and name in known)]
-        for i in range(min(LOOK_UP, len(names)) if self.root else 0):
+        """Have it ask for these side by side, while CRIU starts, which would wait for one answer after the other."""
+        names = [name for name in names if ahead.is_homes(name)]
+        for i in range(min(LOOK_UP, len(names))):
             threading.Thread(target=ahead.look_up, args=(self.root, names[i::LOOK_UP]), name="names", daemon=True).start()
 
     def withdraw_start_times(self) -> dict[int, int]:

@@ -44,7 +44,7 @@ from mig.cell.stored import Stored
 from mig.cpu import abilities
 from mig.cpu.abilities import Abilities
 from mig.cpu.programs import Stay, together
-from mig.criu import images, layout, pipe_data, rings
+from mig.criu import images, layout, pipe_data, rehearsal, rings
 from mig.criu.agreed import Agreement, objections, warm_up
 from mig.criu.credentials import Withheld
 from mig.criu.settings import Settings
@@ -52,7 +52,7 @@ from mig.deputy import writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs import mount
-from mig.kernel import libc, priority
+from mig.kernel import libc, priority, procfs
 from mig.kernel.cgroup import leave_unit
 from mig.messages import home, keeper_orders, pager
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -189,21 +189,25 @@ class Keeper(KeeperBase):
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)
         img = str(self.work / "img")
+        self._rehearse(img)
+        helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
         head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root"), Images)
         t0 = time.monotonic()
-        priority.group_high(cell.processes())
+        priority.group_high(in_cell)
         await receive_images(self.conn, head.files, img)
         t1 = time.monotonic()
         await self._as_agreed()
         t2 = time.monotonic()
-        self.house.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
+        if self.house.must_ask:
+            self.house.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
         await reach(Fault.BEFORE_RESTORE)
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
         self.settings = Settings.from_wire(head.settings)
         if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
             images.no_huge_pages(self.work / "img")
         locks = await self._brought_home()
-        await cell.restore(self.proxies.settle(rest, await self._busy()), lazy=lazy, shared=self.shared.whole(head.shared))
+        alternatives = self.proxies.settle(rest, await self._busy())
+        await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
         self.shared.close()
         if self.house.files is not None:
             self.house.files.hold()
@@ -240,7 +244,13 @@ class Keeper(KeeperBase):
             locks.take_inside(self.guest.pids())
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
         locks.close()
-        await self._answer_go(self.guest.pid, self.guest.pids)
+        await self._answer_go(self.guest.pid, helpers)
+
+    def _rehearse(self, beside: str) -> None:
+        """See :mod:`mig.criu.rehearsal`."""
+        with contextlib.suppress(OSError), rehearsal.images(beside) as img:  # without room the images will not come either
+            objections(img, self.agreed)
+            Settings.from_wire([{"tid": rehearsal.PID}]).starts()
 
     async def _before_images(self, root: str) -> wire.Map:
         """What comes while the process still runs at its source, or has just been frozen; returns the first word that is something else."""
@@ -248,8 +258,10 @@ class Keeper(KeeperBase):
             match read(word := await wire.arecv(self.conn), Ahead, LookUp):
                 case Ahead() as part:
                     await self.shared.take(self.conn, part, root)
-                case LookUp(names=names):
+                case LookUp(names=names, mapped=mapped):
                     await asyncio.to_thread(self.house.know, [*layout.OWN_FILES, *names])
+                    if self.mode == "remote" and self.request.opens_ahead:
+                        await self.house.cell.open(mapped)
                     await self._say(LookedUp())
                 case _:
                     return word
@@ -289,11 +301,9 @@ class Keeper(KeeperBase):
 
     async def _as_agreed(self) -> None:
         """Raises :class:`MigError` when the images are not what was admitted: then CRIU does not see them."""
-        began = time.monotonic()
         reasons = objections(self.work / "img", self.agreed)
         if self.mode == "home" and not reasons and not self.agreed.root_allowed:
             reasons = await self.agent.refused(self.work / "img")
-        log.info("images looked at in %.1f ms", (time.monotonic() - began) * 1e3)
         if reasons:
             raise MigError(f"{self.node.name} does not restore what it was sent: it is not what was agreed", reasons=reasons)
         self.withheld.take(self.work / "img")

@@ -13,7 +13,7 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TypeVar
 
@@ -123,11 +123,11 @@ class KeeperBase:
             raise GivenUp(f"the source said {m.get('op')!r}")
         return due.from_map(m)
 
-    async def _answer_go(self, host_pid: int = 0, guest: Callable[[], Iterable[int]] = list) -> None:
-        """Say that the guest is ours now, in which process, and what CPU the move has cost here, without its own (``guest``)."""
+    async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:
+        """Say that the guest is ours now, in which process, and what CPU the move has cost us and our ``helpers``."""
         try:
             await reach(Fault.AFTER_GO)
-            cpu = procfs.cpu_s(os.getpid(), but=guest())
+            cpu = procfs.cpu_s_of({os.getpid(), *helpers})
             await self._say(Running(host_pid=host_pid, cpu_ms=round(cpu * 1e3)))
         except Exception as e:  # whatever it is, we have accepted: the source asks our omdiscd for the answer that it did not get
             log.warning("the answer to GO is lost: %s", e)

@@ -1,23 +1,27 @@
-"""Files that many processes of a guest have mapped, or stand in, are opened once for all of them.
+"""Files that a guest has mapped are opened before it is frozen, and once for all of its processes.
 
-CRIU opens the program, each mapped file, the root and the working directory anew for every process, and on a host each open asks home.
-But processes that were forked share such open files anyway.  So whoever starts CRIU opens them, and the images lead CRIU to copies of these
-descriptors, in the way of :mod:`mig.cell.ptys`.
+CRIU opens the program, each mapped file, the root and the working directory anew for every process, and on a host it waits for home three
+times for each.  But nobody has a position in such a file, and processes that were forked share it anyway.  So whoever starts CRIU opens
+them, and the images lead CRIU to copies of these descriptors, in the way of :mod:`mig.cell.ptys`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from mig.criu import images, layout
+from mig.homefs import syscalls
+from mig.homefs.protocol import ONLY_MAPPED
 
 FEW = 4
-"""Processes: below it is not worth a look."""
-MOST = 200
+"""Processes: below it nothing is opened in the pause."""
+MOST = 500
 """Descriptors that are opened for this."""
 _KINDS = "fdinfo", "mm", "fs", "remap_file_path"
 
@@ -28,38 +32,85 @@ def warm_up() -> None:
         layout.image(name)
 
 
-def lead(img_dir: str) -> list[int]:
-    """Open what is worth it, and change the images; returns our descriptors, which are to be kept until the guest stands complete."""
-    img = Path(img_dir)
-    if len(found := images.of_kind(img_dir, "mm")) < FEW:
-        return []
+class OpenedOnce:
+    """Those of one restore; to be kept until the guest stands complete."""
+
+    def __init__(self) -> None:
+        self._ahead: dict[str, tuple[int, os.stat_result]] = {}
+        self._all: list[int] = []
+
+    def ahead(self, names: Iterable[str]) -> None:
+        """Open these while the guest still runs at its source."""
+        for name in names:
+            if (fd := self._open(name)) >= 0:
+                with contextlib.suppress(OSError):
+                    os.pread(fd, 1, 0)  # CRIU reads the build-id; after a first read the kernel asks for the attributes again
+                    self._ahead[name] = fd, os.fstat(fd)
+
+    def lead(self, img_dir: str, *, same: bool) -> None:
+        """Open what else is worth it, and change the images.  ``same``: the guest has mapped what it had at :meth:`ahead`."""
+        img = Path(img_dir)
+        processes = images.of_kind(img_dir, "mm")
+        many = len(processes) >= FEW
+        if not (many or same):
+            return
+        fit = _fit(img, processes)
+        magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
+        by_name: dict[str, list[Any]] = {}
+        for e in files:
+            if e.id in fit and e.HasField("reg") and e.reg.flags & os.O_ACCMODE == os.O_RDONLY:
+                by_name.setdefault(images.name_of(e.reg.name), []).append(e.reg)
+        for name, regs in sorted(by_name.items(), key=lambda item: -len(item[1])):
+            fd = self._still(name) if same else -1
+            if fd < 0 and many and sum(fit[r.id] for r in regs) >= FEW:
+                fd = self._open(name)
+            for reg in regs if fd >= 0 else ():
+                reg.name = f"/.cell/master/{os.getpid()}/{fd}"
+        images.write_entries(img / "files.img", magic, files)
+
+    def close(self) -> None:
+        """Our descriptors."""
+        self._ahead.clear()
+        while self._all:
+            os.close(self._all.pop())
+
+    def _still(self, name: str) -> int:
+        """What was opened ahead, if the name leads there still and it has not changed; else -1."""
+        with contextlib.suppress(KeyError, OSError):
+            fd, was = self._ahead[name]
+            if os.path.samestat(now := os.lstat(name), was) and now.st_ctime_ns == was.st_ctime_ns:
+                return fd
+        return -1
+
+    def _open(self, name: str) -> int:
+        """-1 for what is neither a file nor a directory of home's, or cannot be opened: CRIU will say why."""
+        if len(self._all) >= MOST:
+            return -1
+        try:
+            fd = syscalls.open_in_mount(name, ONLY_MAPPED | os.O_NONBLOCK | os.O_CLOEXEC)
+            with contextlib.ExitStack() as unless:
+                unless.callback(os.close, fd)
+                if stat.S_IFMT(os.fstat(fd).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+                    return -1
+                unless.pop_all()
+        except OSError:
+            return -1
+        self._all.append(fd)
+        return fd
+
+
+def _fit(img: Path, processes: Iterable[str]) -> dict[int, int]:
+    """How often each file, by CRIU's number, is only mapped to be read, or stood in."""
     fit, unfit = Counter[int](), _held(img)
-    for path in found:
+    for path in processes:
         for mm in images.read_entries(path, layout.image("mm").mm_entry)[1]:
-            fit[mm.exe_file_id] += 1
-            for v in mm.vmas:
-                if (file := v.shmid) and v.HasField("fdflags"):
-                    fit[file] += 1
-                    if v.fdflags & os.O_ACCMODE != os.O_RDONLY:
-                        unfit.add(file)
-    for path in images.of_kind(img_dir, "fs"):
+            mapped = {(v.shmid, v.fdflags) for v in mm.vmas if v.HasField("fdflags")}
+            fit.update([mm.exe_file_id, *(file for file, _ in mapped)])
+            unfit.update(file for file, flags in mapped if flags & os.O_ACCMODE != os.O_RDONLY)
+    for path in images.of_kind(img, "fs"):
         for fs in images.read_entries(path, layout.image("fs").fs_entry)[1]:
             fit.update((fs.cwd_id, fs.root_id))
-    magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
-    by_name: dict[str, list[Any]] = {}
-    for e in files:
-        if e.HasField("reg") and e.id in fit and e.id not in unfit and e.reg.flags & os.O_ACCMODE == os.O_RDONLY:
-            by_name.setdefault(images.name_of(e.reg.name), []).append(e.reg)
-    often = sorted((name for name, regs in by_name.items() if sum(fit[r.id] for r in regs) >= FEW), key=lambda n: -len(by_name[n]))
-    opened = []
-    for name in often[:MOST]:
-        if (fd := _open(name)) >= 0:
-            opened.append(fd)
-            for reg in by_name[name]:
-                reg.name = f"/.cell/master/{os.getpid()}/{fd}"
-    if opened:
-        images.write_entries(img / "files.img", magic, files)
-    return opened
+    return {file: n for file, n in fit.items() if file not in unfit}
 
 
 def _held(img: Path) -> set[int]:
@@ -68,15 +119,3 @@ def _held(img: Path) -> set[int]:
     if (remap := img / "remap-fpath.img").exists():
         held |= {e.orig_id for e in images.read_entries(remap, layout.image("remap_file_path").remap_file_path_entry)[1]}
     return held
-
-
-def _open(name: str) -> int:
-    """-1 for what is neither a file nor a directory, or cannot be opened: CRIU will say why."""
-    try:
-        fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    except OSError:
-        return -1
-    if stat.S_IFMT(os.fstat(fd).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
-        return fd
-    os.close(fd)
-    return -1

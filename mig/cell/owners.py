@@ -15,15 +15,9 @@ from mig.kernel import procfs
 def give_pipes(pids: Iterable[int], but: Collection[int]) -> None:
     """Every pipe that one of the processes ``pids`` holds belongs to the first of them that does; ``but`` are inodes to leave alone."""
     seen = {f"pipe:[{ino}]" for ino in but}
-    for pid in pids:
-        try:
-            directory = f"/proc/{pid}/fd"
-            for fd in os.listdir(directory):
-                link = f"{directory}/{fd}"
-                target = os.readlink(link)
-                if target.startswith("pipe:[") and target not in seen:
-                    seen.add(target)
-                    status = procfs.status(pid)
-                    os.chown(link, status.uids[3], status.gids[3])
-        except (FileNotFoundError, ProcessLookupError):
-            continue  # a zombie has none
+    for pid, its in procfs.targets(pids).items():
+        for fd, target in its.items():
+            if target.startswith("pipe:[") and target not in seen:
+                seen.add(target)
+                status = procfs.status(pid)
+                os.chown(f"/proc/{pid}/fd/{fd}", status.uids[3], status.gids[3])

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import kernel_files
-from mig.criu import images, layout
+from mig.criu import images, layout, rehearsal
 from mig.inspect import rights
 from mig.model import ProcessFacts, Rights
 from mig.records import dataclass
@@ -77,9 +77,9 @@ class Agreement:
 def warm_up() -> None:
     """Load what :func:`objections` and CRIU's RPC need, before somebody stands frozen.  Raises ``ImportError``."""
     layout.rpc()
-    for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap"):
+    for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap", "remap_file_path"):
         layout.image(name)
-    layout.magic("INVENTORY")
+    rehearsal.made()
 
 
 def objections(img_dir: str | os.PathLike[str], agreed: Agreement) -> list[str]:
@@ -208,7 +208,7 @@ class _Look:
             elif kind == "UNIXSK" and e.usk.name.strip(b"\0") and (why := _misnamed(e.usk)):
                 self._no(f"a unix socket {e.usk.name!r}: {why}")
             for field_, message in e.ListFields():
-                if field_.message_type is not None and "fown" in field_.message_type.fields_by_name:
+                if _has_owner(field_):
                     self._owner(message.fown)
 
     def _unfit(self, isk: Any) -> str:
@@ -250,6 +250,11 @@ class _Look:
             for e in self._entries("memfd", "memfd", "memfd_inode_entry"):
                 if e.mode & _SET_ID:
                     self._no("a memory file that is set-user-id or set-group-id")
+
+
+@cache
+def _has_owner(field_: Any) -> bool:
+    return field_.message_type is not None and "fown" in field_.message_type.fields_by_name
 
 
 @cache

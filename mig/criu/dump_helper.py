@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import wire
-from mig.criu import hide, images, layout, options
+from mig.criu import hide, images, layout, options, rehearsal
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_ttys import Terminals
 from mig.criu.links import Links
@@ -58,9 +58,27 @@ class _Hider:
         self.pids: list[int] = []
         self.code: dict[int, set[int]] = {}
         """Memory that CRIU takes for data, by process: where it begins."""
+        self._lines: dict[str, procfs.Mapping] = {}
+        self._files: dict[str, tuple[str, int]] = {}
+        self.same_mapped = True
+        """Whether each name of what is mapped has stood for one file, whenever it was seen."""
 
-    def look(self, pids: list[int]) -> int:
+    def _maps(self, pid: int) -> tuple[str, list[procfs.Mapping]]:
+        """As text, and parsed: most lines were seen before, or in another process.  Raises ``FileNotFoundError``."""
+        text = os.fsdecode(procfs.read(f"/proc/{pid}/maps"))
+        return text, [self._lines.get(line) or self._new(line) for line in text.split("\n") if line]
+
+    def _new(self, line: str) -> procfs.Mapping:
+        m = self._lines[line] = procfs.parse_mapping(line)
+        if m.ino and m.path.startswith("/") and not m.path.endswith(" (deleted)"):
+            self.same_mapped &= self._files.setdefault(m.path, (m.dev, m.ino)) == (m.dev, m.ino)
+        return m
+
+    def look(self, pids: list[int], tree: list[int]) -> int:
         """Read, while the processes run, what is slow to read; returns the bytes that can be hidden."""
+        for p in tree:
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                self._maps(p)
         for p in pids:
             try:
                 self.before[p] = hide.read_areas(p)
@@ -68,22 +86,27 @@ class _Hider:
                 continue  # it has ended meanwhile
         return sum(a.size for areas in self.before.values() for a in areas if a.hidden)
 
+    def mapped(self) -> dict[str, bool]:
+        """The names of the files that were seen mapped, and whether only privately."""
+        shared = {m.path for m in self._lines.values() if m.perms[3] == "s"}
+        return {name: name not in shared for name in self._files}
+
     def hide(self, pids: list[int]) -> list[tuple[int, list[tuple[int, int]]]]:
         """The processes stand still: make the fakes; returns the hidden ranges of each."""
         self.pids = list(pids)
         out = []
         for p in pids:
-            maps = os.fsdecode(Path(f"/proc/{p}/maps").read_bytes())
+            maps, _ = self._maps(p)
             areas = hide.refresh(self.before.get(p, []), maps) or hide.read_areas(p)
             out.append((p, hide.write_fakes(p, areas, self.img_fd, reads=self.reads)))
             self.code[p] = hide.first_code(a.mapping for a in areas)
         return out
 
-    def disguise(self, root: int) -> None:
+    def disguise(self, tree: list[int]) -> None:
         """The same for the other processes, all of whose memory is dumped, where CRIU could not dump all that is mapped."""
-        for p in set(procfs.tree(root)) - set(self.pids):
-            with contextlib.suppress(ProcessLookupError):
-                maps = procfs.maps(p)
+        for p in set(tree) - set(self.pids):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                _, maps = self._maps(p)
                 self.code[p] = hide.first_code(maps)
                 if self.code[p] or any(m.path == uring.RING for m in maps):
                     self.pids.append(p)
@@ -94,24 +117,37 @@ class _Hider:
         hide.remove_fakes(self.pids, self.img_fd)
 
 
-def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links) -> Dumped:
+def _look(m: Look, img_fd: int, hider: _Hider, beside: ThreadPoolExecutor) -> Looked:
+    """What can be read ahead, and a rehearsal of the rest."""
+    tree = []
+    with contextlib.suppress(ProcessLookupError):  # the dump will tell
+        tree = procfs.tree(m.root)
+    with contextlib.suppress(OSError), rehearsal.images(f"/proc/self/fd/{img_fd}") as img:  # and that there is no room
+        options.dump(m.root, img_fd, "").SerializeToString()
+        images.for_every_criu(img)
+        beside.submit(_starts, [m.root]).result()
+        procfs.targets([m.root])
+    return Looked(bytes=hider.look(m.pids, tree), mapped=hider.mapped())
+
+
+def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links, beside: ThreadPoolExecutor) -> Dumped:
     if m.memory.mode not in ("full", "hidden"):
         raise CriuError(f"this node cannot leave memory out of a dump (asked for {m.memory.mode!r})")
     began = time.perf_counter()
     hidden = []
     if m.memory.mode == "hidden":
         hidden = hider.hide(m.memory.pids)
-    hider.disguise(m.pid)
+    hider.disguise(tree := procfs.tree(m.pid))
     ready = time.perf_counter()
-    terminals = Terminals(m.pid)
+    terminals = Terminals(m.pid, targets := procfs.targets(tree))
     try:
         terminals.take_unread()
-        list_leftovers(m.pid, img_fd)
+        list_leftovers(targets, img_fd)
         if m.connected:
             os.close(os.open(CONNECTED, os.O_CREAT | os.O_WRONLY, 0o600, dir_fd=img_fd))
         if m.shared:
             hide.write_shared(m.shared, SHARED, img_fd)
-        starts = ThreadPoolExecutor(1).submit(_starts, m.pid)  # while we wait for CRIU
+        starts = beside.submit(_starts, tree)  # while we wait for CRIU
         worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
         links.make()
         terminals.write(f"/proc/self/fd/{img_fd}")
@@ -129,13 +165,13 @@ def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links) -> 
         pages = sum(e.stat().st_size for e in found if e.name.startswith("pages-"))
     ms = {"hide": ready - began, "criu": dumped - ready, "rest": time.perf_counter() - dumped}
     ms = {k: round(v * 1e3, 2) for k, v in ms.items()}
-    return Dumped(ms=ms, pages_bytes=pages, hidden=hidden, links=len(links), starts=starts.result())
+    return Dumped(ms=ms, pages_bytes=pages, hidden=hidden, links=len(links), starts=starts.result(), same_mapped=hider.same_mapped)
 
 
-def _starts(root: int) -> dict[int, int]:
-    """When the processes below ``root`` were started, in ticks, as they see it themselves."""
+def _starts(tree: list[int]) -> dict[int, int]:
+    """When these processes were started, in ticks, as they see it themselves."""
     out = {}
-    for pid in procfs.tree(root):
+    for pid in tree:
         with contextlib.suppress(ProcessLookupError):
             out[pid] = procfs.stat(pid).start
     return out
@@ -148,7 +184,7 @@ def _say(sock: socket.socket, m: Message) -> None:
 def _serve(task: Begin, sock: socket.socket) -> None:
     base = task.base
     layout.rpc()  # inside the cell, imports would come from another machine's files
-    layout.image("pagemap")
+    rehearsal.made()
     layout.image("tty")
     if task.cell_init is not None:
         _enter(task.cell_init)
@@ -156,12 +192,12 @@ def _serve(task: Begin, sock: socket.socket) -> None:
     img_fd = task.img_fd
     worker = Worker.start(base=base, shim=True, pass_fds=[img_fd, task.alive], env={"MIG_FAKE": str(img_fd)})
     hider = _Hider(img_fd, reads=not pagemap.scans() or worker.major < 4)
-    links = Links(img_fd)
+    links, beside = Links(img_fd), ThreadPoolExecutor(1)
     _say(sock, Started())
     try:
         while look := read(m := wire.recv(sock), Look):
-            _say(sock, Looked(bytes=hider.look(look.pids)))
-        _say(sock, _dump(worker, img_fd, Dump.from_map(m), hider, links))
+            _say(sock, _look(look, img_fd, hider, beside))
+        _say(sock, _dump(worker, img_fd, Dump.from_map(m), hider, links, beside))
         wire.recv(sock)  # the caller lets us go, or gives the move up
         links.remove()
         _say(sock, Forgotten())

@@ -22,32 +22,26 @@ _GONE = " (deleted)"
 class Terminals:
     """The terminals that the processes of the frozen tree under ``pid`` have open."""
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, targets: procfs.Targets) -> None:
         self._masters: dict[int, tuple[int, int]] = {}  # number -> who holds it as which descriptor
         self._slaves: dict[int, set[str]] = {}  # number -> CRIU's names of it
         self._apart: set[str] = set()  # those that no number tells: hung up, or /dev/tty
         self._unread: dict[int, tuple[bytes, bytes]] = {}
         self._own = pts_index(procfs.stat(pid).tty_nr)
-        for p in procfs.tree(pid):
-            self._look(p)
+        for p, its in targets.items():
+            self._look(p, its)
 
-    def _look(self, pid: int) -> None:
-        try:
-            numbers = os.listdir(f"/proc/{pid}/fd")
-        except (FileNotFoundError, ProcessLookupError):
-            return  # a zombie
-        for fd in numbers:
-            link = f"/proc/{pid}/fd/{fd}"
-            target = os.readlink(link)
+    def _look(self, pid: int, targets: dict[int, str]) -> None:
+        for fd, target in targets.items():
             if not target.startswith("/dev/"):
                 continue
-            s = os.stat(link)
+            s = os.stat(f"/proc/{pid}/fd/{fd}")
             if not stat.S_ISCHR(s.st_mode):
                 continue
             name = f"tty[{s.st_rdev:x}:{s.st_dev:x}]"
             if s.st_rdev == DEV_PTMX:
-                n = int(procfs.descriptors(pid)[int(fd)].extra["tty-index"][0])
-                self._masters[n] = pid, int(fd)
+                n = int(procfs.descriptor(pid, fd).extra["tty-index"][0])
+                self._masters[n] = pid, fd
             elif s.st_rdev == DEV_TTY:
                 self._apart.add(name)
             elif (n := pts_index(s.st_rdev)) >= 0:

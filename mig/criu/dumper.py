@@ -60,13 +60,13 @@ class Dumper:
         """Of the helper."""
         return self._process.pid
 
-    async def look(self, pids: list[int]) -> int:
-        """Before the freeze of a dump that hides memory: what the helper reads now of these processes it need not read then.
+    async def look(self, pids: list[int], root: int = 0) -> Looked:
+        """Before the freeze of the tree under ``root``: what the helper reads now it need not read then.  ``pids``: whose memory is hidden.
 
-        They are numbered as for :meth:`dump`.  Returns the bytes that can be hidden.
+        They are numbered as for :meth:`dump`.
         """
-        await wire.asend(self._sock, **Look(pids=pids).to_map())
-        return (await self._answer(Looked)).bytes
+        await wire.asend(self._sock, **Look(pids=pids, root=root).to_map())
+        return await self._answer(Looked)
 
     async def dump(
         self, pid: int, freeze_cgroup: str, *, memory: Memory | None = None, external: Collection[str] = (), connected: bool = False,

@@ -115,8 +115,7 @@ def _entries(path: str | Path, data: bytes, at: int, cls: Any) -> list[Any]:
 
 def write_entries(path: Path, magic: bytes, entries: Iterable[Any]) -> None:
     """Replace an image: the inverse of :func:`read_entries`."""
-    fresh = path.with_suffix(".new")
-    fresh.write_bytes(magic + _packed(entries))
+    _write(fresh := f"{path}.new", magic + packed(entries))
     os.replace(fresh, path)
 
 
@@ -192,14 +191,15 @@ def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]]
     path = Path(img_dir) / "files.img"
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     held = held_files(img_dir)
-    changed = _forget_sizes(held, entries) | _go_there(held, entries) | _let_ends_go(entries) | _add_builds(entries, builds or {})
-    listening = [e for e in entries if e.HasField("usk") and e.usk.state == TCP_LISTEN]
+    plain, unix = [e for e in entries if e.HasField("reg")], [e for e in entries if e.HasField("usk")]
+    changed = _forget_sizes(held, plain) | _go_there(held, plain) | _let_ends_go(unix) | _add_builds(plain, builds or {})
+    listening = [e for e in unix if e.usk.state == TCP_LISTEN]
     if listening and entries[: len(listening)] != listening:
         entries = [*listening, *(e for e in entries if not (e.HasField("usk") and e.usk.state == TCP_LISTEN))]
         changed = True
     if changed:
         write_entries(path, magic, entries)
-    named = [e.usk for e in entries if e.HasField("usk") and not e.usk.deleted]
+    named = [e.usk for e in unix if not e.usk.deleted]
     names = [(name_of(usk.name_dir), os.fsdecode(usk.name.removesuffix(b"\0"))) for usk in named]
     return sorted({os.path.join(directory or "/", name) for directory, name in names if name and name[0] != "\0"})
 
@@ -251,7 +251,7 @@ def for_every_criu(img_dir: str | os.PathLike[str]) -> None:
             for e in entries:
                 e.flags &= ~_PE_LAZY
                 setattr(e, old, e.nr_pages)
-            done[body] = _packed(entries)
+            done[body] = packed(entries)
         _write(path, data[:first] + done[body])
 
 
@@ -273,10 +273,11 @@ def write_page_map(path: str | Path, entries: Iterable[Any]) -> None:
     """Replace the entries of a page map."""
     data = read(path)
     (n,) = _LENGTH.unpack_from(data, _MAGIC_BYTES)
-    _write(path, data[: _MAGIC_BYTES + 4 + n] + _packed(entries))
+    _write(path, data[: _MAGIC_BYTES + 4 + n] + packed(entries))
 
 
-def _packed(entries: Iterable[Any]) -> bytes:
+def packed(entries: Iterable[Any]) -> bytes:
+    """As they lie in an image."""
     out = bytearray()
     for e in entries:
         b = e.SerializeToString()
@@ -285,8 +286,12 @@ def _packed(entries: Iterable[Any]) -> bytes:
 
 
 def _write(path: str | Path, data: bytes) -> None:
-    with open(path, "wb", buffering=0) as f:
-        f.write(data)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o666)
+    try:
+        while data:  # where room runs out the first write only stops short
+            data = data[os.write(fd, data) :]
+    finally:
+        os.close(fd)
 
 
 def present(addr: int, pages: int) -> Any:
@@ -302,14 +307,13 @@ def no_huge_pages(img_dir: str | os.PathLike[str]) -> None:
     Where the kernel gives them to everybody, one that the restore fills in part reaches into memory beside it that is still to come: that
     would be there already, as zeros.  CRIU forbids them for that time only if the images have a parent, so they get one that holds nothing.
     """
-    parent = Path(img_dir, "parent")
-    parent.mkdir()
+    os.mkdir(parent := f"{img_dir}/parent")
     for path in of_kind(img_dir, "pagemap"):
         data = read(path)
         (n,) = _LENGTH.unpack_from(data, _MAGIC_BYTES)
         head = layout.image("pagemap").pagemap_head.FromString(data[_MAGIC_BYTES + 4 : _MAGIC_BYTES + 4 + n])
-        (parent / os.path.basename(path)).write_bytes(data[: _MAGIC_BYTES + 4 + n])
-        (parent / f"pages-{head.pages_id}.img").touch()
+        _write(f"{parent}/{os.path.basename(path)}", data[: _MAGIC_BYTES + 4 + n])
+        _write(f"{parent}/pages-{head.pages_id}.img", b"")
 
 
 def exit_words(img_dir: str | os.PathLike[str], tids: Iterable[int]) -> list[tuple[int, int]]:

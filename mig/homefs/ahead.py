@@ -61,24 +61,14 @@ def _joined(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     return out
 
 
-def opened(pids: Iterable[int]) -> list[str]:
+def opened(targets: procfs.Targets) -> list[str]:
     """The names of home's files that these processes have open, or where they stand."""
     found: dict[str, None] = {}
-    for pid in pids:
-        with contextlib.suppress(OSError):  # it has ended
-            links = [f"/proc/{pid}/{name}" for name in ("cwd", "root", "exe")]
-            for link in [*links, *(f"/proc/{pid}/fd/{fd}" for fd in os.listdir(f"/proc/{pid}/fd"))]:
-                with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                    found[os.readlink(link)] = None
-    return [name for name in found if is_homes(name)]
-
-
-def mapped(pids: Iterable[int]) -> list[str]:
-    """The names of home's files that these processes have mapped."""
-    found: dict[str, None] = {}
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            found |= dict.fromkeys(m.path for m in procfs.maps(pid) if m.ino)
+    for pid, its in targets.items():
+        found |= dict.fromkeys(its.values())
+        for name in ("cwd", "root", "exe"):
+            with contextlib.suppress(OSError):  # it has ended
+                found[os.readlink(f"/proc/{pid}/{name}")] = None
     return [name for name in found if is_homes(name)]
 
 

@@ -20,7 +20,7 @@ from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks import LockTable
 from mig.homefs.mapped import Mapped
-from mig.homefs.node import Node, settled, version
+from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.offered import Offered
 from mig.homefs.sharing import Revoke, Sharing
@@ -81,6 +81,7 @@ class Operations:
     ) -> None:
         self.nodes, self.handles, self.locks, self._mapped, self._synthetic = nodes, handles, locks, mapped, synthetic
         self._sharing, self._drop, self._kept, self._in_order = sharing, drop, kept, in_order
+        self._ahead: dict[int, Version | None] = {}
         self._offered = offered
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.table: dict[int, Callable[[Request], bytes | int | Later]] = {
@@ -327,8 +328,27 @@ class Operations:
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # past the host's page cache, which would file the data where *it* thinks the end is; home's other writers know better
             reply = p.FOPEN_DIRECT_IO
+        if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
+            reply |= p.FOPEN_NOFLUSH  # to close it ends no lock
+            self._ahead[node.id] = settled(version(os.fstat(fd)))
         ends = self._sharing.close if node.regular else close
         return p.OPEN_OUT.pack(self.handles.add(OpenFile(fd, r.node, flags, r.pid, node.key, close=ends)), reply, 0)
+
+    def opened_ahead(self) -> tuple[set[int], set[int]]:
+        """The guest stands frozen.  Nodes that its next host has opened before, and will not open again: those that are as they were, and
+        those of which it has to drop what it has read."""
+        ahead, self._ahead = self._ahead, {}
+        same, changed = set(), set()
+        for number, was in ahead.items():
+            if (node := self.nodes.by_id.get(number)) is None or not node.regular or not node.handles:
+                continue
+            unchanged = was == version(os.stat(node.fd))
+            if unchanged and self._sharing.untouched(node.key):
+                same.add(number)
+            elif not unchanged or self._sharing.standing(node.key) is not Standing.UNKNOWN:  # on NFS its times are all that can be known
+                node.opened = node.version = None
+                changed.add(number)
+        return same, changed
 
     def read(self, r: Request) -> int | Later:
         fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)

@@ -6,6 +6,7 @@ Constants keep the kernel's names; byte order is the machine's (both ends of a m
 
 from __future__ import annotations
 
+import os
 from struct import Struct
 
 MAX_WRITE = 1 << 20
@@ -88,6 +89,9 @@ GETATTR_FH = 1 << 0
 WRITE_CACHE = 1 << 0  # in the flags of WRITE: from dirty pages, not from write(2)
 FOPEN_DIRECT_IO = 1 << 0
 FOPEN_KEEP_CACHE = 1 << 1
+FOPEN_NOFLUSH = 1 << 5  # Linux 5.16
+ONLY_MAPPED = os.O_RDONLY | os.O_APPEND | os.O_DSYNC
+"""Flags of open(2) that make no sense together: a cell says by them that the guest gets no descriptor of this file."""
 FMODE_EXEC = 0x20  # in the flags of OPEN: the kernel opens a program to execute it
 FSYNC_FDATASYNC = 1 << 0
 LK_FLOCK = 1 << 0

@@ -159,7 +159,11 @@ class Mount:
 
         Where the host's kernel cannot do so (before 6.2) this waits until the last name has expired by itself.
         """
+        same, changed = self.operations.opened_ahead()
+        if changed and not self._done([notices.stale_file(node) for node in changed]):
+            return False
         names, nodes, last = self.nodes.trusted(heard=heard)
+        nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
             time.sleep(max(0.0, last - time.monotonic()))
             return True

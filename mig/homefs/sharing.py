@@ -147,6 +147,11 @@ class Sharing:
         use = self._uses.get(key)
         return use is not None and not use.undisturbed and self.standing(key) is Standing.SHARED
 
+    def untouched(self, key: Key) -> bool:
+        """Whether nobody, not even the guest, can have written to it for as long as the guest has had it open."""
+        use = self._uses.get(key)
+        return use is not None and use.undisturbed and not use.written
+
     def peace(self, key: Key) -> int:
         """The same number as before: since then the guest has had the file open, and nobody else could change it.  0: somebody can."""
         use = self._uses.get(key)
@@ -176,6 +181,7 @@ class Sharing:
                 use = self._uses[key] = Use(key)
             use.users += 1
             use.writers += writes
+            use.written |= writes
             return use
 
     def _about_to_write(self, use: Use, path: str) -> None:
@@ -210,6 +216,7 @@ class Sharing:
             except OSError as e:
                 log.debug("who else uses this file cannot be told: %s", e)
         if use.found:
+            use.looked = time.monotonic()  # not in doubt meanwhile, which would have all of /proc read in the pause of a restore
             self._look(use, after_s=GATHER_S)
 
     def _forget(self, use: Use, fd: int) -> None:

@@ -23,7 +23,7 @@ CAPS_OF_LEASES = 1 << 28
 """LEASE: on files of others."""
 _CAPABILITY_VERSION_3 = 0x20080522
 AT_FDCWD, AT_EACCESS = -100, 0x200
-RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0x02, 0x04, 0x10
+RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0x01, 0x02, 0x04, 0x10
 UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38
 F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
@@ -155,6 +155,11 @@ def open_in_root(directory: int, path: str, flags: int) -> int:
 def open_directly(path: bytes, flags: int) -> int:
     """open(2) of an existing file by a path in which nothing is a symbolic link; raises ``OSError`` (``ELOOP``) where something is."""
     return _openat2(AT_FDCWD, path, flags, RESOLVE_NO_SYMLINKS)
+
+
+def open_in_mount(path: str, flags: int) -> int:
+    """As :func:`open_directly`, and nothing in the path is a mount point."""
+    return _openat2(AT_FDCWD, os.fsencode(path), flags, RESOLVE_NO_SYMLINKS | RESOLVE_NO_XDEV)
 
 
 def _openat2(directory: int, path: bytes, flags: int, resolve: int) -> int:

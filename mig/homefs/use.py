@@ -46,6 +46,7 @@ class Use:
     opened_at: float = 0.0  # monotonic: when that was
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
     looked: float = 0.0  # monotonic: when it was last looked who has it
+    written: bool = False  # the guest has had it open for writing, on any host
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when it was known to be last
     peace: int = field(default_factory=_numbers.__next__)  # another number each time that somebody else may have changed the file

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from mig.kernel import mounts
+from mig.kernel import mounts, procfs
 
 POLL = 0.0002
 """Seconds between two looks at cgroup.events: a freeze takes 0.1-0.4 ms, and inotify would add as much."""
@@ -93,7 +93,7 @@ class Cgroup:
 
     def procs(self) -> list[int]:
         """The members as we see them, sorted; zombies are not members.  Those outside of our pid namespace are 0, and left out."""
-        return sorted({p for p in map(int, (self.path / "cgroup.procs").read_text().split()) if p})
+        return sorted({p for p in map(int, procfs.read(f"{self.path}/cgroup.procs").split()) if p})
 
     def capture(self, pids: Callable[[], Iterable[int]]) -> list[int]:
         """Move in what ``pids()`` lists until a look finds nobody outside: a tree that forks is caught whole, as children are born into
@@ -168,14 +168,14 @@ class Cgroup:
             time.sleep(0.002)
 
     def _write(self, name: str, value: str) -> None:
-        fd = os.open(self.path / name, os.O_WRONLY | os.O_CLOEXEC)
+        fd = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CLOEXEC)
         try:
             os.write(fd, value.encode())
         finally:
             os.close(fd)
 
     def _events(self) -> dict[str, str]:
-        return dict(line.split() for line in (self.path / "cgroup.events").read_text().splitlines())
+        return dict(line.split() for line in procfs.read(f"{self.path}/cgroup.events").decode().splitlines())
 
     def _wait(self, key: str, value: str, timeout: float) -> None:
         end = time.monotonic() + timeout

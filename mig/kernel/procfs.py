@@ -222,12 +222,16 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 def cpu_s(pid: int, but: Iterable[int] = ()) -> float:
     """CPU seconds that ``pid``, all that lives below it and all that has ended below it have used; ``but``: without these processes."""
-    total, left_out = 0, set(but)
-    for p in tree(pid):
-        if p not in left_out:
-            with contextlib.suppress(ProcessLookupError):
-                st = stat(p)
-                total += st.utime + st.stime + st.cutime + st.cstime
+    return cpu_s_of(set(tree(pid)).difference(but))
+
+
+def cpu_s_of(pids: Iterable[int]) -> float:
+    """The same of these processes, and of what they have seen end."""
+    total = 0
+    for p in pids:
+        with contextlib.suppress(ProcessLookupError):
+            st = stat(p)
+            total += st.utime + st.stime + st.cutime + st.cstime
     return total / _TICKS
 
 
@@ -276,6 +280,28 @@ def descriptors(pid: int) -> dict[int, Descriptor]:
             if state(pid) is None:
                 raise
     return out
+
+
+Targets = dict[int, dict[int, str]]
+"""By process and descriptor."""
+
+
+def targets(pids: Iterable[int]) -> Targets:
+    """Where the descriptors of these processes lead: one look for all who want to know.  What ends or is closed meanwhile is left out."""
+    found: Targets = {}
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                its = found[pid] = {}
+                for name in os.listdir(directory):
+                    try:
+                        its[int(name)] = os.readlink(name, dir_fd=directory)
+                    except (FileNotFoundError, PermissionError):  # the second, too, is said of a process that ends
+                        continue
+            finally:
+                os.close(directory)
+    return found
 
 
 class Mapping(NamedTuple):

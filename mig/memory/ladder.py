@@ -18,8 +18,10 @@ MODES = ("auto", "pre-copy", "pre-copy-only", "post-copy", "full")
 LEAVING = "leaving"
 """What is wanted where the node may go down when its guests have left: nothing may stay behind.  Not a mode that a user can name."""
 _GOES_DOWN = "its node may go down: nothing may stay behind"
-WORTH_HIDING = 8 << 20
-"""Bytes of memory from which on it pays to leave them out of the dump: below, a dump takes less than what hiding adds (about 5 ms)."""
+WORTH_HIDING = 3 << 20
+"""Bytes of memory from which on it pays to leave them out of the dump: below, a dump takes less than what hiding adds."""
+FOR_EACH = 64 << 10
+"""And so many more for each further process, all of which the pager has to know."""
 WORTH_PRECOPY = 64 << 20
 """Bytes from which on it pays to send pages before the freeze.  Somebody waits for who is connected while it fetches the first pages it
 needs: there it pays from :data:`WORTH_HIDING` on."""
@@ -37,6 +39,7 @@ class Situation(NamedTuple):
     lazy: bool = True
     no_shim: str = ""
     connected: bool = False
+    processes: int = 1
 
 
 def choose(wanted: str, s: Situation) -> tuple[Mode, str]:
@@ -49,7 +52,7 @@ def choose(wanted: str, s: Situation) -> tuple[Mode, str]:
         return "full", f"{s.no_shim}: {installation.remedy('helpers')} on this node"
     if s.record_locks:
         return "full", "it holds record locks, which CRIU does not restore beside lazy pages"
-    if wanted in ("auto", LEAVING) and s.hideable < WORTH_HIDING:
+    if wanted in ("auto", LEAVING) and s.hideable < WORTH_HIDING + FOR_EACH * (s.processes - 1):
         return "full", f"only {s.hideable >> 20} MiB of its memory can be left out of the dump"
     if wanted == "post-copy":
         return "post-copy", ""

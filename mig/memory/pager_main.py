@@ -181,7 +181,6 @@ class Process:
         match m:
             case messages.Layout():
                 pager.guest.layout(_layout(m.processes))
-                self.say(messages.LaidOut())
             case messages.Push():
                 pager.start_push()
             case messages.KnownWhole():

@@ -59,6 +59,18 @@ class Pivoted(Message, op="pivoted", by="the cell"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Opened(Message, op="opened", by="the cell"):
+    """They are open, as far as they can be."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Open(Message, op="open", by="the keeper", answered=(Opened, Failed)):
+    """The guest will be frozen next, and has these files of home's mapped."""
+
+    names: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Barrier(Message, op="barrier", by="the cell"):
     """The guest stands still, complete; so does CRIU."""
 
@@ -73,6 +85,8 @@ class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)
     """Whether a pager serves memory that the images do not hold."""
     shared: list[str] | None = None
     """Those that lack shared memory.  The files that have it come along, in this order."""
+    same_mapped: bool | None = None
+    """Whether the files of ``open`` may be used."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,4 +147,4 @@ class Foreground(Message, by="the keeper", answered=(Done, Failed)):
     """The guest's side, or nobody there."""
 
 
-NEWS = (Init, Terminal, Worker, Pivoted, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)
+NEWS = (Init, Terminal, Worker, Pivoted, Opened, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)

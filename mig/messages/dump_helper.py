@@ -63,13 +63,17 @@ class Looked(Message, op="looked", by="the helper"):
 
     bytes: int
     """That can be hidden."""
+    mapped: dict[str, bool] = field(default_factory=dict)
+    """The names of the files that the tree has mapped, and whether only privately."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Look(Message, op="look", by="the source", answered=(Looked, Failed)):
-    """These processes' memory will be hidden: read now what need not be read in the freeze."""
+    """The tree will be frozen next: read now what need not be read then."""
 
     pids: list[int]
+    """Whose memory will be hidden."""
+    root: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,6 +90,8 @@ class Dumped(Message, op="dumped", by="the helper"):
     """Names that were made for the restore."""
     starts: dict[int, int]
     """When each process was started, in ticks, as it sees it itself."""
+    same_mapped: bool = False
+    """Whether the names of what was mapped at ``look`` stand for the same files, as far as they are mapped still."""
 
 
 @dataclass(frozen=True, kw_only=True)

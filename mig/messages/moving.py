@@ -104,6 +104,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether the kind is ``store``."""
     home_decides: bool = False
     """Whether home's file server decides about all permissions; that of an older version leaves some to the host's kernel."""
+    opens_ahead: bool | None = None
+    """Whether the cell may open mapped files before the freeze: home tells it of those that have changed until then."""
     saves: bool | None = None
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
     network: HomesNetwork | None = None
@@ -200,6 +202,8 @@ class LookUp(Message, op="look up", by="the source", answered=(LookedUp,)):
     """The process will be frozen next, and the restore will look for these files of home's."""
 
     names: list[str]
+    mapped: list[str] = field(default_factory=list)
+    """Those of them that it has mapped privately, and no descriptor of: they may be opened now."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -222,6 +226,8 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """With a checkpoint only: the guest as it was then."""
     shared: list[tuple[str, int, int]] = field(default_factory=list)
     """Shared memory that they lack, because it has come ahead: the image that would have it, the area's number and bytes."""
+    same_mapped: bool = False
+    """Whether what it has mapped by the names of ``look up`` are the same files as then."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -64,12 +64,7 @@ class Begin(Message, by="the keeper", answered=(Connected, Failed)):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LaidOut(Message, op="laid-out", by="the pager"):
-    """It is done."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Layout(Message, op="layout", by="the keeper", answered=(LaidOut,)):
+class Layout(Message, op="layout", by="the keeper"):
     """This is what the images lack."""
 
     processes: list[Any]
@@ -160,5 +155,5 @@ class End(Message, op="end", by="the keeper"):
     """The guest has ended, or will never run."""
 
 
-NEWS = (LaidOut, Restored, Forked, Missing, Whole, Guardians, Lost, Placed, All)
+NEWS = (Restored, Forked, Missing, Whole, Guardians, Lost, Placed, All)
 ORDERS = (Layout, Push, KnownWhole, LetGo, End)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import mmap
 import os
 import select
 import socket
@@ -28,6 +29,8 @@ _SO_SNDBUFFORCE, _BUFFER = 32, 4 << 20
 """Bytes that may lie between us and the relay, so that images are sent without waiting for it."""
 _AT_ONCE = 64 << 10
 """Bytes of small images that go together."""
+_READ = 256 << 10
+"""Bytes that are received at a time."""
 MAX_FILES = 200_000
 
 RESTORES = 2
@@ -82,10 +85,10 @@ class Destination:
         self.restores, self.shares, self.rings, self.looks_up = m.restores, m.shares, m.rings, m.looks_up
         return m
 
-    async def look_up(self, names: list[str]) -> None:
-        """Have it ask home for these names; returns when it knows where they lead."""
+    async def look_up(self, names: list[str], mapped: list[str]) -> None:
+        """Have it ask home for these names, and open those that are only ``mapped``; returns when it knows where they lead."""
         assert self.sock is not None
-        await wire.asend(self.sock, **LookUp(names=names).to_map())
+        await wire.asend(self.sock, **LookUp(names=names, mapped=mapped).to_map())
         await self._expect(LookedUp)
 
     async def _expect(self, due: type[M]) -> M:
@@ -245,15 +248,15 @@ async def receive_images(s: socket.socket, files: list[Any], directory: str) -> 
         if "/" in name or name.startswith(".") or not name.endswith(".img") or size < 0 or total > MAX_IMAGES or name in sizes:
             raise wire.WireError(f"not an image file: {name!r} of {size} bytes")
         sizes[name] = size
-    view = memoryview(bytearray(CHUNK))
+    view = memoryview(mmap.mmap(-1, _READ, mmap.MAP_PRIVATE))  # a bytearray would touch all of its pages first
     at = end = 0  # what of the buffer is not written yet: most images are tiny, and many come at once
     to_come = total
     for name, left in sizes.items():
-        fd = os.open(os.path.join(directory, name), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = os.open(f"{directory}/{name}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
             while left:
                 if at == end:
-                    at, end = 0, await loop.sock_recv_into(s, view[: min(to_come, CHUNK)])
+                    at, end = 0, await loop.sock_recv_into(s, view[: min(to_come, _READ)])
                     to_come -= end
                     if not end:
                         raise EOFError("the source closed the connection in the middle of the images")

@@ -19,7 +19,7 @@ from typing import Any
 from mig import native, patience, progress
 from mig.cpu import alike, frames, programs
 from mig.cpu.abilities import Abilities
-from mig.criu import build_ids, features, hide, images, layout, links, rings, settings, unix_ends, vdso
+from mig.criu import build_ids, features, hide, images, layout, links, rehearsal, rings, settings, unix_ends, vdso
 from mig.criu.dumper import Dumper
 from mig.criu.settings import Setting, Settings
 from mig.deputy import mend, writes
@@ -81,7 +81,10 @@ class SourceBase:
         self._takes_calls = False
         self._other_vdso = False
         self._builds: dict[str, list[int]] = {}
-        self._mapped: list[str] = []
+        self._mapped: dict[str, bool] = {}
+        self._dumped: Dumped | None = None
+        self.targets: procfs.Targets = {}
+        """Where its descriptors lead while it stands still."""
         self._files: SameFiles | None = None
         self.calls: list[mend.Call] = []
         self.flocks: list[home_locks.Flock] = []
@@ -111,11 +114,11 @@ class SourceBase:
     async def choose_carrier(self, node: NodeInfo, members: Members, *, record_locks: bool) -> None:
         """The way that memory goes.  ``members``: gives those whose memory may be hidden, see :class:`LazyMemory`."""
         able = await asyncio.to_thread(features.probe)
-        hideable, self.sealed = await asyncio.to_thread(hide.survey, members())
+        hideable, self.sealed = await asyncio.to_thread(hide.survey, pids := members())
         situation = Situation(
             hideable=hideable, record_locks=record_locks,
             lazy=able.lazy_pages and able.uffd, no_shim=await asyncio.to_thread(layout.shim_problem) or native.problem(),
-            connected=self.facts.connected,
+            connected=self.facts.connected, processes=len(pids),
         )  # fmt: skip
         mode, why = choose(self.wanted[0], situation)
         self.carrier = FullDump(why) if mode == "full" else self.lazy(node, members, mode=mode, why=why, limit_bps=self.wanted[1])
@@ -182,11 +185,28 @@ class SourceBase:
         # of one that is stored nobody knows yet on which kernel it will go on
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
-        if self.carrier.mode != "full":
-            await self.dumper.look(self.carrier.dump_options().pids)
-        self._mapped = await asyncio.to_thread(ahead.mapped, self.group.procs())
-        if self.dest.looks_up:  # last, because names are trusted for a second
-            await self.dest.look_up([*ahead.opened(self.group.procs()), *self._mapped])
+        looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
+        self._mapped = {name: private for name, private in looked.mapped.items() if ahead.is_homes(name)}
+        # last, because names are trusted for a second
+        await all_of(self._look_up_there(), self._rehearse())
+
+    async def _look_up_there(self) -> None:
+        if self.dest.looks_up:
+            targets = procfs.targets(self.group.procs())
+            held = {name for its in targets.values() for name in its.values()}
+            only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
+            await self.dest.look_up([*ahead.opened(targets), *self._mapped], only_mapped)
+
+    async def _rehearse(self) -> None:
+        """See :mod:`mig.criu.rehearsal`."""
+        with contextlib.suppress(OSError), rehearsal.images(self.img) as img:  # it still runs: the steps themselves will tell
+            images.carry_files(img)
+            images.pending_signals(img, rehearsal.PID)
+            mend.interrupted(mend.calls([(self.pid, self.pid)]))
+            faulted.first([self.pid])
+            self.group.is_frozen()
+            with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
+                diag.unaccepted()
 
     async def dump(self, pid: int, freezer: str) -> Dumped:
         """CRIU's dump of the tree under ``pid`` (numbered as CRIU sees it) into the images."""
@@ -195,11 +215,11 @@ class SourceBase:
             rings.must_suit(self.dest.rings, rings.places(), self.dest.node.name)
         await self.carrier.frozen()
         if self.at_home:
-            self._files = SameFiles([*ahead.opened(self.group.procs()), *self._mapped])
+            self._files = SameFiles([*ahead.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, found, self.rests = await all_of(
+            result, _, found = await all_of(
                 self.dumper.dump(
                     pid,
                     freezer,
@@ -208,8 +228,8 @@ class SourceBase:
                     connected=bool(self.inet),
                     shared=shared,
                 ),
-                asyncio.to_thread(self.settings.read, self.group.procs(), self.sealed, self.rings, at_home=self.at_home),
-                asyncio.to_thread(carried.read, self.inet.values()),
+                self.meanwhile(),
+                self._forgotten(),
             )
             await rest
         finally:
@@ -218,11 +238,24 @@ class SourceBase:
                 await asyncio.wait([rest])
         self.forgotten = settings.with_starts(found, result.starts | self.started)
         settings.unlock(self.img, self.forgotten)
-        await self.carrier.dumped(result)
-        self._links = result.links
-        self.names = images.carry_files(self.img, self._builds)
-        log.info("dump: %s ms, %d bytes of memory in the images", result.ms, result.pages_bytes)
+        self._links, self._dumped = result.links, result
+        await all_of(self.carrier.dumped(result), self._carry_files())
         return result
+
+    async def _carry_files(self) -> None:
+        self.names = images.carry_files(self.img, self._builds)
+
+    async def meanwhile(self) -> None:
+        """What else is to be done while CRIU dumps."""
+
+    async def _forgotten(self) -> list[Setting]:
+        """Read what CRIU forgets."""
+
+        def read() -> list[Setting]:
+            self.rests = carried.read(self.inet.values())  # to be given back even if the dump fails
+            return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
+
+        return await asyncio.to_thread(read)
 
     async def _send_rest(self) -> None:
         """What has changed of shared memory that went ahead."""
@@ -252,7 +285,7 @@ class SourceBase:
 
     def listening(self) -> list[int]:
         """The ports at which it takes connections."""
-        self.inet = inet.of_tree(self.group.procs(), self.inet)
+        self.inet = inet.among(procfs.targets(self.group.procs()), self.inet)
         return inet.listening(self.inet.values())
 
     async def let_connect(self, ports: list[int]) -> None:
@@ -287,21 +320,23 @@ class SourceBase:
         if parent := mend.in_vfork(waiting):
             return f"process {parent} has waited in vfork for its child's exec"
         in_calls = set() if self._takes_calls else {c.tid for c in waiting if c.nr >= 0}
-        if p := faulted.first(self.group.procs(), in_calls):
+        pids = self.group.procs()
+        if p := faulted.first(pids, in_calls):
             return f"process {p} has been on the way to the signal of a fault"
-        if self._other_vdso and (p := vdso.first(self.group.procs())):
+        if self._other_vdso and (p := vdso.first(pids)):
             return f"process {p} has been reading the clock, which another kernel does in another way"
-        self.rings = {p: its for p in self.group.procs() if (its := uring.held(p))}
+        self.targets = procfs.targets(pids)
+        self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
         if p := uring.busy(self.rings):
             return f"process {p} has been using its io_uring"
         try:
-            what = backlog.not_now(diag, self.group.procs())
+            what = backlog.not_now(diag, pids)
         except (FileNotFoundError, ProcessLookupError):
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
-            self.inet = inet.of_tree(self.group.procs(), self.inet)
+            self.inet = inet.among(self.targets, self.inet)
             what = inet.not_now(self.inet.values())
-        if not what and alike.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(self.group.procs())):
+        if not what and alike.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
             return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
         return f"it has had {what}" if what else ""
 
@@ -333,6 +368,7 @@ class SourceBase:
             uses=self.used,
             sockets=[vars(r) for _, r in self.rests],
             lacking=self.carrier.lacking(),
+            same_mapped=self._dumped is not None and self._dumped.same_mapped,
         )
 
     async def fill(self) -> None:
@@ -386,6 +422,8 @@ class SourceBase:
 
     async def settled(self, outcome: Outcome) -> None:
         """The outcome is known here, and all that had to be done about it is done: the journal has served."""
+        if self._dumped is not None:
+            log.info("dump: %s ms, %d bytes of memory in the images", self._dumped.ms, self._dumped.pages_bytes)
         if outcome is Outcome.ARRIVED:
             self.journal.write(ARRIVED)
             await self.dest.known(self.mid)

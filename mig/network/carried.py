@@ -27,6 +27,8 @@ _OPTIONS: dict[int, tuple[int, ...]] = {
     socket.IPPROTO_UDP: (101, 102, 103, 104),
 }
 """By level, as setsockopt(2) numbers them."""
+_MULTICAST = {(0, 33), (0, 34), (0, 49), (41, 18), (41, 19)}
+"""Of these, what TCP has no use for.  The kernel notes other things there."""
 _MOST_DATA = 1 << 16
 _MOST_DATAGRAMS = 1000
 
@@ -57,7 +59,7 @@ def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
             with contextlib.suppress(ProcessLookupError):
                 numbers[s.pid] = procfs.status(s.pid).nspid[-1]
         rest = Rest(numbers.get(s.pid, 0), s.fd)
-        rest.options = _unusual(s.sock, ordinary[kind])
+        rest.options = [option for option in _unusual(s.sock, ordinary[kind]) if not _kernels(s, *option)]
         if s.protocol == "udp":
             rest.unread = _unread(s.sock)
         if rest.options or rest.unread:
@@ -74,6 +76,14 @@ def _unusual(s: socket.socket, ordinary: dict[tuple[int, int], bytes]) -> list[t
         return [(*k, v) for k, v in _options(s).items() if v != ordinary.get(k)]
 
 
+def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
+    """Whether it is the limit of the window that the kernel gives every connection by the size of its buffer, as the next one will."""
+    if (level, name) != (socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) or not s.remote[1]:
+        return False
+    room = s.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+    return 0.45 * room <= int.from_bytes(value, "little") <= room
+
+
 def _options(s: socket.socket) -> dict[tuple[int, int], bytes]:
     levels = [socket.SOL_SOCKET, socket.IPPROTO_TCP if s.type == socket.SOCK_STREAM else socket.IPPROTO_UDP, socket.IPPROTO_IP]
     if s.family == socket.AF_INET6:
@@ -83,7 +93,7 @@ def _options(s: socket.socket) -> dict[tuple[int, int], bytes]:
         for name in _OPTIONS[level]:
             with contextlib.suppress(OSError):  # an older kernel
                 found[level, name] = s.getsockopt(level, name, 16)
-    return found
+    return {k: v for k, v in found.items() if k not in _MULTICAST} if s.type == socket.SOCK_STREAM else found
 
 
 def _unread(s: socket.socket) -> list[tuple[tuple[str, int], bytes]]:

@@ -29,13 +29,21 @@ _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 class Inet:
     """One socket, of which we have a descriptor of our own."""
 
+    remote = ("", 0)
+
     def __init__(self, sock: socket.socket, protocol: str, pid: int, fd: int) -> None:
-        """``pid``, ``fd``: one of the processes that have it, as we number them, and its descriptor there."""
-        self.sock, self.protocol, self.pid, self.fd = sock, protocol, pid, fd
-        self.local = _address(sock.getsockname())
-        self.remote = ("", 0)
-        with contextlib.suppress(OSError):
-            self.remote = _address(sock.getpeername())
+        self.sock, self.protocol = sock, protocol
+        self.seen(pid, fd)
+
+    def seen(self, pid: int, fd: int) -> None:
+        """``pid``, ``fd``: one of the processes that have it now, as we number them, and its descriptor there.  It may have been bound or
+        connected since it was seen last."""
+        self.pid, self.fd = pid, fd
+        self.local = _address(self.sock.getsockname())
+        try:
+            self.remote = _address(self.sock.getpeername())
+        except OSError:
+            pass  # it has no other end, or none any more
 
     @property
     def state(self) -> int:
@@ -68,22 +76,28 @@ def _address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, in
     return (host[len(_MAPPED) :] if host.startswith(_MAPPED) else host), name[1]
 
 
-def of_tree(pids: Iterable[int], known: dict[int, Inet] | None = None) -> dict[int, Inet]:
-    """By inode.  Those that are ``known`` are not looked at again, or closed when they are gone.  The caller closes the others."""
-    known = known or {}
+def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
+    """By inode.  The caller closes them."""
+    return among(procfs.targets(pids), {})
+
+
+def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
+    """The same of these descriptors.  Those that are ``known`` are not copied again, or closed when they are gone."""
     found: dict[int, Inet] = {}
     others = set[int]()
-    for pid in pids:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError), os.scandir(f"/proc/{pid}/fd") as fds:
-            for entry in fds:
-                with contextlib.suppress(OSError):
-                    target = os.readlink(entry.path)
-                    if not target.startswith("socket:[") or (ino := int(target[8:-1])) in found or ino in others:
-                        continue
-                    if one := known.get(ino) or _copy(pid, int(entry.name)):
-                        found[ino] = one
-                    else:
-                        others.add(ino)
+    for pid, its in targets.items():
+        for fd, target in its.items():
+            if not target.startswith("socket:[") or (ino := int(target[8:-1])) in found or ino in others:
+                continue
+            if one := known.get(ino):
+                one.seen(pid, fd)
+                found[ino] = one
+                continue
+            with contextlib.suppress(OSError):  # closed meanwhile
+                if one := _copy(pid, fd):
+                    found[os.fstat(one.sock.fileno()).st_ino] = one  # the number may be another socket's by now
+                else:
+                    others.add(ino)
     close(s for ino, s in known.items() if ino not in found)
     return found
 

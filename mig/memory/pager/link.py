@@ -48,7 +48,6 @@ class PagerLink:
         self.silent = 0.0
         self.report: pager.All | None = None
         self._restored: asyncio.Event = asyncio.Event()
-        self._laid_out: asyncio.Event = asyncio.Event()
         self._tasks = Tasks()
         self.guardians: list[int] = []
         self._held: list[int] = []
@@ -119,12 +118,12 @@ class PagerLink:
         self._processes = processes
         self._reader = self._tasks.spawn(self._read(lost, changed))
         self._tasks.spawn(self._watch(lost, changed))
-        await self._say(pager.Layout(processes=processes))
-        await asyncio.wait_for(self._laid_out.wait(), patience.PAGER_READY())
+        await self._say(pager.Layout(processes=processes))  # it reads this before it listens to CRIU
 
     async def restored(self) -> None:
         """Wait until every process's userfaultfd is in safe hands; a moment after the restore has reached its end."""
-        await asyncio.wait_for(self._restored.wait(), patience.PAGER_READY())
+        if not self._restored.is_set():
+            await asyncio.wait_for(self._restored.wait(), patience.PAGER_READY())
 
     async def push(self) -> None:
         """The guest runs: all of its memory is wanted now."""
@@ -135,8 +134,6 @@ class PagerLink:
         with contextlib.suppress(EOFError, OSError):
             while True:
                 match m := read(await wire.arecv(self._sock), *pager.NEWS):
-                    case pager.LaidOut():
-                        self._laid_out.set()
                     case pager.Restored():
                         self._hold()
                         self._restored.set()

@@ -6,10 +6,11 @@ was read after that scan, what the destination's store has of it is current.
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import os
 from collections.abc import Sequence
 
+from mig.kernel import procfs
 from mig.memory import inject
 from mig.memory.frames import Range
 from mig.memory.ranges import intersect, join
@@ -49,15 +50,11 @@ class WriteTracker(Copier[written.Writes]):
 
     def _direct(self, pid: int) -> bool:
         """Direct I/O writes into memory past the page tables, so that it does not show as written."""
-        try:
-            for name in os.listdir(f"/proc/{pid}/fdinfo"):
-                with open(f"/proc/{pid}/fdinfo/{name}", "rb") as f:
-                    flags = next((line for line in f if line.startswith(b"flags:")), b"flags: 0")
-                if int(flags.split()[1], 8) & O_DIRECT:
-                    self.why = f"process {pid} has descriptor {name} open for direct I/O"
+        for fd, target in procfs.targets([pid]).get(pid, {}).items():
+            with contextlib.suppress(OSError):  # it ends, or that descriptor was closed
+                if target.startswith("/") and procfs.descriptor(pid, fd).flags & O_DIRECT:
+                    self.why = f"process {pid} has descriptor {fd} open for direct I/O"
                     return True
-        except OSError:
-            pass  # it ends, or that descriptor was closed
         return False
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
