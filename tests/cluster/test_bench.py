@@ -47,7 +47,7 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert all(result["starts"].values())
     (spread,) = result["spread"]
     assert spread["total"] > 0 and spread["ideal"] > 0 and "ten loops" in said
-    saved = result["checkpoints"]
+    (saved,) = result["checkpoints"].values()
     assert saved.keys() == {*saving.COMPARED, *saving.COMPARED.values()} and "checkpoints" in said
     seen = result["connections"]
     assert seen.keys() == {*COMPARED, *COMPARED.values()} and all(value > 0 for (value,) in seen.values()) and "connections" in said

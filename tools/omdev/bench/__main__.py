@@ -37,9 +37,11 @@ FILES_QUICK = (4, 1)
 CONNECTIONS = (512, 7)
 """MiB of a stream, rounds."""
 CONNECTIONS_QUICK = (8, 1)
-SAVED = (1024, 3)
-"""MiB of a process, rounds."""
-SAVED_QUICK = (4, 1)
+SAVED = {64: 5, 1024: 3}
+"""Rounds by the MiB of a process."""
+SAVED_QUICK = {4: 1}
+PARTS = "moves", "shapes", "link", "connections", "checkpoints"
+Saved = dict[int, saving.Seen]
 
 
 class Peers:
@@ -179,15 +181,20 @@ def measure_network(quick: bool, failures: list[str]) -> network.Seen:
         return {}
 
 
-def measure_saving(quick: bool, failures: list[str]) -> saving.Seen:
-    """Checkpoints, and a job whose host dies."""
+def measure_saving(quick: bool, failures: list[str]) -> Saved:
+    """Checkpoints, and a job whose host dies, by its size."""
     _say("checkpoints")
     try:
         with _scratch() as scratch, lab.up() as nodes:
-            return saving.times(nodes, target.build(scratch), *(SAVED_QUICK if quick else SAVED))
+            program = target.build(scratch)
+            return {mib: saving.times(nodes, program, mib, rounds) for mib, rounds in (SAVED_QUICK if quick else SAVED).items()}
     except MigError as e:
         failures.append("; ".join(e.lines()))
         return {}
+
+
+def _saving(saved: Saved) -> str:
+    return "\n\n".join(table.compared(f"checkpoints, {mib} MiB", seen, saving.COMPARED) for mib, seen in saved.items())
 
 
 def _tracked(found: list[float]) -> str:
@@ -198,7 +205,7 @@ def _tracked(found: list[float]) -> str:
 
 def _report(
     result: dict[str, Any], samples: list[Sample], times: dict[str, list[float]], links: list[memory.Link], tracked: list[float],
-    spreads: list[spread.Spread], home: files.Times, connections: network.Seen, saved: saving.Seen, shaped: list[shapes.Round],
+    spreads: list[spread.Spread], home: files.Times, connections: network.Seen, saved: Saved, shaped: list[shapes.Round],
 ) -> str:  # fmt: skip
     m = result["machine"]
     head = f"{m['date']}, {m['processor']}, {m['memory']}, kernel {m['kernel']}, CRIU {m['criu']}, runc {m['runc'] or '-'}"
@@ -215,8 +222,7 @@ def _report(
         parts.append(table.files(home))
     if connections:
         parts.append(table.compared("connections", connections, network.COMPARED))
-    if saved:
-        parts.append(table.compared("checkpoints", saved, saving.COMPARED))
+    parts.append(_saving(saved))
     if spreads:
         body = [
             [f"run {i + 1}", spread.seconds(s.spread), f"{s.total:.1f}", f"{s.total / s.ideal:.2f}", str(s.moves)]
@@ -227,12 +233,19 @@ def _report(
 
 
 def run_part(part: str, quick: bool) -> int:
-    """Measure ``moves`` or ``shapes`` alone, and print that; as :func:`run`."""
+    """Measure one of :data:`PARTS` alone, and print that; as :func:`run`."""
     samples: list[Sample] = []
     failures: list[str] = []
     if part == "moves":
         measure_moves(QUICK if quick else _fitting(FULL), samples, failures)
         print(*(show(samples) for show in (table.moves, table.ratios, table.steps)), sep="\n\n")
+    elif part == "link":
+        print(memory.link_table(measure_memory(quick, failures)[0]))
+    elif part == "connections":
+        if seen := measure_network(quick, failures):
+            print(table.compared(part, seen, network.COMPARED))
+    elif part == "checkpoints":
+        print(_saving(measure_saving(quick, failures)))
     else:
         print(shapes.report(measure_shapes(shapes.QUICK if quick else shapes.SHAPES, failures)))
     if failures:
@@ -282,7 +295,7 @@ def main() -> int:
     """The command line."""
     p = argparse.ArgumentParser(prog="python -m omdev.bench", description=__doc__)
     p.add_argument("--quick", action="store_true", help="one round of 4 MiB: does it work?")
-    p.add_argument("--only", choices=("moves", "shapes"), help="pauses by size, or those of trees and shared memory")
+    p.add_argument("--only", choices=PARTS, help="one part: pauses by size, of trees and shared memory, over 1 Gbit/s, ...")
     p.add_argument("--json", type=Path, default=OUT / "bench.json", metavar="FILE", help="where all samples go (default: %(default)s)")
     a = p.parse_args()
     signal.signal(signal.SIGTERM, lambda n, _: sys.exit(128 + n))  # what was made goes again

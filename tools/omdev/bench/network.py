@@ -37,6 +37,7 @@ COMPARED = {CONNECTED: ALONE, STALL: CONNECTED, AWAY: HOME, LONGER: LINE, TO: TL
 """Each beside what it should be like."""
 CONNECTIONS = 100
 _QUESTIONS = 500
+_TURN_S = 0.001
 _PIECE = 1 << 20
 _PEM = "/run/mig/trust/node.pem"
 _TLS_PORT = 7290
@@ -62,20 +63,29 @@ def _run(lab: labs.Lab, mib: int) -> dict[str, float]:
         with _program(lab, "n1", "talk", n2.addr, str(int(server.ask())), "2") as client:
             client.ask()
             found[LINE] = client.ask("question")
+    with _program(lab, "n1", "serve") as server:
+        pid, _ = server.ask(), server.ask()
+        found[ALONE] = _pause(lab, server, int(pid))
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(_program(lab, "n1", "serve")) for _ in range(2)]
-        alone, busy = (int(s.ask()) for s in servers)
-        clients = stack.enter_context(_program(lab, "n3", "talk", n1.addr, str(int(servers[1].ask())), str(CONNECTIONS)))
+        server = stack.enter_context(_program(lab, "n1", "serve"))
+        pid = server.ask()
+        clients = stack.enter_context(_program(lab, "n3", "talk", n1.addr, str(int(server.ask())), str(CONNECTIONS)))
         clients.ask()
         found[HOME] = clients.ask("question")
-        control = stack.enter_context(Client(ready.tree(lab, n1) / ready.CONTROL))
-        for name, pid in ((ALONE, alone), (CONNECTED, busy)):
-            clients.ask("longest")
-            found[name] = float(control.call("migrate", wait=120, pid=pid, to="n2")["result"]["pause_ms"])
+        clients.ask("longest")
+        found[CONNECTED] = _pause(lab, server, int(pid))
         found[AWAY] = clients.ask("question")
         found[LONGER] = found[AWAY] - found[HOME]
         found[STALL] = clients.ask("longest")  # of questions that are answered: one may have waited for the end of the move
         return found | {TO: clients.ask(f"to {mib}"), FROM: clients.ask(f"from {mib}")}
+
+
+def _pause(lab: labs.Lab, server: _Program, pid: int) -> float:
+    """Move it to n2; the milliseconds for which it did not run, as it has noticed itself."""
+    server.ask("longest")
+    with Client(ready.tree(lab, lab.node("n1")) / ready.CONTROL) as control:
+        control.call("migrate", wait=120, pid=pid, to="n2")
+    return server.ask("longest")
 
 
 class _Program:
@@ -116,17 +126,25 @@ def _tell(number: float) -> None:
 
 
 def _serve() -> None:
-    """Tell pid and port; then answer, take and give until the input ends."""
+    """Tell pid and port; then answer, take and give until the input ends.  For each line there, tell the longest time without a turn."""
     listener = socket.create_server(("", 0), backlog=2 * CONNECTIONS)
     _tell(os.getpid())
     _tell(listener.getsockname()[1])
     with selectors.DefaultSelector() as ready:
         for f in (sys.stdin, listener):
             ready.register(f, selectors.EVENT_READ)
+        longest, last = 0.0, time.time()
         while True:
-            for key, _ in ready.select():
+            found = ready.select(_TURN_S)
+            now = time.time()
+            longest, last = max(longest, now - last), now
+            for key, _ in found:
                 if key.fileobj is sys.stdin:
-                    return
+                    if not os.read(0, _PIECE):
+                        return
+                    _tell(longest * 1e3)
+                    longest = 0.0
+                    continue
                 if key.fileobj is listener:
                     ready.register(listener.accept()[0], selectors.EVENT_READ)
                     continue

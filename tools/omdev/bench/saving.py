@@ -19,6 +19,7 @@ from omtools.moslab import lab as labs
 from omtools.moslab import power, ready
 
 from mig.errors import MigError
+from mig.memory.ladder import WORTH_HIDING
 from omdev.bench.lab import Guest
 
 Seen = dict[str, list[float]]
@@ -54,7 +55,7 @@ def times(lab: labs.Lab, program: Path, mib: int, runs: int) -> Seen:
 def _run(lab: labs.Lab, program: Path, mib: int, number: int) -> dict[str, float]:
     with Guest(lab, program, mib) as guest, Client(ready.tree(lab, lab.node("n1")) / ready.CONTROL) as client:
         found = {MINUTE: 60.0, MOVE: guest.move("", "n2", number).said}
-        if mib >= 8:  # else all of it was in the images
+        if mib << 20 >= WORTH_HIDING:  # else all of it was in the images
             guest.wait_for_all(time.time() - 60)
         saved = []
 
