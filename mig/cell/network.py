@@ -49,9 +49,8 @@ class CellNetwork:
         """Packets go by this channel once :meth:`go` says so.  Blocking, for a moment."""
         with channel:
             self._tunnel = links.carry_tun(channel, self._device)
-        self._inside = Inside(self._pid)
-        if self._lent is not None:
-            self._inside.keep(self._lent)
+        assert self._lent is not None
+        self._inside = Inside(self._pid, self._lent)
 
     def go(self) -> None:
         """What the guest's sockets have to say has waited in the device."""

@@ -70,7 +70,9 @@ class HomesNetwork(Mapped):
     """First and last of those from which the guest connects."""
     kept: list[str] = field(default_factory=list)
     """Ports that home keeps for it, so that nobody but itself is there: ``tcp 8080`` at each of home's IPv4 addresses, ``tcp
-    127.0.0.1:8080`` at one."""
+    127.0.0.1:8080`` or ``tcp ::1:8080`` at one."""
+    loopback6: bool = False
+    """Whether home has ``::1``, and lends it."""
 
 
 @dataclass(frozen=True, kw_only=True)

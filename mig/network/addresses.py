@@ -77,6 +77,7 @@ def of_home(ports: tuple[int, int], kept: list[str]) -> HomesNetwork:
         routes=[(prefix, source) for prefix, source, _ in routes],
         ports=ports,
         kept=kept,
+        loopback6=_source(socket.AF_INET6, "::1/128") == "::1",
     )
 
 

@@ -1,4 +1,4 @@
-"""The network inside a cell: one device with home's addresses, and everything that is sent goes home, even to 127.0.0.1.
+"""The network inside a cell: one device with home's addresses, and everything that is sent goes home, even to 127.0.0.1 and ::1.
 
 So a guest finds home's local services, and itself, by way of home.  Only what arrives from there is delivered here.
 """
@@ -17,6 +17,7 @@ from pathlib import Path
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.moving import HomesNetwork
+from mig.network import loopback6
 from mig.network.nft import Table
 from mig.network.rules import CRIU
 
@@ -168,8 +169,14 @@ def _settings(home: HomesNetwork, device: str) -> None:
             path.write_text(str(value))
 
 
-def _v6(home: HomesNetwork) -> list[str]:
-    return [a for a in home.addresses if ":" in a]
+def _v6(home: HomesNetwork) -> bool:
+    return has_loopback6(home) or any(":" in a for a in home.addresses)
+
+
+def has_loopback6(home: HomesNetwork) -> bool:
+    """Whether ``::1`` is home's in a cell whose network is the present one: both have to have that address."""
+    off = Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6")
+    return home.loopback6 and off.exists() and not int(off.read_text())
 
 
 def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
@@ -179,6 +186,10 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     for a in home.addresses:
         yield _NEW_ADDRESS, REQUEST | ACK | CREATE, _address(_parsed(a), device)
     yield from _routes(home, device)
+    if has_loopback6(home):
+        yield from loopback6.routes(device)
+        yield _rule(socket.AF_INET6, 1, loopback6.IN, attribute(3, name.encode() + b"\0"))
+        yield _rule(socket.AF_INET6, 2, loopback6.OUT)
     for family in (socket.AF_INET, *([socket.AF_INET6] if _v6(home) else [])):
         yield _rule(family, 1, _LOCAL, attribute(3, name.encode() + b"\0"))
         yield _rule(family, 1, _LOCAL, attribute(10, struct.pack("=I", CRIU)))

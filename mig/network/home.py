@@ -392,5 +392,5 @@ class HomeNetwork:
         there = bool(bound) and self._epoch > 0 and self._kept.take(question.protocol, (bound, question.local[1]), listens=True)
         if there:
             self._tell_ports()
-        for packet in packets:
-            self._wires.ask.judge(packet, REPEAT if there else ACCEPT)
+        for packet in packets:  # one that no kept socket gets would be asked about for ever
+            self._wires.ask.judge(packet, REPEAT if there and self._kept.gets(question) else ACCEPT)

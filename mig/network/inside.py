@@ -8,7 +8,8 @@ import struct
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute
 from mig.messages.moving import HomesNetwork
-from mig.network import nft
+from mig.network import loopback6, nft
+from mig.network.cell import has_loopback6
 
 _TCP, _UDP = b"\x06", b"\x11"
 _PROTOCOLS = {"tcp": _TCP, "udp": _UDP}
@@ -17,13 +18,14 @@ _FIRST = -400
 _NEW_RULE, _DEL_RULE = 32, 33
 _LOCAL_TABLE, _BEFORE_HOME = 255, 1
 _TO, _FROM, _PRIORITY, _PROTOCOL, _FROM_PORTS, _TO_PORTS = 1, 2, 6, 22, 23, 24
-_MOST = 64
+_MOST = 128
 """Ports of its own for which there is a shorter way."""
 
 
 def _short_way(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
     """What need not go by way of home: packets to this address, or from it; any where there is none."""
-    head = struct.pack("=8BI", socket.AF_INET, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, 1, 0)
+    family = socket.AF_INET6 if loopback6.ADDRESS in (to, source) else socket.AF_INET
+    head = struct.pack("=8BI", family, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, 1, 0)
     ends = [attribute(kind, address) for kind, address in ((_TO, to), (_FROM, source)) if address]
     fixed = attribute(_PRIORITY, struct.pack("=I", _BEFORE_HOME)) + attribute(_PROTOCOL, protocol)
     return _NEW_RULE, REQUEST | ACK | CREATE | EXCLUSIVE, head + b"".join([*ends, fixed, *about])
@@ -39,7 +41,7 @@ def to_itself(kept: str, own: tuple[int, int]) -> list[Message]:
     if protocol not in _PROTOCOLS or not port.isdigit() or int(port) >= 1 << 16:
         return []
     try:
-        there = socket.inet_aton(address) if address else b""
+        there = loopback6.ADDRESS if address == "::1" else socket.inet_aton(address) if address else b""
     except OSError:
         return []
     number = struct.pack("=HH", int(port), int(port))
@@ -52,15 +54,19 @@ def to_itself(kept: str, own: tuple[int, int]) -> list[Message]:
 class Inside:
     """Of the running cell in whose network process ``pid`` is.  Raises ``OSError``."""
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, home: HomesNetwork) -> None:
         self._own: set[str] = set()
         with netlink.within(pid):
             self._table, self._link = nft.Table("mig-cell"), Netlink(ROUTE)
+            self._loopback6 = has_loopback6(home)
+            device = socket.if_nameindex()[-1][1]
         t = self._table
         deaf = t.rule("into", nft.meta(nft.L4PROTO), nft.among("deaf"), nft.verdict(nft.DROP))
         dumb = t.rule("out", nft.meta(nft.L4PROTO), nft.among("deaf"), nft.verdict(nft.DROP))
         chains = t.chain("into", nft.INPUT, _FIRST), t.chain("out", nft.OUTPUT, _FIRST)
-        t.make([t.table(), t.set("deaf", 1, (1,), (12,)), *chains, deaf, dumb])
+        let_in = loopback6.let_in(t, device) if self._loopback6 else []
+        t.make([t.table(), t.set("deaf", 1, (1,), (12,)), *chains, deaf, dumb, *let_in])
+        self.keep(home)
 
     def deafen(self, on: bool) -> None:
         """Whether its sockets hear and say nothing: what CRIU sees of them is how they go on elsewhere, and what is lost is sent again.
@@ -71,7 +77,7 @@ class Inside:
 
     def keep(self, home: HomesNetwork) -> None:
         """Home keeps these ports for the guest now."""
-        wanted = set(sorted(home.kept)[:_MOST])
+        wanted = set(sorted(k for k in home.kept if self._loopback6 or "::" not in k)[:_MOST])
         for name in wanted ^ self._own:
             for kind, flags, rule in to_itself(name, home.ports):
                 self._link.change([(_DEL_RULE, REQUEST | ACK, rule) if name in self._own else (kind, flags, rule)], "the network of a cell")

@@ -25,7 +25,7 @@ TRANSPARENT, SOCKET_MARK = 0, 1
 NETWORK, TRANSPORT = 1, 2
 EQ, NE, LTE, GTE = 0, 1, 3, 5
 ACCEPT, DROP, GOTO = 1, 0, -4 & 0xFFFFFFFF
-INPUT, OUTPUT = 1, 3
+PREROUTING, INPUT, OUTPUT, INGRESS = 0, 1, 3, 5
 _MAP, _FORGETS, _BY_RULES, _VERDICTS = 0x8, 0x10, 0x20, 0xFFFFFF00
 _MOST_ELEMENTS = 500
 """In one message, whose attributes count their bytes in 16 bits."""
@@ -42,6 +42,12 @@ def _value(kind: int, data: bytes) -> bytes:
 def payload(base: int, offset: int, size: int, register: int = R) -> bytes:
     """``@th,…`` or ``@nh,…``: bytes of a header."""
     return _expression("payload", number(1, register), number(2, base), number(3, offset), number(4, size))
+
+
+def write(base: int, offset: int, data: bytes) -> bytes:
+    """``@nh,… set data``; checksums stay as they are."""
+    load = _expression("immediate", number(1, R), _value(2, data))
+    return load + _expression("payload", number(5, R), number(2, base), number(3, offset), number(4, len(data)))
 
 
 def meta(key: int, register: int = R) -> bytes:
@@ -137,11 +143,11 @@ class Table:
         """The table itself."""
         return self._message(_NEW_TABLE, number(2, _OWNER))
 
-    def chain(self, name: str, hook: int | None = None, priority: int = 0) -> Message:
-        """A chain, where packets come by if there is a ``hook``."""
+    def chain(self, name: str, hook: int | None = None, priority: int = 0, device: str = "") -> Message:
+        """A chain, where packets come by if there is a ``hook``; that for ingress is one of a ``device``."""
         if hook is None:
             return self._message(_NEW_CHAIN, text(3, name))
-        where = attribute(4 | NESTED, number(1, hook), number(2, priority & 0xFFFFFFFF))
+        where = attribute(4 | NESTED, number(1, hook), number(2, priority & 0xFFFFFFFF), text(3, device) if device else b"")
         return self._message(_NEW_CHAIN, text(3, name), text(7, "filter"), number(5, ACCEPT), where)
 
     def set(

@@ -87,13 +87,20 @@ class Kept:
         try:
             if tcp:
                 s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            s.bind(place.address)
+            _bind(s, place.address)
             if tcp and place.listens:
                 s.listen(1)
         except OSError:
             s.close()
             raise
         self._keep(place, s)
+
+    def gets(self, question: Question) -> bool:
+        """Whether a packet to there finds one of these sockets."""
+        protocol, (address, port) = question
+        anywhere = "::" if ":" in address else "0.0.0.0"
+        here = [(p, s) for p, s in self._all.items() if (p.protocol, p.address[1]) == (protocol, port)]
+        return any(a in (address, anywhere) for p, s in here for a in _addresses(p, s))
 
     def ports(self, protocol: str) -> set[int]:
         """At which the guest takes connections or datagrams."""
@@ -112,7 +119,7 @@ class Kept:
 
         Somebody else may have the same port at another address, or of IPv6, or share it with the guest.
         """
-        return sorted({where for p, s in self._all.items() if (p.listens or p.protocol == "udp") and (where := _alone(p, s))})
+        return sorted({where for p, s in self._all.items() if (p.listens or p.protocol == "udp") for where in _alone(p, s)})
 
     def free(self) -> list[Place]:
         """Let go of all; returns those where somebody may want to reach the guest."""
@@ -145,12 +152,27 @@ class Kept:
         self._freed = []
 
 
-def _alone(place: Place, s: socket.socket) -> str:
-    """ "" where others can be, or a packet of IPv4 does not come."""
-    protocol, (address, port), _ = place
+def _bind(s: socket.socket, address: Local) -> None:
+    try:
+        s.bind(address)
+    except OSError:
+        if address[0] != "::":
+            raise
+        s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # many servers have a socket of each family
+        s.bind(address)
+
+
+def _addresses(place: Place, s: socket.socket) -> list[str]:
+    """To which it is bound, in each family."""
+    both = place.address[0] == "::" and not s.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+    return ["0.0.0.0", "::"] if both else [place.address[0]]
+
+
+def _alone(place: Place, s: socket.socket) -> list[str]:
+    """Nothing where others can be; of IPv6 only the loopback address."""
+    protocol, (_, port), _ = place
     shared = s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) or (
         protocol == "udp" and s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
     )
-    if shared or (":" in address and (address != "::" or s.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))):
-        return ""
-    return f"{protocol} {port}" if address in ("0.0.0.0", "::") else f"{protocol} {address}:{port}"
+    named = {"0.0.0.0": "", "::": "::1:", "::1": "::1:"}
+    return [] if shared else [f"{protocol} {named.get(a, a + ':')}{port}" for a in _addresses(place, s) if a in named or ":" not in a]

@@ -196,7 +196,8 @@ def in_use(pid: int, *protocols: str) -> bool:
 def who_has(pid: int, protocol: str, local: tuple[str, int]) -> str:
     """The address to which somebody in the network namespace of ``pid`` has bound this port, if he can be reached there; "" for nobody."""
     found = _listening(pid) if protocol == "tcp" else _datagrams(pid)
-    able = [address for address, port in found if port == local[1] and address in (local[0], "0.0.0.0", "::")]
+    anywhere = ("::",) if ":" in local[0] else ("0.0.0.0", "::")
+    able = [address for address, port in found if port == local[1] and address in (local[0], *anywhere)]
     return min(able, key=lambda a: (a != local[0], ":" in a), default="")
 
 

@@ -32,7 +32,7 @@ def ping(address):
         return s.recv(99)[:1] == b'\\0'
 def say_back(port, address=''):
     import threading
-    s = socket.create_server((address, port))
+    s = socket.create_server((address, port), family=socket.AF_INET6 if ':' in address else socket.AF_INET)
     def serve():
         while True:
             c, who = s.accept()
@@ -128,6 +128,31 @@ def test_ipv6_too(lab: Any, outsider: Outsider) -> None:
         clients.end()
     finally:
         lab.run("n1", f"ip addr del {home}/64 dev eth0", check=True)
+
+
+def test_home_s_ipv6_loopback_is_the_guest_s(lab: Any, guest: Servant, at_home: Servant) -> None:
+    service, old, only4, only6, both, closed = (next(_ports) for _ in range(6))
+    at_home.do(f"say_back({service}, '::1'); s = socket.create_server(('::1', {old}), family=socket.AF_INET6)")
+    at_home.do(f"d = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); d.bind(('::1', {service}))")
+    guest.do(f"c = socket.create_connection(('::1', {old})); say_back({only6}, '::'); data = os.urandom(1 << 20)")
+    at_home.do("c = s.accept()[0]")
+    for to in ("n2", "n3", "home"):
+        migrate(lab, guest.pid, to)
+        assert guest.ask(f"hear('::1', {service})") == "::1"
+        at_home.begin("c.sendall(c.recv(1 << 20, socket.MSG_WAITALL)), d.sendto(*d.recvfrom(9000))")
+        assert guest.ask("c.sendall(data) or c.recv(1 << 20, socket.MSG_WAITALL) == data")
+        guest.do(f"u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.sendto(data[:999], ('::1', {service}))")
+        assert guest.ask("u.recv(9000) == data[:999]")
+        at_home.answer()
+        if to == "n2":
+            guest.do(f"say_back({only4}); say_back({both}); say_back({both}, '::')")
+            guest.do("l = socket.create_server(('::1', 0), family=socket.AF_INET6)")
+            guest.do("a = socket.create_connection(l.getsockname()[:2]); b = l.accept()[0]")
+        assert guest.ask("a.send(b'itself'), b.recv(9)") == (6, b"itself")
+        for who in (at_home, guest):
+            assert who.ask(f"hear('127.0.0.1', {both}), hear('::1', {both}), hear('::1', {only6})") == ("127.0.0.1", "::1", "::1")
+            for nobody in (("::1", closed), ("::1", only4), ("127.0.0.1", only6)):
+                assert who.ask(f"trying(lambda: hear{nobody})") == "ConnectionRefusedError"
 
 
 READ_SLOWLY = """
