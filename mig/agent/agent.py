@@ -40,6 +40,7 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.migration.source import Changed
 from mig.model import GuestState, MoveResult, NodeInfo, ProcessFacts
+from mig.network import taken
 from mig.network.home import HomeNetwork
 from mig.network.ports import Question
 from mig.tasks import Tasks
@@ -295,6 +296,7 @@ class Agent:
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, saves=self.survival.checkpoints.wanted or None,
             network=self.belongings.network.offer() if kind == "remote" else None,
+            taken=self.belongings.network.in_use() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None,
         ).to_map()  # fmt: skip
 
@@ -425,6 +427,8 @@ class Agent:
             case home.Running() as runs:
                 self._arrive(k.epoch, runs.proxied)
                 self.together.arrived(runs.answers, runs.offers)
+                if runs.offers:
+                    self.tasks.spawn(taken.follow(self.belongings.network.in_use, self._tell_keeper, lambda: self.present()[1] is k))
                 await self.survival.arrived(bool(runs.saves))
             case home.Mark(number=number):
                 self.tasks.spawn(self.survival.checkpoints.mark(k, number))

@@ -89,16 +89,19 @@ class DeputyLink:
         """The guest holds this descriptor no more."""
         self._send(link.close_packet(fd))
 
-    async def reach(self, file: int, kind: int) -> socket.socket:
-        """A unix socket of type ``kind``, connected by the deputy to the one that ``file`` (``O_PATH``) names: whoever answers there sees
-        the process that the guest is at home.  Raises ``OSError`` (``BlockingIOError`` when too many wait there already), and
+    async def reach(self, to: int | bytes, kind: int) -> socket.socket:
+        """A unix socket of type ``kind``, connected by the deputy to a file (``O_PATH``) or an abstract name: whoever answers there
+        sees the process that the guest is at home.  Raises ``OSError`` (``BlockingIOError`` when too many wait there already), and
         ``TimeoutError``."""
         number = next(self._numbers)
         answer: asyncio.Future[socket.socket] = self._loop.create_future()
         self._reached[number] = answer
         try:
-            self._send(link.connect_packet(kind, number))
-            socket.send_fds(self._sock, [b"U"], [file])
+            if isinstance(to, bytes):
+                self._sock.send(link.abstract_packet(kind, number, to))
+            else:
+                self._send(link.connect_packet(kind, number))
+                socket.send_fds(self._sock, [b"U"], [to])
             return await asyncio.wait_for(answer, patience.DEPUTY_REACHES())
         finally:
             del self._reached[number]

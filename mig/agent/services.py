@@ -2,7 +2,7 @@
 
 The file server finds out to which sockets the guest may connect (:mod:`mig.homefs.offered`), the keeper has one of its own in the place of
 each (:mod:`mig.cell.services`).  A connection of the guest is made anew here, by the deputy: so the service sees the process number, user
-and groups that the guest has at home.
+and groups that the guest has at home.  Abstract names have no file: :mod:`mig.network.taken`.
 """
 
 from __future__ import annotations
@@ -39,26 +39,18 @@ class Services:
 
     def serve(self, files: FileServer, connection: socket.socket, hello: Hello) -> None:
         """A keeper brings a connection of the guest."""
-        if hello.number is None or hello.type is None or hello.uid is None:
+        which = hello.name if hello.name and hello.name[0] == 0 else hello.number
+        if which is None or hello.type is None or hello.uid is None:
             connection.close()
             return
-        self._tasks.spawn(self._serve(files, connection, hello.number, hello.type, hello.uid))
+        self._tasks.spawn(self._serve(files, connection, which, hello.type, hello.uid))
 
-    async def _serve(self, files: FileServer, connection: socket.socket, number: int, kind: int, uid: int) -> None:
-        what = f"unix socket {number}"
+    async def _serve(self, files: FileServer, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
         try:
-            fd = (await files.ask(Service(number=number), ServiceFile)).fd
-            if fd < 0:
-                raise OSError("it is gone")
-            file = libc.pidfd_getfd(files.proc.pid, fd)
-            try:
-                what = os.readlink(f"/proc/self/fd/{file}")
-                self._check(uid)
-                service = await self._reach(file, kind)
-            finally:
-                os.close(file)
+            self._check(uid)
+            service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
         except (OSError, EOFError, TimeoutError) as e:
-            log.warning("%s cannot be reached for the guest: %s", what, e or type(e).__name__)
+            log.warning("unix socket %r cannot be reached for the guest: %s", which, e or type(e).__name__)
             connection.close()
             return
         made, end = self._externals.adopt(service)
@@ -76,10 +68,23 @@ class Services:
         if deputy.seccomp:
             raise PermissionError("what stands for the guest at home has its seccomp filter")
 
-    async def _reach(self, file: int, kind: int) -> socket.socket:
+    async def _reach_file(self, files: FileServer, number: int, kind: int) -> socket.socket:
+        fd = (await files.ask(Service(number=number), ServiceFile)).fd
+        if fd < 0:
+            raise OSError("it is gone")
+        file = libc.pidfd_getfd(files.proc.pid, fd)
+        try:
+            return await self._reach(file, kind)
+        except OSError as e:
+            e.filename = os.readlink(f"/proc/self/fd/{file}")
+            raise
+        finally:
+            os.close(file)
+
+    async def _reach(self, to: int | bytes, kind: int) -> socket.socket:
         while True:
             try:
-                return await self._stand_in.reach(file, kind)
+                return await self._stand_in.reach(to, kind)
             except BlockingIOError:
                 await asyncio.sleep(_AGAIN_S)
 

@@ -36,6 +36,7 @@ class StandIn:
     def __init__(self, pid: int, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None]) -> None:
         self.pid, self.on_signal, self.on_death = pid, on_signal, on_death
         self.holder = 0
+        self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
         self._members: holding.Members | None = None  # of the tree that left home, while their memory is served
@@ -65,6 +66,7 @@ class StandIn:
                 log.error("no deputy could be made of %d, the frozen original stays in its place: %s", self.pid, e)
                 self._frozen = source.group
         finally:
+            self._in_place.set()
             for fd in served:
                 os.close(fd)
 
@@ -94,11 +96,12 @@ class StandIn:
         await holding.let_go(self.holder, self._deputy)
         self.holder = 0
 
-    async def reach(self, file: int, kind: int) -> socket.socket:
-        """See :meth:`DeputyLink.reach`."""
+    async def reach(self, to: int | bytes, kind: int) -> socket.socket:
+        """See :meth:`DeputyLink.reach`.  The guest runs, and may connect, before its deputy is made."""
+        await self._in_place.wait()
         if self._deputy is None:
             raise ProcessLookupError("nothing stands for the guest at home")
-        return await self._deputy.reach(file, kind)
+        return await self._deputy.reach(to, kind)
 
     def stopped(self) -> bool:
         """Whether the deputy stands stopped."""

@@ -7,7 +7,7 @@ import logging
 import os
 import socket
 import time
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from mig import patience, wire
 from mig.criu.opened import opened, sockets
@@ -25,7 +25,7 @@ _LOOKS, _MOST_LOOKS, _QUICK_NS = 5, 30, 2_000_000
 """Questions about home's clocks: at least, at most, and the nanoseconds for an answer that is exact enough."""
 
 
-async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: int) -> socket.socket:
+async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
     """A connection to the agent that ``request`` (a prepare message) names; ``kind``, ``about``: see :class:`mig.messages.home.Hello`."""
     s = await links.connect(home.id, *request.agent, lasting=True)
     await wire.asend(s, **Hello(token=request.token, epoch=request.epoch, kind=kind, mid=request.mid, **about).to_map())

@@ -144,6 +144,8 @@ class Keeper(KeeperBase):
         self._network = CellNetwork(device, self.house.cell.init_pid, lent, connect, join)
         if namespace is not None:
             namespace.close()
+        if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
+            self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
         if self._to_network is not None:
             self._network.carry(self._to_network)
 
@@ -435,6 +437,8 @@ class Keeper(KeeperBase):
                         self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
                     case home.Network(network=lent):
                         self.network.change(lent)
+                    case home.InUse(taken=taken):
+                        self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
                     case home.AskBound(protocol=protocol, local=local):
                         address = sockets.who_has(self.guest.pid, protocol, local)
                         await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))

@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from mig import patience
+from mig.cell.taken import Placeholders
 from mig.messages.moving import HomesNetwork
 from mig.network import cell, sockets
 from mig.network.inside import Inside
@@ -31,6 +32,7 @@ class CellNetwork:
         join: Callable[[], Awaitable[object]],
     ) -> None:  # fmt: skip
         self._device, self._pid, self._lent, self._connect, self._join = device, pid, lent, connect, join
+        self.placeholders = Placeholders(pid if device >= 0 else 0)
         self._tunnel = 0
         self._inside: Inside | None = None
         self._joining = asyncio.Lock()
@@ -111,6 +113,7 @@ class CellNetwork:
 
     def close(self) -> None:
         """Idempotent."""
+        self.placeholders.close()
         if self._inside is not None:
             self._inside.close()
             self._inside = None

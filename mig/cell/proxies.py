@@ -133,6 +133,11 @@ class Proxies:
         live = self._live[e.id] = self._socket(e.id, end, connection, b"", guest)
         live.start()
 
+    def hang_up(self, number: int) -> None:
+        """The service of this external is gone."""
+        if isinstance(live := self._live.get(number), CellSocket):
+            live.hang_up()
+
     def keys(self) -> dict[str, int]:
         """The pipes, sockets and terminals of the guest as /proc names them in the cell, with their ids."""
         return {k: i for i, k in self._keys.items() if k}

@@ -1,4 +1,5 @@
-"""On the guest's host, in the place of each unix socket of a service at home: a socket of ours (:mod:`mig.homefs.offered`).
+"""On the guest's host, in the place of each unix socket of a service at home: a socket of ours (:mod:`mig.homefs.offered`; for
+abstract names :mod:`mig.cell.taken`).
 
 A connection that the guest makes to it becomes one of the externals, which go where the guest goes.
 """
@@ -19,17 +20,22 @@ from mig import wire
 from mig.cell.guest import Guest
 from mig.cell.mounts import TOOLBOX
 from mig.cell.proxies import Proxies
+from mig.cell.taken import Name, Placeholders, let_reach, names_of
 from mig.channels.sockets import CREDENTIALS
 from mig.inspect.sockets import UnixDiag
 from mig.kernel import libc, netlink, procfs
 from mig.messages.home import Answer, Offer, Reached
 from mig.messages.message import Message
+from mig.messages.moving import Taken
 from mig.model import External
 from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
-_BACKLOG = 4096
+_AGAIN_S = 1.0
+"""Seconds until a name or port of home's that the guest has is tried again."""
+Which = int | Name
+"""A service: the number under which its file was offered, or its abstract name."""
 Connect = Callable[..., Awaitable[socket.socket]]
 """A connection to the home agent that begins with these words."""
 
@@ -39,8 +45,11 @@ class Services:
 
     def __init__(self, root: str, connect: Connect, proxies: Proxies, guest: Guest) -> None:
         self._root, self._connect, self._proxies, self._guest = root, connect, proxies, guest
-        self._open: dict[int, tuple[socket.socket, asyncio.Future[Any]]] = {}
-        self._datagrams: dict[int, int] = {}  # by the inode of our socket: the number of its name
+        self._open: dict[Which, tuple[socket.socket, asyncio.Future[Any]]] = {}
+        self._datagrams: dict[int, Which] = {}  # by the inode of our socket
+        self._named: dict[Name, asyncio.Future[int | None]] = {}  # who serves it; of datagrams: to the id of their external
+        self._taken = Taken()
+        self._following = asyncio.Lock()
         self.making = 0
         """Connections that the guest has and that are not externals yet."""
         self._tasks = Tasks()
@@ -65,15 +74,38 @@ class Services:
             s = socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK)
         try:
             await _beside(lambda: self._bind_there(s, number))
-            if kind == socket.SOCK_DGRAM:
-                s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-                self._datagrams[os.fstat(s.fileno()).st_ino] = number
-            else:
-                s.listen(_BACKLOG)
+            let_reach(s)
         except OSError:
             s.close()
             raise
-        self._open[number] = s, self._tasks.spawn(self._pass_on(s, number) if kind == socket.SOCK_DGRAM else self._accept(s, number))
+        self._open[number] = s, self._serve(s, number)
+
+    async def follow(self, placeholders: Placeholders, taken: Taken) -> None:
+        """Have sockets in the place of these, and serve those to which the guest can connect."""
+        self._taken = taken
+        with contextlib.suppress(FileNotFoundError):  # the cell has ended
+            while self._taken is taken and not await self._have(placeholders, taken):
+                await asyncio.sleep(_AGAIN_S)
+
+    async def _have(self, placeholders: Placeholders, taken: Taken) -> bool:
+        async with self._following:
+            for name in self._named.keys() - names_of(taken):
+                serving = self._named.pop(name)
+                serving.cancel()
+                await asyncio.wait([serving])  # the loop has to forget the descriptor before another socket gets its number
+                if not serving.cancelled() and not serving.exception() and (made := serving.result()):
+                    self._proxies.hang_up(made)
+            whole = placeholders.have(taken)
+            for name, s in placeholders.names.items():
+                if name.answers and name not in self._named:
+                    self._named[name] = self._serve(s, name)
+            return whole
+
+    def _serve(self, s: socket.socket, which: Which) -> asyncio.Future[Any]:
+        if s.type != socket.SOCK_DGRAM:
+            return self._tasks.spawn(self._accept(s, which))
+        self._datagrams[os.fstat(s.fileno()).st_ino] = which
+        return self._tasks.spawn(self._pass_on(s, which))
 
     def _bind_there(self, s: socket.socket, number: int) -> None:
         """In a thread with a working directory of its own: the path may be longer than a socket's name."""
@@ -81,38 +113,38 @@ class Services:
         os.chdir(self._root + TOOLBOX)
         s.bind(str(number))
 
-    async def _accept(self, listener: socket.socket, number: int) -> None:
+    async def _accept(self, listener: socket.socket, which: Which) -> None:
         while True:
             await _readable(listener)
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 s, _ = listener.accept()
-                self._tasks.spawn(self._connected(s, number))
+                self._tasks.spawn(self._connected(s, which))
 
-    async def _connected(self, s: socket.socket, number: int) -> None:
+    async def _connected(self, s: socket.socket, which: Which) -> None:
         """The guest has connected to a service."""
         self.making += 1
         try:
             _, uid, _ = CREDENTIALS.unpack(s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
             with contextlib.closing(UnixDiag(self._guest.pid)) as diag:  # in whose network the connection was made
                 _, guests = diag.ask(os.fstat(s.fileno()).st_ino)
-            await self._adopt(s, number, uid, f"socket:[{guests}]")
+            await self._adopt(s, which, uid, f"socket:[{guests}]")
         finally:
             self.making -= 1
 
-    async def _pass_on(self, s: socket.socket, number: int) -> None:
-        """The guest's datagrams, all of them as those of who sends the first."""
+    async def _pass_on(self, s: socket.socket, which: Which) -> int | None:
+        """The guest's datagrams, all of them as those of who sends the first; returns as :meth:`_adopt`."""
         await _readable(s)
         _, ancillary, _, _ = s.recvmsg(1, socket.CMSG_SPACE(CREDENTIALS.size), socket.MSG_PEEK)
         s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 0)
-        self._open.pop(number, None)  # it ends with the service
-        await self._adopt(s, number, CREDENTIALS.unpack(ancillary[0][2])[1], "")
+        self._open.pop(which, None)  # it ends with the service
+        return await self._adopt(s, which, CREDENTIALS.unpack(ancillary[0][2])[1], "")
 
     async def claim_datagrams(self) -> None:
         """The guest is about to move on: each of its sockets that sends to one of ours becomes an external of its own."""
         if not self._datagrams:
             return
         known = self._proxies.keys()
-        found: dict[str, tuple[int, int]] = {}
+        found: dict[str, tuple[Which, int]] = {}
         with contextlib.closing(UnixDiag(self._guest.pid)) as diag:
             for pid in self._guest.pids():
                 with contextlib.suppress(ProcessLookupError):
@@ -121,22 +153,24 @@ class Services:
                             _, to = diag.ask(int(d.target[len("socket:[") : -1]))
                             if to in self._datagrams:
                                 found[d.target] = self._datagrams[to], procfs.status(pid).uids[1]
-        for key, (number, uid) in found.items():
-            await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), number, uid, key)
+        for key, (which, uid) in found.items():
+            await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), which, uid, key)
 
-    async def _adopt(self, end: socket.socket, number: int, uid: int, key: str) -> None:
-        """Join ``end`` with the service, as this user; where that fails it is closed."""
+    async def _adopt(self, end: socket.socket, which: Which, uid: int, key: str) -> int | None:
+        """Join ``end`` with the service, as this user; returns the id of that external.  Where that fails it is closed."""
+        named = {"name": which.name} if isinstance(which, Name) else {"number": which}
         connection = None
         try:
-            connection = await self._connect(kind="service", number=number, type=int(end.type), uid=uid)
+            connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid)
             made = Reached.from_map(await wire.arecv(connection)).id
         except (OSError, EOFError, TimeoutError) as e:
-            log.warning("user %d's connection to unix socket %d of home is refused there: %s", uid, number, e or type(e).__name__)
+            log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, which, e or type(e).__name__)
             if connection is not None:
                 connection.close()
             end.close()
-            return
+            return None
         self._proxies.adopt(External(made, "socket", key, "rw", type=int(end.type)), end, connection, self._guest)
+        return made
 
     def close(self) -> None:
         """Offer nothing any more; connections stay."""
@@ -148,11 +182,11 @@ class Services:
 
 async def _readable(s: socket.socket) -> None:
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(s, ready.set)
+    loop.add_reader(fd := s.fileno(), ready.set)
     try:
         await ready.wait()
     finally:
-        loop.remove_reader(s)
+        loop.remove_reader(fd)
 
 
 async def _beside(work: Callable[[], None]) -> None:

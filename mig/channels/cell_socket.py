@@ -57,6 +57,10 @@ class CellSocket:
         """As :meth:`SocketEnd.finish`."""
         await self._end.finish()
 
+    def hang_up(self) -> None:
+        """As :meth:`SocketEnd.hang_up`."""
+        self._end.hang_up()
+
     def close(self) -> None:
         """Close everything; idempotent."""
         self._end.close()

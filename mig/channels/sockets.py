@@ -300,6 +300,10 @@ class SocketEnd:
             self._flushed.append(f)
             await f
 
+    def hang_up(self) -> None:
+        """End the connection here and at the other end."""
+        self._end_all()
+
     def break_off(self) -> None:
         """What the two have said no longer fits together: both find that the connection is over, the other end when it is attached."""
         with contextlib.suppress(OSError):

@@ -9,6 +9,7 @@
  *                       U connected (a = 0, with the socket), or not (a = errno); b as in the order
  *              to us    Z stop by signal a      C close descriptor a      X end as wait status a says      R reap children
  *                       U connect a unix socket of type a to the file that comes with the next packet
+ *                       A the same to the address in data (struct sockaddr_un, as long as the packet)
  * The layout is mirrored in link.py. */
 
 typedef long L;
@@ -100,13 +101,27 @@ static void reap(void)
 }
 
 /* A unix socket, connected by us, so that who answers there sees this process: its number, user and groups. */
-static void connect(int type, L which)
+static void connect(int type, L which, const void *address, L size)
+{
+	static struct packet p;
+	int s = sc(SOCKET, AF_UNIX, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, 0);
+	int error = s < 0 ? s : sc(CONNECT, s, (L)address, size, 0);
+	L part[2] = { (L)&p, 16 }, control[3] = { 20, SOL_SOCKET | (L)SCM_RIGHTS << 32, s }; /* struct cmsghdr with one descriptor */
+	struct message m = { 0, 0, part, 1, control, error ? 0 : sizeof control, 0 };
+
+	p.op = 'U', p.a = -error, p.b = which;
+	sc(SENDMSG, link_fd, (L)&m, MSG_NOSIGNAL, 0);
+	if (s >= 0)
+		sc(CLOSE, s, 0, 0, 0);
+}
+
+static void connect_to_file(int type, L which)
 {
 	static struct packet p;
 	static char address[32] = "\1\0/proc/self/fd/";
 	L part[2] = { (L)&p, sizeof p }, control[3] = { 0, 0, 0 }; /* struct cmsghdr with one descriptor */
 	struct message m = { 0, 0, part, 1, control, sizeof control, 0 };
-	int digits[10], n = 0, end = 16, file, s, error;
+	int digits[10], n = 0, end = 16, file;
 
 	if (sc(RECVMSG, link_fd, (L)&m, MSG_CMSG_CLOEXEC, 0) < 0 || control[0] != 20)
 		return;
@@ -116,16 +131,8 @@ static void connect(int type, L which)
 	while (n)
 		address[end++] = '0' + digits[--n];
 	address[end++] = 0;
-	s = sc(SOCKET, AF_UNIX, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, 0);
-	error = s < 0 ? s : sc(CONNECT, s, (L)address, end, 0);
+	connect(type, which, address, end);
 	sc(CLOSE, file, 0, 0, 0);
-	p.op = 'U', p.a = -error, p.b = which;
-	part[1] = 16;
-	control[0] = 20, control[1] = SOL_SOCKET | (L)SCM_RIGHTS << 32, control[2] = s;
-	m.control_size = error ? 0 : sizeof control;
-	sc(SENDMSG, link_fd, (L)&m, MSG_NOSIGNAL, 0);
-	if (s >= 0)
-		sc(CLOSE, s, 0, 0, 0);
 }
 
 static U number(char **p, int base)
@@ -177,7 +184,8 @@ __attribute__((used)) void deputy(L *sp)
 				say('S', si.signo, si.code, &si);
 		}
 		if (fds[1].revents) {
-			if (sc(READ, link_fd, (L)&order, sizeof order, 0) <= 0)
+			L size = sc(READ, link_fd, (L)&order, sizeof order, 0);
+			if (size <= 0)
 				fds[1].fd = -1; /* cannot be while we hold a copy of the agent's end; then: wait for signals */
 			else if (order.op == 'Z')
 				stop(order.a);
@@ -187,7 +195,9 @@ __attribute__((used)) void deputy(L *sp)
 			} else if (order.op == 'R')
 				reap(); /* the holder of our old memory ends without a signal */
 			else if (order.op == 'U')
-				connect(order.a, order.b);
+				connect_to_file(order.a, order.b);
+			else if (order.op == 'A')
+				connect(order.a, order.b, order.data, size - 16);
 			else if (order.op == 'X')
 				finish(order.a);
 		}

@@ -6,6 +6,7 @@ One packet is one message of a SOCK_SEQPACKET pair: ``u8 op, 3 bytes, i32 a, i64
 from __future__ import annotations
 
 import signal
+import socket
 import struct
 from dataclasses import dataclass
 
@@ -88,6 +89,11 @@ def reap_packet() -> bytes:
 def connect_packet(kind: int, which: int) -> bytes:
     """Connect a unix socket of this type (SOCK_STREAM, …), without waiting; the next packet brings the file that names the other one."""
     return HEAD.pack(b"U", kind, which)
+
+
+def abstract_packet(kind: int, which: int, name: bytes) -> bytes:
+    """As :func:`connect_packet`, to an abstract name, which begins with a zero."""
+    return HEAD.pack(b"A", kind, which) + struct.pack("=H", socket.AF_UNIX) + name
 
 
 def unpack(packet: bytes) -> Hello | Signal | Reached:

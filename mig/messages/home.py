@@ -11,7 +11,7 @@ from typing import Any
 
 from mig.errors import ErrorMap
 from mig.messages.message import Message
-from mig.messages.moving import HomesNetwork
+from mig.messages.moving import HomesNetwork, Taken
 from mig.model import HeldLock, MoveResult, NodeInfo, Rights
 from mig.records import dataclass
 
@@ -45,6 +45,8 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     """Which pipe, terminal or socket; ``TUNNEL``: packets of home's network."""
     number: int | None = None
     """Which service, as ``offer`` has named it."""
+    name: bytes | None = None
+    """Or its abstract name."""
     type: int | None = None
     """The type of its socket."""
     uid: int | None = None
@@ -575,6 +577,13 @@ class Network(Message, op="network", by="the agent"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class InUse(Message, op="in use", by="the agent"):
+    """Programs at home have these names and ports now."""
+
+    taken: Taken
+
+
+@dataclass(frozen=True, kw_only=True)
 class Offer(Message, op="offer", by="the agent", answered=(Answer,)):
     """Have a unix socket in the place of one of home's, for the guest to connect to."""
 
@@ -610,4 +619,4 @@ QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
     AskEnds, AskRefused, AskBusy, Answer,
 )  # fmt: skip
-FROM_AGENT = (Elsewhere, Signal, Kill, MayRun, Foreground, Move, Save, Look, Offer, Mapped, StandStill, AskBound, Network)
+FROM_AGENT = (Elsewhere, Signal, Kill, MayRun, Foreground, Move, Save, Look, Offer, Mapped, StandStill, AskBound, Network, InUse)

@@ -76,6 +76,16 @@ class HomesNetwork(Mapped):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Taken(Mapped):
+    """What programs at home have, and a guest therefore finds in use."""
+
+    names: list[tuple[bytes, int, bool, int]] = field(default_factory=list)
+    """Abstract names of unix sockets, each with its socket's type, whether that takes connections or datagrams, and its inode."""
+    ports: list[tuple[str, int]] = field(default_factory=list)
+    """Addresses and ports at which TCP connections are taken; ``::`` stands for those of IPv6 only."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class HomesPart(Message, op="prepare", by="the home agent"):
     """The part of ``prepare`` that says how the cell reaches home.  A keeper that is the source passes it on as it is."""
 
@@ -108,6 +118,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home's file server decides about all permissions; that of an older version leaves some to the host's kernel."""
     saves: bool | None = None
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
+    taken: Taken | None = None
+    """Names and ports that are in use at home; missing: an older home does not tell."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
 

@@ -20,8 +20,8 @@ from typing import Protocol
 
 from mig import paths
 from mig.kernel.netlink import Message
-from mig.messages.moving import HomesNetwork
-from mig.network import addresses, rules, sockets, wiring
+from mig.messages.moving import HomesNetwork, Taken
+from mig.network import addresses, rules, sockets, taken, wiring
 from mig.network.ports import Kept, Local, Question, about
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
 from mig.network.rules import EACH, FAMILIES, PORTS, Connection, conns, of_connection, of_port
@@ -108,6 +108,10 @@ class HomeNetwork:
             self._changes = addresses.Changes(self._changed)
         self._lent = self._as_it_is()
         return self._lent
+
+    def in_use(self) -> Taken:
+        """Names and ports that others have here."""
+        return taken.now(self._kept.ports("tcp"))
 
     def _as_it_is(self) -> HomesNetwork:
         return addresses.of_home((self._first, self._first + EACH - 1), self._kept.alone())

@@ -275,6 +275,20 @@ def test_a_service_at_home_has_a_port_from_which_the_guest_may_connect(lab: Any,
     assert guest.ask(f"hear('127.0.0.1', {port})") == "127.0.0.1"
 
 
+def test_a_port_that_is_taken_at_home_is_not_free(lab: Any, guest: Servant, at_home: Servant) -> None:
+    own, port = next(_ports), next(_ports)
+    guest.do(f"s = socket.create_server(('', {own})); free = lambda *at: not trying(lambda: socket.create_server(at).close())")
+    migrate(lab, guest.pid, "n2")
+    assert guest.ask(f"free('', {port})")
+    at_home.do(f"s = socket.create_server(('127.0.0.1', {port}))")
+    lab.wait_for(lambda: not guest.ask(f"free('', {port})"), what="it is taken")
+    assert guest.ask(f"free('127.0.0.2', {port})")
+    guest.do("s.close()")
+    at_home.do("s.close()")
+    lab.wait_for(lambda: guest.ask(f"free('', {port})"), what="it is free again")
+    assert guest.ask(f"free('', {own})")
+
+
 def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Servant) -> None:
     tun = lab.path("n2", "/dev/net/tun")
     away = tun.with_name("away")
@@ -342,17 +356,18 @@ time.sleep(1000)
 def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider, guest: Servant, at_home: Servant) -> None:
     """Whatever root does there in the guest's network."""
     taken, free, port = (next(_ports) for _ in range(3))
-    at_home.do(f"say_back({taken}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
+    at_home.do(f"say_back({free}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
     heard = f"{TRY}\ns = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\ns.bind(('', {port}))\nprint(flush=True)\nprint(s.recv(99))"
     listener = outsider.start(["python3", "-S", "-c", heard])
     assert listener.stdout is not None and listener.stdout.readline() == "\n"
     migrate(lab, guest.pid, "n2")
-    assert guest.ask(f"hear('{outsider.home}', {taken})") == outsider.home
+    assert guest.ask(f"hear('{outsider.home}', {free})") == outsider.home
     there = lab.run("n2", "pgrep -u 1000 -f servant.py", check=True).stdout.split()[0]
     argv = ["nsenter", "-t", there, "-n", "python3", "-S", "-c", FORGE, outsider.addr, port, outsider.home, taken, free]
     forger = lab.spawn("n2", [*map(str, argv)], uid=0)
     lab.wait_for(lambda: lab.output("n2", forger), what="all is said")
     assert lab.output("n2", forger) == "said\n"
+    at_home.do(f"say_back({taken})")  # only now, or the keeper would have had the port in the cell
     assert listener.communicate()[0] == f"{f'{outsider.home} {free}'.encode()}\n"
     hear = f"{TRY}\nprint(trying(lambda: hear('{outsider.home}', %d)))"
     assert outsider.run(["python3", "-c", hear % 22]) == "ConnectionRefusedError\n"

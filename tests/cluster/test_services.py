@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 from collections.abc import Iterator
 from typing import Any
@@ -145,3 +146,38 @@ def test_a_connection_goes_where_the_guest_goes(lab: Any, service: Servant, gues
     if answers:
         service.do("c.close()")
         assert guest.ask("(select.select([c], [], [], 120), c.recv(100))[1]") == b""
+
+
+def test_abstract_names_of_home_are_there(lab: Any, service: Servant, guest: Servant) -> None:
+    service.do(r"s = offers('\0early\0'); lock = socket.socket(socket.AF_UNIX); lock.bind('\0lock')")
+    me = guest.ask("os.getpid(), os.geteuid(), os.getegid()")
+    migrate(lab, guest.pid, "n2")
+    guest.do(CONNECT.format(kind="STREAM", name=r"\0early\0"))
+    service.do("c = s.accept()[0]")
+    assert service.ask(WHO) == me
+    assert guest.ask(r"fails('\0lock'), fails('\0early'), fails('\0late')") == (errno.ECONNREFUSED,) * 3
+    with pytest.raises(AssertionError, match="already in use"):
+        guest.do(r"socket.socket(socket.AF_UNIX).bind('\0lock')")
+    guest.do(r"own = socket.socket(socket.AF_UNIX); own.bind('\0own'); own.listen()")
+    service.do(r"too = offers('\0own')")
+    for _ in range(2):  # services come, go, and come again
+        service.do(r"d = offers('\0late', socket.SOCK_DGRAM); late = offers('\0late', socket.SOCK_SEQPACKET)")
+        lab.wait_for(lambda: not guest.ask(r"fails('\0late', socket.SOCK_SEQPACKET) or fails('\0late', socket.SOCK_DGRAM)"), "it is there")
+        guest.do(r"socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b'hello', '\0late')")
+        assert service.ask("late.accept()[0].recv(9), d.recv(9)") == (b"", b"hello")
+        service.do("d.close(); late.close()")
+        lab.wait_for(lambda: guest.ask(r"fails('\0late', socket.SOCK_DGRAM) and fails('\0late', socket.SOCK_SEQPACKET)"), "it is gone")
+    guest.do(r"fails('\0own'); own.accept(); own.close()")
+    for to in ("n3", "home"):
+        service.do("c.send(b'down')")
+        migrate(lab, guest.pid, to)
+        assert guest.ask("c.send(b'up'), c.recv(9)") == (2, b"down")
+        assert service.ask("c.recv(9)") == b"up"
+
+
+def test_a_job_finds_names_and_ports_of_home_from_its_first_moment(lab: Any, service: Servant) -> None:
+    service.do(r"s = offers('\0first'); t = socket.create_server(('', 0))")
+    service.do("threading.Thread(target=lambda: s.accept()[0].send(b'hello'), daemon=True).start()")
+    job = r"import _socket as s; c = s.socket(s.AF_UNIX); c.connect('\0first'); print(c.recv(9)); s.socket().bind(('', %d))"
+    done = lab.run("n1", ["mosrun", "-N", "n2", "python3", "-S", "-c", job % service.ask("t.getsockname()[1]")], uid=1000)
+    assert done.stdout == "b'hello'\n" and "already in use" in done.stderr, done
