@@ -91,6 +91,7 @@ class External(Mapped):
     termios: list[Any] = field(default_factory=list)  # tty: as termios.tcgetattr, control characters as ints or bytes
     winsize: bytes = b""  # tty: struct winsize
     type: int = 0  # socket: SOCK_STREAM, …
+    x11: bool = False  # socket: to an X server, made at home (mig.cell.mounts)
 
 
 MADE_AWAY = 1 << 16
@@ -203,6 +204,7 @@ class ProcessFacts(Mapped):
     externals: list[External] = field(default_factory=list)
     shared_files: list[SharedFile] = field(default_factory=list)
     connected: bool = False  # it has sockets of TCP or UDP
+    loopback6: bool = False  # one of them at ::1
     reasons: list[str] = field(default_factory=list)
     passing: bool = False  # the reasons, or some of them, are those of a moment: looking again may find none
     privileges: list[str] = field(default_factory=list)  # what a host refuses unless it takes root's processes

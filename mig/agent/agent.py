@@ -63,6 +63,7 @@ class Agent:
         self.board = Switchboard(self.token, self._keeper_connected, lambda s, m: self.services.serve(self.belongings.files, s, m))
         self.stand_in = StandIn(pid, self._deputy_signal, self._deputy_died)
         self.externals = Externals(pid, self.stand_in.close_descriptors, self._foreground, lambda *what: self.survival.differs(*what))
+        self.externals.on_refused = lambda why: self.tasks.spawn(self.event("connection", "failed", reason=why))
         self.services = Services(self.stand_in, self.externals)
         self.moving = asyncio.Lock()
         self.together = Together(node, self._tell_keeper, self._move_order, self.moving.locked, lambda: self._order)
@@ -224,7 +225,7 @@ class Agent:
         self.board.hosts[1] = to.id
         for attempt in range(TRIES):
             order.mid = self.board.moves[1] = self.new_move()
-            ours = Home(self.pid, self.node, self.belongings, self.board)
+            ours = Home(self.pid, self.node, self.belongings, self.board, bool(order.wanted.by_hand))
             request = partial(self.homes_part, order.mid, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, self.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self._in_doubt)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.agent.switchboard import Switchboard
+from mig.channels.desktop import FromAfar
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
 from mig.channels.sockets import SocketEnd
@@ -46,6 +47,8 @@ class Externals:
     ) -> None:
         self.pid, self._on_closed, self._on_foreground, self._on_differs = pid, on_closed, on_foreground, on_differs
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
+        self.on_refused: Callable[[str], object] = log.warning
+        """Called with what its user is told when a connection to a service is ended for what was sent on it."""
         self._made = itertools.count(MADE_AWAY)
         self.terminal: HomeTerminal | None = None
         """The controlling terminal among them."""
@@ -95,8 +98,13 @@ class Externals:
             self._ends.pop(number, None)
             self._on_closed(holders)
 
-        s = procfs.status(self.pid)
-        return SocketEnd(service, sender=(self.pid, s.uids[1], s.gids[1]), on_closed=closed, on_lost=_lost)
+        def refused(why: str) -> None:
+            self.on_refused(f"its connection to {name} was ended: {why}; a program that needs this must not leave home (mosrun -h)")
+
+        s, name = procfs.status(self.pid), _name(service)
+        change = FromAfar(name) if not holders and service.type == socket.SOCK_STREAM else bytes  # only a new one is known from its start
+        sender = self.pid, s.uids[1], s.gids[1]
+        return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused)
 
     def adopt(self, service: socket.socket) -> tuple[int, SocketEnd]:
         """The guest has connected to a service, elsewhere: the number of this external, and its end to be attached."""
@@ -232,6 +240,12 @@ def _copy(holders: list[list[int]], key: str = "") -> int:
             return copy
         os.close(copy)  # the number has been used again
     raise OSError(errno.EBADF, f"{key or 'its terminal'} has been closed")
+
+
+def _name(service: socket.socket) -> str:
+    with contextlib.suppress(OSError):  # it has ended
+        return os.fsdecode(service.getpeername()).replace("\0", "@") or "another program"
+    return "another program"
 
 
 def _lost(e: Exception) -> None:

@@ -52,6 +52,7 @@ class Home:
     node: NodeInfo
     belongings: Belongings
     board: Switchboard
+    by_hand: bool = False
 
 
 class HomeSource(SourceBase):
@@ -166,7 +167,7 @@ class HomeSource(SourceBase):
         a = self.home
         for left in reversed(range(_LOOKS)):
             self.seen = _special(procfs.tree(a.pid))
-            facts = gather(a.pid)
+            facts = gather(a.pid, by_hand=a.by_hand)
             if facts.reasons:
                 if facts.passing and left:
                     await asyncio.sleep(random.uniform(0.01, 0.05))
@@ -200,7 +201,7 @@ class HomeSource(SourceBase):
             raise Changed(why)
         known = {e.key for e in self.facts.externals}
         if _special(self.group.procs()) - self.seen - known:
-            again = gather(self.pid, frozen=True, ignore=[os.getpid()])  # we have its shared memory open
+            again = gather(self.pid, frozen=True, ignore=[os.getpid()], by_hand=self.home.by_hand)  # we have its shared memory open
             if again.reasons:
                 raise Changed("it changed while the move was prepared", reasons=again.reasons)
             # a new pipe was made by the tree itself; if nobody else has it, its other end was closed: it travels in the images

@@ -107,7 +107,7 @@ async def look(keeper: Host) -> ProcessFacts:
     of_home = {e.id: e for e in then.externals}
     for e in now.externals:
         if (home := of_home.get(e.id)) is not None:
-            e.shared, e.holders = home.shared, home.holders
+            e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
     return dataclasses.replace(
         now, reasons=[*now.reasons, *orphans], pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
         shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(), **keeper.withheld.whole(now),

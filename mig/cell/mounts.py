@@ -44,6 +44,8 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     if not os.path.ismount(root):
         raise CellError("mounts", f"{root} is not a mount point: home's files are not there")
     libc.mount("proc", root + "/proc", "proc")
+    if any(e.x11 for e in spec.facts.externals):
+        _no_segments(root + "/proc")
     _hide(root + "/proc")
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
     _devices(root + "/dev", root + TOOLBOX)
@@ -92,6 +94,15 @@ def _system_log(dev: str, toolbox: str) -> str:
     os.mkdir(f"{toolbox}/dev")
     libc.mount(dev, f"{toolbox}/dev", None, libc.MS_BIND)
     return f"{TOOLBOX}/dev/log"
+
+
+def _no_segments(proc: str) -> None:
+    """No System V shared memory in this cell, whose guest was offered MIT-SHM by its X server at home.
+
+    It would tell the number of a segment of the cell, and the server would read and write the one that has this number at home.  Toolkits
+    send their pictures by the connection when ``shmget`` fails.
+    """
+    Path(f"{proc}/sys/kernel/shmmni").write_text("0")
 
 
 def _hide(proc: str) -> None:

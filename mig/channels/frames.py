@@ -29,7 +29,7 @@ class Kind(IntEnum):
     ACK = 4  # u32 serial of a STOP, FIN or SYNC
     CREDIT = 5  # u32: the receiver takes so many bytes more
     WANT = 6  # the sender has something: tell me when somebody waits for it
-    BROKEN = 7  # the receiver's side is gone: pipe without reader, terminal hung up
+    BROKEN = 7  # the receiver's side is gone: pipe without reader, terminal hung up; of a socket with a word for why, if we end it
     FIN = 8  # u32 serial: the guest has ended and this was all
     SYNC = 9  # u32 serial: send all that there is now, then ACK
     TERMIOS = 10  # modes of the terminal, see mig.channels.tty_modes; from home with the u32 number of these that it has had

@@ -28,6 +28,12 @@ Sender = tuple[int, int, int]
 CREDENTIALS = struct.Struct("=3i")
 """struct ucred: the same."""
 SCM_CREDENTIALS = 2
+_WHO_SENDS = (socket.SO_PASSCRED, socket.SO_PASSSEC, 76)
+"""Options that a socket may have which was the guest's at home; the last is SO_PASSPIDFD.  What they bring would pass for a descriptor."""
+_REFUSED = {
+    b"descriptor": "an open file (a descriptor) was sent on it, which cannot go to another machine",
+    b"long": f"a message of more than {MESSAGE >> 20} MiB was sent on it",
+}
 _GONE = (errno.EPIPE, errno.ECONNRESET, errno.ECONNREFUSED, errno.ENOTCONN)
 
 
@@ -39,7 +45,8 @@ class SocketEnd:
     """One end; ``end`` is owned from now on.  Its description may be shared with the guest's original: it stays as it is, blocking or not.
 
     ``sender``: as whose words the service gets them (its SO_PASSCRED), if not ours.  ``on_closed()``: the connection is over, and closed
-    here.  ``on_lost(error)``: the link is gone, though the guest did not end.  To be made in the running loop.
+    here.  ``on_lost(error)``: the link is gone, though the guest did not end.  ``on_refused(why)``: either end has ended it for what was
+    sent.  ``change``: makes what our socket's peer gets of each piece.  To be made in the running loop.
     """
 
     def __init__(
@@ -49,13 +56,15 @@ class SocketEnd:
         sender: Sender | None = None,
         on_closed: Callable[[], None] = _nothing,
         on_lost: Callable[[Exception], None] = _nothing,
+        on_refused: Callable[[str], None] = _nothing,
+        change: Callable[[bytes], bytes] = bytes,
     ) -> None:
         self.end, self.closed = end, False
         self.passed = 0
         """Bytes that each has said to the other."""
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
-        self._on_closed, self._on_lost = on_closed, on_lost
+        self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
         self._loop = asyncio.get_running_loop()
         self._link: Link | None = None
         self._allowance = Allowance(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
@@ -80,6 +89,9 @@ class SocketEnd:
         if self.closed:
             self._send(Kind.BROKEN)
             return
+        for option in _WHO_SENDS if self._ancillary else ():  # not earlier: the guest might have stayed
+            with contextlib.suppress(OSError):  # a kernel without it
+                self.end.setsockopt(socket.SOL_SOCKET, option, 0)
         if self._connected and self._hangup is None and not self._hung_up:
             self._hangup = HangupWatch(self.end.fileno(), self._has_hung_up)
         if self._said_all:
@@ -119,13 +131,15 @@ class SocketEnd:
             self._link.send(kind, payload)
 
     def _frame(self, frame: Frame) -> None:
+        if frame.kind is Kind.BROKEN and frame.payload in _REFUSED:
+            self._on_refused(_REFUSED[frame.payload])
         match frame.kind:
             case Kind.PART:
                 self._part += frame.payload
                 if len(self._part) > MESSAGE:
                     raise FrameError(f"a message of more than {MESSAGE >> 20} MiB")
             case Kind.DATA:
-                self._put(bytes(self._part) + frame.payload)
+                self._put(self._change(bytes(self._part) + frame.payload))
                 self._part.clear()
             case Kind.CREDIT:
                 self._credit += frame.number
@@ -163,10 +177,11 @@ class SocketEnd:
                 raise
             data, flags = b"", 0
         if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
-            what = "a descriptor was sent, which cannot go to another machine" if flags & socket.MSG_CTRUNC else "a message is too long"
-            log.warning("a connection between the guest and a service at home is ended: %s", what)
+            why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"
+            log.warning("a connection between the guest and a service at home is ended: %s", _REFUSED[why])
+            self._on_refused(_REFUSED[why])
             self._hung_up = self._said_all = True
-            self._end_all()
+            self._end_all(why)
             return False
         if not data and self._connected:
             self._said_all = True
@@ -190,10 +205,10 @@ class SocketEnd:
         if not self._held:
             self._end_all()
 
-    def _end_all(self) -> None:
+    def _end_all(self, why: bytes = b"") -> None:
         """Our socket's peer is gone: the other end gets all that it has said, and closes too."""
         self._take_all()
-        self._send(Kind.BROKEN)
+        self._send(Kind.BROKEN, why)
         self._close_end()
         self._on_closed()
 

@@ -217,7 +217,7 @@ def _let_ends_go(entries: Iterable[Any]) -> bool:
     sockets = [e.usk for e in entries if e.HasField("usk")]
     stayed = {usk.ino for usk in sockets if usk.uflags & _EXTERN}
     for usk in sockets:
-        if usk.ino in stayed:
+        if usk.ino in stayed or (usk.peer in stayed and usk.type != socket.SOCK_DGRAM and usk.name[:1] == b"\0"):  # so does its name
             usk.name = b""
         elif usk.peer in stayed and usk.type == socket.SOCK_DGRAM:
             usk.uflags |= _CALLBACK  # else CRIU waits for a socket of its own that would fill its queue

@@ -5,11 +5,13 @@ It costs about a millisecond a process, plus one pass over the descriptors of al
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import time
 from collections.abc import Collection
 from pathlib import Path
 
+from mig.channels.desktop import X11
 from mig.cpu import abilities, programs
 from mig.inspect import look, own_sockets, rights, sockets, sysv
 from mig.inspect.against.pipes import pipe_direction
@@ -17,7 +19,7 @@ from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.around import Around, used_in_turns
 from mig.inspect.outer_terminals import count, outer_terminals
 from mig.inspect.reasons import cannot_move
-from mig.inspect.scene import Scene
+from mig.inspect.scene import Scene, Socket
 from mig.kernel import mounts, pidfd, procfs
 from mig.model import MADE_AWAY, External, ProcessFacts, SharedFile
 
@@ -32,7 +34,7 @@ _PAUSE_S = 0.001
 
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
-    asker: int = 0, frozen: bool = False, homes_network: bool = True,
+    asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False,
 ) -> ProcessFacts:  # fmt: skip
     """The facts of ``pid`` and its descendants, with every reason against a move.
 
@@ -45,12 +47,13 @@ def gather(
     ``asker``: pid of whoever asks for the move; it is named if it is in the tree, and what it has open is not.
     ``frozen``: it stands still, so that another look would find the same.
     ``homes_network``: of a guest, whether it has that.
+    ``by_hand``: its user has ordered the move.
 
     Raises ``ProcessLookupError`` when there is no such process.
     """
     for n in range(1 if frozen else _LOOKS):
         time.sleep(n * _PAUSE_S)
-        facts = _look(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network)
+        facts = _look(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand)
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -58,10 +61,11 @@ def gather(
 
 
 def _look(
-    pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool
+    pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool
 ) -> ProcessFacts:
     before = procfs.tree(pid)
     scene, seen = _scene(pid, guest, at_home, known, ignore, asker, homes_network)
+    scene = dataclasses.replace(scene, by_hand=by_hand)
     outer, status = list(seen), list(seen.values())
     externals = _pipes(scene, known)
     externals += _services(scene, known, len(externals))
@@ -99,6 +103,7 @@ def _look(
         terminals=count(scene),
         uses="" if guest or (cpu := abilities.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
+        loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=cannot_move(scene),
         # a child that was born in between passes for a stranger, and one that has not called exec yet has its parent's memory
         passing=any(m.borrows_memory_of for m in scene.members)
@@ -238,13 +243,16 @@ def _pipes(scene: Scene, known: dict[str, int]) -> list[External]:
 def _services(scene: Scene, known: dict[str, int], free_id: int) -> list[External]:
     """Connections by unix socket to services that stay at home."""
     holders: dict[str, list[list[int]]] = {}
-    types: dict[str, int] = {}
+    ends: dict[str, Socket] = {}
     for m in scene.members:
         for f in m.files:
             if f.socket is not None and is_carried(scene, f):
                 holders.setdefault(f.target, []).append([m.pid, f.fd])
-                types[f.target] = f.socket.type
-    return [External(known.get(t, free_id + n), "socket", t, "rw", held, type=types[t]) for n, (t, held) in enumerate(holders.items())]
+                ends[f.target] = f.socket
+    return [
+        External(known.get(t, free_id + n), "socket", t, "rw", holders[t], type=s.type, x11=not scene.guest and bool(X11.search(s.where)))
+        for n, (t, s) in enumerate(ends.items())
+    ]
 
 
 def _shared_files(scene: Scene) -> list[SharedFile]:

@@ -26,6 +26,7 @@ class Socket:
     peer: int = 0
     protocol: int = 0  # as in socket(2)
     device: str = ""  # IP: the network card that it is bound to
+    alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
 
 
 @dataclass(frozen=True)
@@ -122,6 +123,7 @@ class Scene:
     hugetlbfs: tuple[str, ...] = ()  # mount points
     guest: bool = False
     own_sockets: bool = False  # its named unix sockets are for its own processes alone
+    by_hand: bool = False  # its user has ordered this very move
     homes_network: bool = True  # guests: whether their sockets are in home's network, not their host's
     asker: int = 0  # pid of the process that asks for the move, 0 where it does not matter
     known_pipes: dict[str, int] = field(default_factory=dict)  # guests: target of a proxied pipe -> external id

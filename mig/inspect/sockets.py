@@ -128,6 +128,8 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
         mine, theirs = names
         if family == socket.AF_UNIX:
             state, peer = diag.ask(ino)
+            if theirs and mine.startswith("@") and kind != socket.SOCK_DGRAM:
+                return Socket(family, kind, ino, theirs, peer=peer, alias=mine)
             return Socket(family, kind, ino, mine or theirs, state == TCP_LISTEN, bool(mine), peer)
         try:
             listening = bool(s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))

@@ -47,6 +47,8 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     """For the log and the events."""
     auto: bool = False
     """Whether a balancer asks, not a person."""
+    by_hand: bool | None = None
+    """Whether its user has ordered this very move: only then a program of the desktop leaves home."""
     memory_mode: str = field(default="auto", metadata={"key": "memory"})
     """How memory travels (``migrate --mode``, or ``leaving``)."""
     limit_bps: int = 0

@@ -30,9 +30,11 @@ _AT_ONCE = 64 << 10
 """Bytes of small images that go together."""
 MAX_FILES = 200_000
 
-RESTORES = 2
+RESTORES = 3
 """How much the cells of a destination can restore, as it says itself; to be raised when processes may move that it could not restore
 until then.  Those of versions that do not say it can less."""
+NEARBY = 3
+"""From here on: connections to an X server (:mod:`mig.cell.mounts`), and sockets at ``::1``."""
 SERVICES = 2
 """From here on: connections to services at home (:mod:`mig.channels.sockets`)."""
 

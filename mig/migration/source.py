@@ -37,7 +37,7 @@ from mig.messages.moving import SourcesPart
 from mig.migration import home_locks, workdir
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import SERVICES, Destination
+from mig.migration.peer import NEARBY, SERVICES, Destination
 from mig.migration.same_files import SameFiles
 from mig.migration.shared_ahead import SharedAhead
 from mig.model import MoveResult, NodeInfo, ProcessFacts
@@ -149,6 +149,9 @@ class SourceBase:
                     f"{self.dest.node.name} runs an older version, which cannot carry connections to services at home",
                     hint="update it, or take another node",
                 )
+            if self.dest.restores < NEARBY and (self.facts.loopback6 or any(e.x11 for e in self.facts.externals)):
+                why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
+                raise CannotMove(why, hint="update it, or take another node")
             if any(uring.held(p) for p in procfs.tree(self.pid)):
                 rings.must_suit(self.dest.rings, rings.places(), self.dest.node.name)
             if self.facts.connected and answer.network:

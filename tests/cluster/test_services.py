@@ -110,6 +110,23 @@ def test_a_descriptor_ends_the_connection(lab: Any, service: Servant, guest: Ser
     guest.do(CONNECT.format(kind="STREAM", name="data") + "; socket.send_fds(c, [b'x'], [0])")
     assert service.ask("s.accept()[0].recv(10)") == b""
     assert guest.ask("c.recv(10)") == b""
+    guest.do(CONNECT.format(kind="STREAM", name="data"))
+    service.do("c = s.accept()[0]; socket.send_fds(c, [b'x'], [0])")
+    assert guest.ask("c.recv(10)") == b""
+    lab.wait_for(lambda: len(lab.events("n1", kind="connection", pid=guest.pid)) == 2, what="its user is told of both")
+
+
+@pytest.mark.thorough
+def test_a_client_that_has_a_name_and_asks_who_sends(lab: Any, service: Servant, guest: Servant) -> None:
+    """As those of systemd's library do."""
+    service.do("s = offers('data')")
+    new = "c = socket.socket(socket.AF_UNIX); c.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1); c.bind(''); c.connect('data')"
+    for to in ("n2", "n3"):
+        guest.do(new)
+        service.do("c = s.accept()[0]")
+        migrate(lab, guest.pid, to)
+        service.do("c.send(b'hello')")
+        assert guest.ask("c.recv(9)") == b"hello"
 
 
 def test_what_a_guest_logs_is_in_homes_log(lab: Any, service: Servant, guest: Servant) -> None:

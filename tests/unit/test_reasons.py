@@ -81,7 +81,7 @@ FILES = [
     ("unix-peer", unix(peer=10), {"held": {"socket:[10]": [SHELL]}}),
     ("unix-peer", unix(), {"held": {"socket:[9]": [SHELL]}}),
     *(
-        ("unix-peer", unix(peer=10, where=name), {"held": {"socket:[10]": [SHELL]}})
+        ("unix-peer" if "wayland" in name else "desktop", unix(peer=10, where=name), {"held": {"socket:[10]": [SHELL]}})
         for name in ("@/tmp/.X11-unix/X0", "/run/user/1000/wayland-0", "/run/user/1000/bus", "/run/dbus/system_bus_socket", "@/tmp/dbus-a1")
     ),
     ("unix-listener", unix(listening=True, bound=True, where="/run/x"), {}),
@@ -300,3 +300,8 @@ def test_all_sentences_can_be_filled() -> None:
 @pytest.mark.parametrize("name", ["/run/postgresql/.s.PGSQL.5432", "/run/systemd/journal/stdout", "/tmp/ssh-x/agent.7", "/srv/wayland-0/x"])
 def test_connections_to_services_go_along(name: str) -> None:
     assert with_file(unix(peer=10, where=name), held={"socket:[10]": [SHELL]}) == []
+
+
+def test_its_user_may_move_a_program_of_the_desktop_that_can_do_without_descriptors() -> None:
+    assert with_file(unix(peer=10, where="@/tmp/.X11-unix/X0"), by_hand=True) == []
+    assert with_file(unix(peer=10, where="/run/user/1000/wayland-0"), by_hand=True) == ["unix-peer"]

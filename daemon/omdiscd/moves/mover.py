@@ -209,11 +209,11 @@ class Mover:
         return programs.together(programs.started_here(procfs.tree(s.pid), here)) if here else None
 
     async def obstacles(
-        self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False
+        self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False, by_hand: bool = False
     ) -> tuple[list[str], ProcessFacts | None]:
         """Everything that speaks against the move as far as this node can see, and the facts of a plain process; ``asker``: who asks.
 
-        ``begun``: it has run already; ``store``: it will not run there.
+        ``begun``: it has run already; ``store``: it will not run there; ``by_hand``: its user orders it.
         """
         reasons = self.targets.against(to) if to.name != s.home else [r for r in self.targets.against(to) if "accept" not in r]
         if begun and not store:
@@ -224,7 +224,7 @@ class Mover:
             return reasons, None
         try:
             for _ in range(_LOOKS):
-                facts = await asyncio.to_thread(gather, s.pid, asker=asker)  # it reads hundreds of files of /proc: not in the loop
+                facts = await asyncio.to_thread(gather, s.pid, asker=asker, by_hand=by_hand)  # hundreds of files of /proc: not in the loop
                 if not facts.passing:
                     break
                 await asyncio.sleep(random.uniform(0.01, 0.05))
@@ -236,7 +236,7 @@ class Mover:
 
     async def plan(self, s: Subject, to: NodeInfo, asker: int = 0) -> Plan:
         """What a move would do, without doing it."""
-        reasons, facts = await self.obstacles(s, to, asker)
+        reasons, facts = await self.obstacles(s, to, asker, by_hand=True)
         if s.link is not None and (facts := await self._facts_of_guest(s)):
             reasons = [*facts.reasons, *reasons]
         if facts is not None and not self.targets.against(to):
@@ -285,6 +285,7 @@ class Mover:
         asker: int = 0,
         store: bool = False,
         saves: bool = False,
+        by_hand: bool = False,
     ) -> MoveResult:
         """Move ``s`` to ``to``, within ``timeout`` seconds if somebody has said so.
 
@@ -292,7 +293,7 @@ class Mover:
 
         ``store``: ``to`` is its home, which is to put it on its disk.  ``saves``: checkpoints will be taken of it.
 
-        ``memory``, ``limit_bps``, ``hold_s``: see :class:`mig.messages.orders.Move`.
+        ``memory``, ``limit_bps``, ``hold_s``, ``by_hand``: see :class:`mig.messages.orders.Move`.
 
         Returns the agent's result.
 
@@ -311,7 +312,7 @@ class Mover:
                     f"process {s.pid} ({s.comm}) stands frozen: its last move was committed, and nobody has said what became of its copy",
                     hint="bring the node to which it went, or its network, back: it then resolves itself",
                 )
-            reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store)
+            reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)
             if reasons:
                 raise CannotMove(f"process {s.pid} ({s.comm}) cannot move to {to.name}; nothing was touched", reasons=reasons)
             save_s, strict, guarded = self.checkpoints(s.pid) if s.keeper is None else (0.0, False, {})
@@ -319,6 +320,7 @@ class Mover:
                 to=to, kind="store" if store else "home" if to.name == s.home else "remote", timeout=limit, stretch=timeout is None,
                 saves=saves or None, save_s=save_s or None, strict=strict or None, guarded=guarded or None, reason=reason, auto=auto,
                 memory_mode=memory, limit_bps=limit_bps, hold_s=hold_s, frozen=True if frozen else None, cgroup=frozen or None,
+                by_hand=by_hand or None,
             )  # fmt: skip
             async with contextlib.aclosing(await self._answers(s, order, limit + patience.UNDONE(to.patience), progress)) as answers:
                 result = await self._carried_out(s, to, answers, progress)

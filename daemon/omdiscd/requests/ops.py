@@ -139,7 +139,7 @@ class Operations:
         hold_s = 0.0 if m.free or m.to == "balance" else self.config.hand_hold_s
         result = await self.mover.move(
             s, to, timeout=m.timeout, reason=reason, progress=progress, memory=m.mode, limit_bps=m.limit_bps, asker=call.caller.pid,
-            hold_s=hold_s,
+            hold_s=hold_s, by_hand=True,
         )  # fmt: skip
         return {"result": result}
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Iterator
 
+from mig.channels import desktop
 from mig.inspect import own_sockets
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.scene import Member, OpenFile, Scene, Socket
@@ -14,9 +14,6 @@ _CARRIED = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK
 INET_TYPES = {int(socket.SOCK_STREAM): "TCP", int(socket.SOCK_DGRAM): "UDP", int(socket.SOCK_RAW): "raw"}
 PROTOCOLS = {1: "ping", 58: "ping", 132: "SCTP", 136: "UDP-Lite", 262: "Multipath TCP"}
 FAMILIES = {16: "a netlink", 17: "a packet", 29: "a CAN bus", 31: "a bluetooth", 38: "a kernel crypto", 40: "a vsock", 44: "an XDP"}
-
-_DESKTOP = re.compile(r"/\.X11-unix/X\d+$|/wayland-\d+$|/pipewire-\d+$|/pulse/native$|/(system_bus_socket|bus)$|/dbus-[^/]+$")
-"""Services to which the programs of a desktop send descriptors, which would end the connection."""
 
 KINDS = {
     "inet-socket": Kind(
@@ -45,6 +42,11 @@ KINDS = {
         "close the connection, or move both ends together as one tree",
         "A unix socket joins two processes of one machine.",
     ),
+    "desktop": Kind(
+        "{who} is connected to {what} ({fd})",
+        "move it yourself with migrate if it passes no descriptors there, or start it elsewhere with mosrun -b",
+        "X11 and D-Bus have offered it to pass descriptors, which would end the connection after a move. So only its user moves it.",
+    ),
     "unix-listener": Kind(
         "{who} offers a unix socket to others ({fd}, {what})",
         "stop the service, or run it at home; if only its own processes use it, say so: migrate --own-sockets, mosrun -S",
@@ -68,6 +70,8 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("socket", m, f"{_family(s.family)} socket", fd=f.fd)
     elif s.bound and s.where.startswith("@"):
         yield Obstacle("abstract-socket", m, s.where, fd=f.fd)
+    elif s.alias and not is_carried(scene, f):
+        yield Obstacle("abstract-socket", m, s.alias, fd=f.fd)
     elif (s.listening or (s.bound and s.type == socket.SOCK_DGRAM)) and not _for_itself(scene, s.where):
         yield Obstacle("unix-listener", m, s.where, fd=f.fd)
     else:
@@ -110,11 +114,20 @@ def is_carried(scene: Scene, f: OpenFile) -> bool:
         return False
     if scene.guest:
         return f.target in scene.known_pipes
-    return bool(s.where) and not scene.held.get(f.target) and not _DESKTOP.search(s.where)
+    return bool(s.where) and not scene.held.get(f.target) and not desktop.ONLY_NEAR.search(s.where)
+
+
+def _desktop(scene: Scene, peer: int, where: str) -> str:
+    if desktop.X11.search(where):
+        return "an X server"
+    bus = desktop.BUS.search(where) or any(h.comm in desktop.BUS_PROGRAMS for h in scene.held.get(f"socket:[{peer}]", []))
+    return "D-Bus" if bus else ""
 
 
 def _unix(scene: Scene, m: Member, f: OpenFile, peer: int, where: str) -> Iterator[Obstacle]:
     if is_carried(scene, f):
+        if not scene.guest and not scene.by_hand and (what := _desktop(scene, peer, where)):
+            yield Obstacle("desktop", m, f"{what} at {where}", fd=f.fd)
         return
     co_holders = scene.held.get(f.target, [])
     if peer and f"socket:[{peer}]" not in scene.targets:

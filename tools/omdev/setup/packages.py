@@ -34,7 +34,7 @@ GROUPS: dict[str, Signs] = {
     },
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
-    "soak": {"default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb"},
+    "soak": {"default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb"},
 }
 
 
