@@ -24,6 +24,7 @@
 #include <unistd.h>
 
 enum { VNET = 10, PACKET = 65535 + 40 + VNET, MESSAGE = (PACKET + 512 + 7) & ~7, BATCH = 12, SEGMENTS = 64, HEADS = 128 };
+enum { QUEUED = 65520 }; /* bytes of a packet that a queue is sure to give whole: it cuts at 65531 */
 enum { FIN = 0x01, PSH = 0x08, CWR = 0x80 };
 
 /* What there is to know of the headers of a packet. */
@@ -140,13 +141,20 @@ void tunnel_taken(struct conn *c)
 	c->taken = 0;
 }
 
+static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
+
 /* A packet as it came in, to what the cell's TUN device takes.  A checksum that nobody has looked at yet is left for the cell to look at. */
 static size_t dress(struct conn *c, unsigned char *to, const unsigned char *packet, size_t size, uint32_t info)
 {
 	struct virtio_net_hdr h = {0};
 	struct heads at;
-	if (!look(packet, size, &at) || at.size != size)
+	if (!look(packet, size, &at))
 		return 0;
+	if (at.size != size) {
+		if (size > QUEUED && at.data && !(info & NFQA_SKB_GSO))
+			too_large(c, packet, &at);
+		return 0;
+	}
 	if (at.l4 && info & (NFQA_SKB_CSUMNOTREADY | NFQA_SKB_GSO))
 		h.flags = VIRTIO_NET_HDR_F_NEEDS_CSUM, h.csum_start = at.l4, h.csum_offset = at.protocol == IPPROTO_TCP ? 16 : 6;
 	if (at.data && info & NFQA_SKB_GSO && size > c->mtu && c->mtu > at.data)
@@ -278,6 +286,30 @@ static void put_checksum(unsigned char *at, uint32_t s, int udp)
 	if (!check && udp)
 		check = 0xffff;
 	memcpy(at, &check, 2);
+}
+
+/* A connection that was made on home's loopback device has larger segments than the queue gives whole, and would send them again for ever.
+ * Answer as a router does, by ICMP. */
+static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h)
+{
+	unsigned char p[HEADS] = {0};
+	size_t head = h->v6 ? 40 : 20, from = h->v6 ? 8 : 12, address = h->v6 ? 16 : 4, size = 8 + h->l4 + 20;
+	unsigned char *icmp = p + head;
+	struct heads mine = {.v6 = h->v6, .protocol = h->v6 ? IPPROTO_ICMPV6 : IPPROTO_ICMP};
+	if (h->v6) {
+		p[0] = 0x60, p[6] = mine.protocol, p[7] = 64, icmp[0] = 2; /* packet too big */
+		put_number(p + 4, size);
+	} else {
+		p[0] = 0x45, p[9] = mine.protocol, p[8] = 64, icmp[0] = 3, icmp[1] = 4; /* fragmentation needed */
+		put_number(p + 2, head + size);
+	}
+	memcpy(p + from, packet + from + address, address);
+	memcpy(p + from + address, packet + from, address);
+	put_number(icmp + 6, QUEUED);
+	memcpy(icmp + 8, packet, size - 8);
+	put_checksum(icmp + 2, sum(icmp, size, h->v6 ? pseudo(p, &mine, size) : 0), 0);
+	put(c, h->v6, p, head + size, NULL, 0);
+	flush(c);
 }
 
 /* A large packet of TCP as its kernel would have cut it. */

@@ -130,6 +130,18 @@ def test_ipv6_too(lab: Any, outsider: Outsider) -> None:
         lab.run("n1", f"ip addr del {home}/64 dev eth0", check=True)
 
 
+def test_much_comes_by_a_connection_that_was_made_on_localhost(lab: Any, guest: Servant, at_home: Servant) -> None:
+    """Its packets are larger than a queue of the kernel takes."""
+    port = next(_ports)
+    at_home.do(f"s = socket.create_server(('127.0.0.1', {port}))")
+    guest.do(f"c = socket.create_connection(('127.0.0.1', {port}))")
+    at_home.do("c = s.accept()[0]")
+    migrate(lab, guest.pid, "n2")
+    at_home.begin("c.sendall(bytes(range(251)) * 40_000)")
+    assert guest.ask("c.recv(251 * 40_000, socket.MSG_WAITALL) == bytes(range(251)) * 40_000")
+    at_home.answer()
+
+
 def test_home_s_ipv6_loopback_is_the_guest_s(lab: Any, guest: Servant, at_home: Servant) -> None:
     service, old, only4, only6, both, closed = (next(_ports) for _ in range(6))
     at_home.do(f"say_back({service}, '::1'); s = socket.create_server(('::1', {old}), family=socket.AF_INET6)")
@@ -141,8 +153,8 @@ def test_home_s_ipv6_loopback_is_the_guest_s(lab: Any, guest: Servant, at_home: 
         assert guest.ask(f"hear('::1', {service})") == "::1"
         at_home.begin("c.sendall(c.recv(1 << 20, socket.MSG_WAITALL)), d.sendto(*d.recvfrom(9000))")
         assert guest.ask("c.sendall(data) or c.recv(1 << 20, socket.MSG_WAITALL) == data")
-        guest.do(f"u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.sendto(data[:999], ('::1', {service}))")
-        assert guest.ask("u.recv(9000) == data[:999]")
+        guest.do(f"u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.sendto(data[:5000], ('::1', {service}))")
+        assert guest.ask("u.recv(9000) == data[:5000]")
         at_home.answer()
         if to == "n2":
             guest.do(f"say_back({only4}); say_back({both}); say_back({both}, '::')")
