@@ -13,7 +13,8 @@ from typing import Literal
 X11 = re.compile(r"/\.X11-unix/X\d+$")
 BUS = re.compile(r"/(system_bus_socket|bus|bus_\d+|dbus-[^/]+)$")
 BUS_PROGRAMS = ("dbus-daemon", "dbus-broker")
-ONLY_NEAR = re.compile(r"/wayland-\d+$|/pipewire-\d+$|/pulse/native$")
+WAYLAND = re.compile(r"/wayland-\d+$")
+ONLY_NEAR = re.compile(rf"{WAYLAND.pattern}|/pipewire-\d+$|/pulse/native$")
 """Those to which a client that is connected sends descriptors as a matter of course."""
 
 _SHARING = (b"MIT-SHM", b"DRI2", b"DRI3")

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from mig.channels.desktop import WAYLAND
 from mig.inspect.sockets import UnixDiag
 
 MOST = 512
@@ -141,6 +142,8 @@ def _answers(fd: int) -> int:
 
     A datagram socket tells without making a connection.
     """
+    if WAYLAND.search(os.readlink(f"/proc/self/fd/{fd}")):
+        return 0  # its first window would end the connection; who is refused at once takes X11
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as s:
         try:
             s.connect(f"/proc/self/fd/{fd}")

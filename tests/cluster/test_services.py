@@ -114,6 +114,8 @@ def test_a_descriptor_ends_the_connection(lab: Any, service: Servant, guest: Ser
     service.do("c = s.accept()[0]; socket.send_fds(c, [b'x'], [0])")
     assert guest.ask("c.recv(10)") == b""
     lab.wait_for(lambda: len(lab.events("n1", kind="connection", pid=guest.pid)) == 2, what="its user is told of both")
+    service.do("s = offers('wayland-0')")  # of no use without descriptors
+    assert guest.ask("fails('wayland-0')") == errno.ECONNREFUSED
 
 
 @pytest.mark.thorough
