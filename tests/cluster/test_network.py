@@ -243,7 +243,7 @@ def from_new():
         lab.wait_for(lambda: guest.ask("trying(from_new)") == new, what="the guest has the new address")
     finally:
         lab.run("n1", f"ip addr del {new}/24 dev eth0", check=True)
-    lab.wait_for(lambda: guest.ask("trying(from_new)") == "OSError", what="the guest has it no more")
+    lab.wait_for(lambda: guest.ask(f"trying(lambda: socket.socket().bind(('{new}', 0)))") == "OSError", what="the guest has it no more")
     assert guest.ask(f"hear('{outsider.addr}', {port})") == outsider.home
     others.kill()
     others.communicate()
