@@ -40,6 +40,7 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.migration.source import Changed
 from mig.model import GuestState, MoveResult, NodeInfo, ProcessFacts
+from mig.network import taken
 from mig.network.home import HomeNetwork
 from mig.network.ports import Question
 from mig.tasks import Tasks
@@ -62,6 +63,7 @@ class Agent:
         self.board = Switchboard(self.token, self._keeper_connected, lambda s, m: self.services.serve(self.belongings.files, s, m))
         self.stand_in = StandIn(pid, self._deputy_signal, self._deputy_died)
         self.externals = Externals(pid, self.stand_in.close_descriptors, self._foreground, lambda *what: self.survival.differs(*what))
+        self.externals.on_refused = lambda why: self.tasks.spawn(self.event("connection", "failed", reason=why))
         self.services = Services(self.stand_in, self.externals)
         self.moving = asyncio.Lock()
         self.together = Together(node, self._tell_keeper, self._move_order, self.moving.locked, lambda: self._order)
@@ -223,7 +225,7 @@ class Agent:
         self.board.hosts[1] = to.id
         for attempt in range(TRIES):
             order.mid = self.board.moves[1] = self.new_move()
-            ours = Home(self.pid, self.node, self.belongings, self.board)
+            ours = Home(self.pid, self.node, self.belongings, self.board, bool(order.wanted.by_hand))
             request = partial(self.homes_part, order.mid, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, self.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self._in_doubt)
@@ -295,6 +297,7 @@ class Agent:
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=self.survival.checkpoints.wanted or None,
             network=self.belongings.network.offer() if kind == "remote" else None,
+            taken=self.belongings.network.in_use() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None,
         ).to_map()  # fmt: skip
 
@@ -425,6 +428,8 @@ class Agent:
             case home.Running() as runs:
                 self._arrive(k.epoch, runs.proxied)
                 self.together.arrived(runs.answers, runs.offers)
+                if runs.offers:
+                    self.tasks.spawn(taken.follow(self.belongings.network.in_use, self._tell_keeper, lambda: self.present()[1] is k))
                 await self.survival.arrived(bool(runs.saves))
             case home.Mark(number=number):
                 self.tasks.spawn(self.survival.checkpoints.mark(k, number))

@@ -70,7 +70,19 @@ class HomesNetwork(Mapped):
     """First and last of those from which the guest connects."""
     kept: list[str] = field(default_factory=list)
     """Ports that home keeps for it, so that nobody but itself is there: ``tcp 8080`` at each of home's IPv4 addresses, ``tcp
-    127.0.0.1:8080`` at one."""
+    127.0.0.1:8080`` or ``tcp ::1:8080`` at one."""
+    loopback6: bool = False
+    """Whether home has ``::1``, and lends it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Taken(Mapped):
+    """What programs at home have, and a guest therefore finds in use."""
+
+    names: list[tuple[bytes, int, bool, int]] = field(default_factory=list)
+    """Abstract names of unix sockets, each with its socket's type, whether that takes connections or datagrams, and its inode."""
+    ports: list[tuple[str, int]] = field(default_factory=list)
+    """Addresses and ports at which TCP connections are taken; ``::`` stands for those of IPv6 only."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,6 +120,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether the cell may open mapped files before the freeze: home tells it of those that have changed until then."""
     saves: bool | None = None
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
+    taken: Taken | None = None
+    """Names and ports that are in use at home; missing: an older home does not tell."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
 

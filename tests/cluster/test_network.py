@@ -32,7 +32,7 @@ def ping(address):
         return s.recv(99)[:1] == b'\\0'
 def say_back(port, address=''):
     import threading
-    s = socket.create_server((address, port))
+    s = socket.create_server((address, port), family=socket.AF_INET6 if ':' in address else socket.AF_INET)
     def serve():
         while True:
             c, who = s.accept()
@@ -130,6 +130,43 @@ def test_ipv6_too(lab: Any, outsider: Outsider) -> None:
         lab.run("n1", f"ip addr del {home}/64 dev eth0", check=True)
 
 
+def test_much_comes_by_a_connection_that_was_made_on_localhost(lab: Any, guest: Servant, at_home: Servant) -> None:
+    """Its packets are larger than a queue of the kernel takes."""
+    port = next(_ports)
+    at_home.do(f"s = socket.create_server(('127.0.0.1', {port}))")
+    guest.do(f"c = socket.create_connection(('127.0.0.1', {port}))")
+    at_home.do("c = s.accept()[0]")
+    migrate(lab, guest.pid, "n2")
+    at_home.begin("c.sendall(bytes(range(251)) * 40_000)")
+    assert guest.ask("c.recv(251 * 40_000, socket.MSG_WAITALL) == bytes(range(251)) * 40_000")
+    at_home.answer()
+
+
+def test_home_s_ipv6_loopback_is_the_guest_s(lab: Any, guest: Servant, at_home: Servant) -> None:
+    service, old, only4, only6, both, closed = (next(_ports) for _ in range(6))
+    at_home.do(f"say_back({service}, '::1'); s = socket.create_server(('::1', {old}), family=socket.AF_INET6)")
+    at_home.do(f"d = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); d.bind(('::1', {service}))")
+    guest.do(f"c = socket.create_connection(('::1', {old})); say_back({only6}, '::'); data = os.urandom(1 << 20)")
+    at_home.do("c = s.accept()[0]")
+    for to in ("n2", "n3", "home"):
+        migrate(lab, guest.pid, to)
+        assert guest.ask(f"hear('::1', {service})") == "::1"
+        at_home.begin("c.sendall(c.recv(1 << 20, socket.MSG_WAITALL)), d.sendto(*d.recvfrom(9000))")
+        assert guest.ask("c.sendall(data) or c.recv(1 << 20, socket.MSG_WAITALL) == data")
+        guest.do(f"u = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); u.sendto(data[:5000], ('::1', {service}))")
+        assert guest.ask("u.recv(9000) == data[:5000]")
+        at_home.answer()
+        if to == "n2":
+            guest.do(f"say_back({only4}); say_back({both}); say_back({both}, '::')")
+            guest.do("l = socket.create_server(('::1', 0), family=socket.AF_INET6)")
+            guest.do("a = socket.create_connection(l.getsockname()[:2]); b = l.accept()[0]")
+        assert guest.ask("a.send(b'itself'), b.recv(9)") == (6, b"itself")
+        for who in (at_home, guest):
+            assert who.ask(f"hear('127.0.0.1', {both}), hear('::1', {both}), hear('::1', {only6})") == ("127.0.0.1", "::1", "::1")
+            for nobody in (("::1", closed), ("::1", only4), ("127.0.0.1", only6)):
+                assert who.ask(f"trying(lambda: hear{nobody})") == "ConnectionRefusedError"
+
+
 READ_SLOWLY = """
 import socket, sys, time
 s = socket.socket()
@@ -206,7 +243,7 @@ def from_new():
         lab.wait_for(lambda: guest.ask("trying(from_new)") == new, what="the guest has the new address")
     finally:
         lab.run("n1", f"ip addr del {new}/24 dev eth0", check=True)
-    lab.wait_for(lambda: guest.ask("trying(from_new)") == "OSError", what="the guest has it no more")
+    lab.wait_for(lambda: guest.ask(f"trying(lambda: socket.socket().bind(('{new}', 0)))") == "OSError", what="the guest has it no more")
     assert guest.ask(f"hear('{outsider.addr}', {port})") == outsider.home
     others.kill()
     others.communicate()
@@ -248,6 +285,20 @@ def test_a_service_at_home_has_a_port_from_which_the_guest_may_connect(lab: Any,
     port = int(guest.ask("open('/proc/sys/net/ipv4/ip_local_port_range').read()").split()[0]) + 7
     at_home.do(f"say_back({port})")
     assert guest.ask(f"hear('127.0.0.1', {port})") == "127.0.0.1"
+
+
+def test_a_port_that_is_taken_at_home_is_not_free(lab: Any, guest: Servant, at_home: Servant) -> None:
+    own, port = next(_ports), next(_ports)
+    guest.do(f"s = socket.create_server(('', {own})); free = lambda *at: not trying(lambda: socket.create_server(at).close())")
+    migrate(lab, guest.pid, "n2")
+    assert guest.ask(f"free('', {port})")
+    at_home.do(f"s = socket.create_server(('127.0.0.1', {port}))")
+    lab.wait_for(lambda: not guest.ask(f"free('', {port})"), what="it is taken")
+    assert guest.ask(f"free('127.0.0.2', {port})")
+    guest.do("s.close()")
+    at_home.do("s.close()")
+    lab.wait_for(lambda: guest.ask(f"free('', {port})"), what="it is free again")
+    assert guest.ask(f"free('', {own})")
 
 
 def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Servant) -> None:
@@ -317,17 +368,18 @@ time.sleep(1000)
 def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider, guest: Servant, at_home: Servant) -> None:
     """Whatever root does there in the guest's network."""
     taken, free, port = (next(_ports) for _ in range(3))
-    at_home.do(f"say_back({taken}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
+    at_home.do(f"say_back({free}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
     heard = f"{TRY}\ns = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\ns.bind(('', {port}))\nprint(flush=True)\nprint(s.recv(99))"
     listener = outsider.start(["python3", "-S", "-c", heard])
     assert listener.stdout is not None and listener.stdout.readline() == "\n"
     migrate(lab, guest.pid, "n2")
-    assert guest.ask(f"hear('{outsider.home}', {taken})") == outsider.home
+    assert guest.ask(f"hear('{outsider.home}', {free})") == outsider.home
     there = lab.run("n2", "pgrep -u 1000 -f servant.py", check=True).stdout.split()[0]
     argv = ["nsenter", "-t", there, "-n", "python3", "-S", "-c", FORGE, outsider.addr, port, outsider.home, taken, free]
     forger = lab.spawn("n2", [*map(str, argv)], uid=0)
     lab.wait_for(lambda: lab.output("n2", forger), what="all is said")
     assert lab.output("n2", forger) == "said\n"
+    at_home.do(f"say_back({taken})")  # only now, or the keeper would have had the port in the cell
     assert listener.communicate()[0] == f"{f'{outsider.home} {free}'.encode()}\n"
     hear = f"{TRY}\nprint(trying(lambda: hear('{outsider.home}', %d)))"
     assert outsider.run(["python3", "-c", hear % 22]) == "ConnectionRefusedError\n"
