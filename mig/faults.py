@@ -21,7 +21,8 @@ class Fault(StrEnum):
 
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
     BEFORE_FREEZE = "before_freeze"  # source
-    AFTER_FREEZE = "after_freeze"
+    AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
+    AFTER_FREEZE = "after_freeze"  # and all that is for its sockets waits at home
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent
     BEFORE_RESTORE = "before_restore"  # destination, all images there

@@ -24,6 +24,7 @@ from mig.criu.dumper import Dumper
 from mig.criu.settings import Setting, Settings
 from mig.deputy import mend, writes
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.faults import Fault, reach
 from mig.homefs import ahead
 from mig.homefs.ahead import Pieces
 from mig.inspect import backlog, faulted, sockets
@@ -293,6 +294,7 @@ class SourceBase:
 
     async def let_connect(self, ports: list[int]) -> None:
         """New connections to these ports wait: those that are just being made are given a moment.  Their other end may be gone for good."""
+        await reach(Fault.AT_GATE)
         deadline = time.monotonic() + patience.BETWEEN()
         while ports and time.monotonic() < deadline and await asyncio.to_thread(inet.half_open, self.pid, ports):
             await asyncio.sleep(POLL)

@@ -57,6 +57,7 @@ class Clients:
     def __init__(self, outsider: Outsider, port: int, connections: int, home: str = "") -> None:
         argv = ["python3", "-S", str(GUESTS / "clients.py"), home or outsider.home, str(port), str(connections)]
         self.outsider, self.port, self.process = outsider, port, outsider.start(argv)
+        self._work = ("streamed", "new", *(["answers"] if connections > 1 else []))
         self.seen = self._line()
 
     def _line(self) -> dict[str, Any]:
@@ -74,7 +75,7 @@ class Clients:
     def all_go_on(self) -> None:
         """The stream gets on, questions are answered, new connections are taken, and nothing has been wrong."""
         before = self._ask()
-        until(lambda: all(self._ask()[k] > before[k] for k in ("streamed", "answers", "new")), f"all go on; so far {before}")
+        until(lambda: all(self._ask()[k] > before[k] for k in self._work), f"all go on; so far {before}")
 
     def end(self) -> dict[str, Any]:
         """Let all end their conversations; what was seen."""

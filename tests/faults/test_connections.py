@@ -20,24 +20,30 @@ ROUTES = {"first": ("n1", "n2", "n2"), "later": ("n2", "n3", "n3"), "home": ("n2
 POINTS = (
     ("source", "after_freeze", "fail"), ("source", "after_dump", "fail"), ("source", "before_commit", "fail"),
     ("destination", "before_restore", "fail"), ("destination", "at_barrier", "fail"), ("destination", "at_barrier", "die"),
-    ("destination", "before_running", "die"),
+    ("destination", "before_running", "die"), ("destination", "before_prepare", "fail"), ("source", "before_freeze", "fail"),
+    ("source", "at_gate", "fail"), ("source", "mid_transfer", "fail"), ("source", "after_commit", "fail"),
 )  # fmt: skip
 SHORT = (("source", "after_dump", "fail"), ("destination", "at_barrier", "die"))
 _ports = itertools.count(7600)
 
 
 @pytest.fixture
-def clients(lab: LabUnderTest) -> Iterator[tuple[int, Clients]]:
+def clients(lab: LabUnderTest, request: pytest.FixtureRequest) -> Iterator[tuple[int, Clients]]:
     """A server on n1, by its pid, and those who talk with it from outside of the pool."""
     port = next(_ports)
     server = lab.spawn(HOME, ["python3", "-S", str(GUESTS / "echo.py"), str(port)])
     lab.wait_for(lambda: f":{port} " in lab.run(HOME, "ss -tln").stdout, what="it listens")
     outsider = Outsider(lab)
-    yield server, Clients(outsider, port, 4)
+    yield server, Clients(outsider, port, getattr(request, "param", 4))
     outsider.end()
 
 
-@pytest.mark.parametrize("points", some([(POINTS,), (SHORT,)], (SHORT,)), ids=["each point", "two points"])
+@pytest.mark.parametrize(
+    ("points", "clients"),
+    some([(POINTS, 1), (POINTS, 100), (POINTS, 1000), (SHORT, 4)], (SHORT, 4)),
+    ids=["each point-1", "each point-100", "each point-1000", "two points"],
+    indirect=["clients"],
+)
 @pytest.mark.parametrize("leg", some(((leg,) for leg in ROUTES), ("home",), others=pytest.mark.thorough))
 def test_connections_go_on_where_the_process_stays(
     lab: LabUnderTest, clients: tuple[int, Clients], faults: Faults, leg: str, points: tuple[tuple[str, str, str], ...]
@@ -53,6 +59,8 @@ def test_connections_go_on_where_the_process_stays(
         assert faults.hit(node, point) and r.returncode == 4, (point, action, r.stderr)
         faults.clear(node, point)
         talk.all_go_on()
+    if points is POINTS:
+        faults.set(destination, "after_go", "fail")  # it arrives, and its source has to ask for that
     migrate(lab, server, to)
     talk.all_go_on()
     talk.end()
