@@ -39,6 +39,7 @@ from omdiscd.gossip.sockets import Wire, all_wires
 from omdiscd.guests.recovery import Recovery
 from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
+from omdiscd.guests.verdicts import Verdicts
 from omdiscd.load import resources
 from omdiscd.load.node_facts import Facts
 from omdiscd.load.sampler import Sampler
@@ -187,6 +188,7 @@ class Daemon:
         )  # fmt: skip
         lesser = (
             self.balancer.run, self._recover, self.evictor.run, self.shelf.run, self.netwatch.run, self.facts.run, self.coming_home.run,
+            Verdicts(self.discovery.nodes, self.events).run,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *map(lasting, lesser))]
         waiting = asyncio.ensure_future(stop.wait())

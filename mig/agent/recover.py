@@ -20,7 +20,7 @@ from mig.homefs import names
 from mig.kernel import pidfd
 from mig.kernel.cgroup import Cgroup
 from mig.migration import home_locks
-from mig.migration.journal import ACCEPTED, ARRIVED, BEGIN, CAPTURED, COMMIT, FROZEN, NAMED, ROLLED_BACK, UNLOCKED, Journal, unfinished
+from mig.migration.journal import ACCEPTED, ARRIVED, BEGIN, CAPTURED, COMMIT, DAMAGED, FROZEN, NAMED, ROLLED_BACK, UNLOCKED, Journal, unfinished
 from mig.migration.peer import Destination
 from mig.model import NodeInfo, ProcessId
 
@@ -37,7 +37,7 @@ async def recover(mid: str) -> str:
     who = ProcessId(int(begin["pid"]), int(begin["start"]), pidfd.boot_id())
     group = Cgroup(begin["cgroup"])
     state, dest = "aborted", None
-    if COMMIT in records:
+    if COMMIT in records or DAMAGED in records:  # which may be the commit
         dest = Destination(NodeInfo.from_map(begin["to"]))
         state = "running" if ACCEPTED in records else await _ask(dest, mid)
         while state not in ("running", "aborted") and pidfd.still(who):
@@ -60,7 +60,7 @@ async def recover(mid: str) -> str:
     names.forget(sockets)
     if dest is not None:
         await dest.known(mid)
-    journal.write(ROLLED_BACK)
+    journal.conclude(ROLLED_BACK)
     journal.forget()
     return outcome
 
@@ -75,7 +75,7 @@ def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
 
 def left_by_others(pid: int) -> list[str]:
     """Unfinished first moves of process ``pid``: their agents are dead, as there is one agent for a process at a time."""
-    return [mid for mid in unfinished() if mid.split("-")[1] == str(pid)]
+    return [mid for mid in unfinished() if mid.split("-")[1:2] == [str(pid)]]
 
 
 async def _ask(dest: Destination, mid: str) -> str:

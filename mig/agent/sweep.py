@@ -18,7 +18,7 @@ from mig.agent import holding
 from mig.kernel import cgroup, pidfd
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
-from mig.migration.journal import BEGIN, PREPARED, RUNNING, Journal
+from mig.migration.journal import BEGIN, DAMAGED, PREPARED, RUNNING, Journal, keeper_lives
 from mig.model import ProcessId
 
 log = logging.getLogger(__name__)
@@ -81,10 +81,7 @@ def _drop(d: Path) -> None:
 def _unneeded(journal: Journal) -> bool:
     """Whether the destination's keeper is dead and never accepted GO: no journal at all says the same, ``aborted``."""
     records = {r.name: r.data for r in journal.read()}
-    if RUNNING in records or PREPARED not in records:
-        return False
-    keeper = records[PREPARED]
-    return not pidfd.still(ProcessId(int(keeper["keeper"]), int(keeper["start"]), str(keeper["boot"])))
+    return PREPARED in records and not {RUNNING, DAMAGED} & records.keys() and not keeper_lives(records[PREPARED])
 
 
 def _ended_with_keeper(journal: Journal) -> bool:

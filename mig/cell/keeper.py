@@ -624,7 +624,7 @@ def main() -> int:
     except Exception as e:
         log.exception("the cell could not be prepared")
         error = e if isinstance(e, MigError) else MigError(f"{keeper.node.name} could not prepare a cell: {e}")
-        keeper.journal.write(ABORTED)
+        keeper.journal.conclude(ABORTED)
         conn.setblocking(True)
         with contextlib.suppress(OSError):
             wire.send(conn, **Failed(error=error.to_wire()).to_map())

@@ -108,9 +108,9 @@ class KeeperBase:
     # -- the source ------------------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """The first record of the journal: which process owns the copy."""
+        """The first record of the journal: which process owns the copy, and which node may ask about it."""
         me = pidfd.identity(os.getpid())
-        self.journal.write(PREPARED, keeper=me.pid, start=me.start, boot=me.boot)
+        self.journal.write(PREPARED, keeper=me.pid, start=me.start, boot=me.boot, source=self.request.source)
 
     async def _say(self, m: Message) -> None:
         """Tell the source."""
@@ -146,7 +146,7 @@ class KeeperBase:
         if self._told_to_abort:
             self.journal.forget()  # its source knows, and has not committed: nobody will ask
         else:
-            self.journal.write(ABORTED)
+            self.journal.conclude(ABORTED)
         with contextlib.suppress(OSError):
             if not isinstance(why, (GivenUp, EOFError, OSError)):
                 await self._say(Failed(error=in_words(why).to_wire()))

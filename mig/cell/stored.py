@@ -193,7 +193,7 @@ class StoredSource:
 
     async def settled(self, outcome: Outcome) -> None:
         """The outcome is known here: the journal has served."""
-        self.journal.write(ARRIVED if outcome is Outcome.ARRIVED else ROLLED_BACK)
+        self.journal.conclude(ARRIVED if outcome is Outcome.ARRIVED else ROLLED_BACK)
         if outcome is Outcome.ARRIVED:
             await self.dest.known(self.mid)
         self.journal.forget()

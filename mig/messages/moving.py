@@ -178,6 +178,8 @@ class KeepersRequest(Prepare, op="prepare", by="the destination's omdiscd"):
     """Groups that the guest has at home and does not get here."""
     patience: float = 1.0
     """The largest factor for limits of time of the nodes that take part."""
+    source: int = 0
+    """The id of the node from which the guest comes."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -110,6 +110,20 @@ class Known(Message, op="known", by="the source of a move", answered=(Forgotten,
 
 
 @dataclass(frozen=True, kw_only=True)
+class Settled(Message, op="settled", by="the source's omdiscd"):
+    """Those of them about which nobody there will ask any more."""
+
+    mids: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AskSettled(Message, op="settled", by="the destination's omdiscd", answered=(Settled,)):
+    """``known`` has not come for these moves: may their verdicts be forgotten?"""
+
+    mids: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Events(Message, op="events", by="the node that is asked"):
     """All that is asked for, at most 500."""
 

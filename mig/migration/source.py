@@ -405,7 +405,7 @@ class SourceBase:
         """What the destination's node says of this move."""
         said = await self.dest.ask(self.mid)
         # a node that lost power has lost its journal too, but home has heard of the copy, which is lost with it
-        return "running" if said == "aborted" and self._heard else said
+        return "running" if self._heard else said
 
     def hear_of_copy(self) -> None:
         """Home has heard that the copy is about to run."""
@@ -428,10 +428,10 @@ class SourceBase:
         if self._dumped is not None:
             log.info("dump: %s ms, %d bytes of memory in the images", self._dumped.ms, self._dumped.pages_bytes)
         if outcome is Outcome.ARRIVED:
-            self.journal.write(ARRIVED)
+            self.journal.conclude(ARRIVED)
             await self.dest.known(self.mid)
         else:
-            self.journal.write(ROLLED_BACK)
+            self.journal.conclude(ROLLED_BACK)
         self.journal.forget()
 
     async def close(self) -> None:

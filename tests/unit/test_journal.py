@@ -7,16 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from mig import wire
 from mig.migration import journal as j
 
 
-def test_records_are_read_back_in_order_and_a_torn_one_is_left_out(tmp_path: Path) -> None:
+def test_records_are_read_back_in_order_and_a_torn_one_is_named(tmp_path: Path) -> None:
     log = j.Journal("1-2-3", "source", tmp_path)
     log.write(j.BEGIN, pid=2)
     log.write(j.COMMIT)
     with log.path.open("ab") as f:
         f.write(b"\xff\x00\x00\x00half")
-    assert [(r.name, r.data) for r in log.read()] == [(j.BEGIN, {"pid": 2}), (j.COMMIT, {})]
+    assert [(r.name, r.data) for r in log.read()] == [(j.BEGIN, {"pid": 2}), (j.COMMIT, {}), (j.DAMAGED, {})]
 
 
 def test_a_record_that_has_room_in_part_is_none(tmp_path: Path) -> None:
@@ -64,3 +65,22 @@ def test_a_keeper_that_died_before_it_accepted_go_means_aborted(tmp_path: Path) 
     log = j.Journal("k", "destination", tmp_path)
     log.write(j.PREPARED, keeper=1, start=0, boot="another boot")
     assert j.verdict("k", tmp_path) == "aborted"
+
+
+def test_no_damage_makes_aborted_of_a_copy_that_ran(tmp_path: Path) -> None:
+    log = j.Journal("m", "destination", tmp_path)
+    log.write(j.PREPARED, keeper=1, start=0, boot="another boot")
+    log.write(j.RUNNING)
+    whole = log.path.read_bytes()
+    with log.path.open("r+b", buffering=0) as f:
+        for at in range(len(whole)):
+            for bit in range(8):
+                f.seek(0)
+                f.write(whole[:at] + bytes([whole[at] ^ 1 << bit]) + whole[at + 1 :])
+                assert j.verdict("m", tmp_path) != "aborted", (at, bit)
+
+
+def test_one_of_an_older_version(tmp_path: Path) -> None:
+    line = wire.dumps([j.RUNNING, {}])
+    (tmp_path / "m.destination").write_bytes(len(line).to_bytes(4, "little") + line)
+    assert j.verdict("m", tmp_path) == "running"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent import holding
-from mig.kernel import cgroup, pidfd
+from mig.kernel import cgroup, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.migration import journal
 from mig.model import ProcessId
@@ -33,12 +33,17 @@ class Recovery:
         moves = [f.stem for f in paths.JOURNAL.glob("*.source")]  # before the next line: what begins in between has not ended
         unfinished = journal.unfinished()
         for mid in moves:
-            home, pid, _ = mid.split("-", 2)
-            if home != str(self.node):
+            home, pid, *_ = *mid.split("-"), ""
+            if home != str(self.node) or not pid.isdigit():
                 continue  # a hop from here to elsewhere: its home decides
             if self.guests.agent(int(pid)) or (paths.AGENTS / f"{pid}.sock").exists() or self.spawner.starting(int(pid)):
                 continue
-            if mid in unfinished:
+            if journal.Journal(mid, "source").names()[:1] == [journal.DAMAGED]:  # nobody knows whom to ask: it stays as it is
+                if procfs.state(int(pid)) in (None, "Z"):
+                    if (group := Cgroup(cgroup.root() / f"mig-P{pid}")).exists():
+                        self._tasks.spawn(asyncio.to_thread(holding.end_group, group))
+                    journal.Journal(mid, "source").forget()
+            elif mid in unfinished:
                 self._resolve(mid, pid)
             else:
                 journal.Journal(mid, "source").forget()  # its agent died right after it had noted the outcome

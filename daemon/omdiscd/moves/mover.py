@@ -420,10 +420,10 @@ class Mover:
 
 def _is_about(mid: str, pid: int) -> bool:
     """Whether that is a first move of this very process, not of one that had its number before, or has it on another node."""
-    if mid.split("-")[1] != str(pid):
+    if mid.split("-")[1:2] != [str(pid)]:
         return False
-    begin = next((r.data for r in journal.Journal(mid, "source").read() if r.name == journal.BEGIN), {})
+    first = journal.Journal(mid, "source").read()[:1]
     try:
-        return begin.get("start") == procfs.stat(pid).start
+        return any(r.name == journal.DAMAGED or r.data.get("start") == procfs.stat(pid).start for r in first)
     except ProcessLookupError:
         return False

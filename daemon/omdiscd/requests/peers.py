@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 Order = Callable[[socket.socket, nodes.Order], Awaitable[None]]
 Steer = Callable[[socket.socket, nodes.Steer, Peer], Awaitable[None]]
 
-_QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskEvents)
+_QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskSettled, nodes.AskEvents)
 """Those with one answer, after which the next may come."""
 
 _IDLE = 30.0
@@ -187,6 +187,8 @@ class PeerServer:
             case nodes.Known(mid=mid):
                 journal.Journal(mid, "destination").forget()
                 return nodes.Forgotten(mid=mid)
+            case nodes.AskSettled(mids=mids):
+                return nodes.Settled(mids=[mid for mid in mids if not journal.Journal(str(mid), "source").path.exists()])
             case nodes.AskInfo(who=who):
                 info, k, mem = self.live(but=who)
                 return nodes.Info(node=info, reserved_k=k, reserved_mem=mem, now=time.time(), silent_for=self.silent_for(peer.id))
@@ -257,7 +259,7 @@ class PeerServer:
         ours: dict[str, Any] = {
             "home": home, "kind": "home" if home.id == info.id and not asked.saves else "remote",  # only home shows its own file tree
             "root_allowed": self.config.allow_root_guests, "withhold": withheld(facts, home, info, self.config),
-            "patience": self._patience(peer.id, home.id),
+            "patience": self._patience(peer.id, home.id), "source": peer.id,
         }  # fmt: skip
         pid = self.spawner.keeper(conn, KeepersRequest(**vars(asked) | ours))
         what = f"process {facts.pid} ({facts.comm}) of {home.name}"
