@@ -188,7 +188,7 @@ class Daemon:
         )  # fmt: skip
         lesser = (
             self.balancer.run, self._recover, self.evictor.run, self.shelf.run, self.netwatch.run, self.facts.run, self.coming_home.run,
-            Verdicts(self.discovery.nodes, self.events).run,
+            Verdicts(self.discovery.nodes, self.events).run, self._tell_of_dead,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *map(lasting, lesser))]
         waiting = asyncio.ensure_future(stop.wait())
@@ -227,6 +227,13 @@ class Daemon:
             self.recovery.look()
             if litter():
                 await asyncio.to_thread(sweep)
+
+    async def _tell_of_dead(self) -> None:
+        await asyncio.sleep(2 * self.config.dead_s)  # who lives is known by then
+        while True:
+            await beat(2)
+            if self.guests.agents():
+                await self.guests.tell_of_dead({n.name for n in self.discovery.nodes() if n.state != "dead"})
 
     async def _keep_learning(self) -> None:
         while True:

@@ -20,6 +20,7 @@ from mig.agent import address, keeper_link, unneeded
 from mig.agent.belongings import Belongings
 from mig.agent.externals import Externals
 from mig.agent.home_source import PLAN, Home, HomeSource
+from mig.agent.hop import Hop
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.move_order import MoveOrder
 from mig.agent.services import Services
@@ -73,10 +74,8 @@ class Agent:
         self.links: dict[int, KeeperLink] = {}
         self.ended = asyncio.Event()
         self.arrived = asyncio.Event()
-        self._hop: asyncio.Future[home.Moved] | None = None
+        self._hop: Hop | None = None
         self._host_boot = ""
-        self.heard = 0.0
-        """When the guest's keeper has said something last, by the monotonic clock."""
         self.host_dead = False
         """Whether the pool has given up the node on which the guest runs."""
         self._order: MoveOrder | None = None  # the move under way, or the last one
@@ -153,9 +152,10 @@ class Agent:
         if copy is not None and order is not None and name == order.to.name and boot and order.to.boot not in ("", boot):
             copy.hang_up()  # their connection is quiet, so that nobody notices its end
         if self.epoch and name == self.row.where and boot and self._host_boot and boot != self._host_boot:
+            self.survival.permitting.ended(self.epoch)
             self.tasks.spawn(self.lost(f"{name} was restarted"))
-        elif self.epoch and name == self.row.where and state == "dead" and self.survival.checkpoints.there:
-            self.tasks.spawn(self.survival.host_silent(name))
+        elif state == "dead" and self.survival.checkpoints.there:
+            pass  # it is started again if its keeper is silent too
         elif self.epoch and name == self.row.where and {self.row.state, state} in ({"running", "dead"}, {"unreachable", "alive"}):
             self.change(state="unreachable" if state == "dead" else "running")
             self.tasks.spawn(self.watchers.changed())
@@ -208,7 +208,7 @@ class Agent:
 
     def is_at(self, host: NodeInfo) -> None:
         """The guest is on this node.  What is heard of a node is compared with the boot in which it came there."""
-        self._host_boot = host.boot
+        self._host_boot, self.host_dead = host.boot, self.host_dead and host.name == self.row.where
         self.change(where=host.name, since=time.time())
 
     def change(self, **changes: Any) -> None:
@@ -298,7 +298,7 @@ class Agent:
             store=kind == "store", home_decides=True, opens_ahead=True, saves=self.survival.checkpoints.wanted or None,
             network=self.belongings.network.offer() if kind == "remote" else None,
             taken=self.belongings.network.in_use() if kind == "remote" else None,
-            deputy=self.pid if self.pid != self.facts.pid else None,
+            deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
         ).to_map()  # fmt: skip
 
     def _at_home(self, k: KeeperLink) -> bool:
@@ -318,15 +318,15 @@ class Agent:
         epoch, to = self.epoch + 1, order.to
         order.mid = self.board.moves[epoch] = self.new_move()
         self.board.hosts[epoch] = to.id
-        self._hop = asyncio.get_running_loop().create_future()  # from now on the guest's loss is an answer
+        hop = self._hop = Hop(k, order)  # from now on the guest's loss is an answer
         self.arrived.clear()
         try:
             await self.belongings.serve_again()  # at home it is not needed, and so not missed
             wanted = order.wanted
             request = self.homes_part(order.mid, epoch, wanted.kind, wanted.hold_s)
-            if not self._hop.done():
+            if not hop.answer.done():
                 await k.send(home.Move(to=to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory))
-            answer = await self._hop
+            answer = await hop.ended(self.arrived, lambda: self.host_dead)
         except OSError as e:
             raise MigError(f"the connection to {self.row.where} broke: {e}") from e
         finally:
@@ -357,15 +357,17 @@ class Agent:
                 self._in_doubt(f"it arrived on {where}, which has not told so for 10 s")
 
     def answer_hop(self, answer: home.Moved) -> None:
-        if self._hop is not None and not self._hop.done():
-            self._hop.set_result(answer)
+        if self._hop is not None and not self._hop.answer.done():
+            self._hop.answer.set_result(answer)
 
     def _arrive(self, epoch: int, proxied: list[int], *, stored: bool = False) -> None:
         """The guest runs in the cell ``epoch``, where ``proxied`` externals go through us, or is ``stored`` there."""
         if epoch > self.epoch:
             self.epoch = epoch
             self._shelved, self._stored = False, stored
-            if self._order is not None:  # what its new keeper tells next is about that place
+            if stored:
+                self.is_at(self.node)
+            elif self._order is not None:  # what its new keeper tells next is about that place
                 self.is_at(self._order.to)
             self._join(epoch)
             self.belongings.network.arrived(epoch, home=self.board.hosts.get(epoch) == self.node.id)
@@ -401,7 +403,10 @@ class Agent:
     async def _read_keeper(self, k: KeeperLink) -> None:
         try:
             while True:
-                await self._keeper_says(k, await k.receive())
+                m = await k.receive()
+                if self.links.get(k.epoch) is not k:
+                    break  # it was given up while this was on its way
+                await self._keeper_says(k, m)
         except (EOFError, OSError):
             pass
         k.close()
@@ -413,12 +418,14 @@ class Agent:
         # else a move that was given up had the same number: the end of its keeper, which a cut link tells late, means nothing
 
     async def _keeper_says(self, k: KeeperLink, m: wire.Map) -> None:
-        self.heard = time.monotonic()
         if m.get("op") == home.Hold.op:
             self._join(k.epoch + 1)
         if await self.belongings.answer(k, m, self.facts, stored=self._stored):
             return
+        moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one
         match read(m, *home.NEWS):
+            case home.AskMayRun():
+                await self.survival.permitting.permit(k)
             case home.Accepted() if k.epoch > self.epoch:
                 self.belongings.network.goes_on(k.epoch)
                 if self.epoch:
@@ -446,9 +453,9 @@ class Agent:
             case home.Progress(step=step):
                 if self._order is not None:
                     self._order.progress(step)
-            case home.Doubt(error=error):
+            case home.Doubt(error=error) if moves:
                 self._in_doubt(error)
-            case home.Moved() as moved:
+            case home.Moved() as moved if moves:
                 self.answer_hop(moved)
             case home.Stats() as stats:
                 self.change(**vars(stats))
@@ -460,6 +467,7 @@ class Agent:
             case home.Memory() as memory:
                 await self._memory_arrived(memory)
             case home.Lost(why=why) if k.epoch == self.epoch:
+                self.survival.permitting.ended(k.epoch)
                 self.tasks.spawn(self.lost(why))
             case home.Stopped(sig=sig) if k.epoch == self.epoch:
                 self.change(state="stopped")
@@ -483,6 +491,8 @@ class Agent:
 
     async def _keeper_gone(self, k: KeeperLink) -> None:
         while not self._over and k.epoch == self.epoch and self.moving.locked() and k.epoch + 1 in self.links:
+            if self.links[k.epoch + 1].silent_s > patience.SILENCE() and self.survival.checkpoints.there:
+                break
             await asyncio.sleep(0.02)  # the next cell may run already: its keeper says so, or ends
         if self._over:
             return

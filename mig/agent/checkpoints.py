@@ -225,7 +225,7 @@ class Checkpoints:
 
     def saved(self, m: home.Saved) -> None:
         """The keeper says what came of it."""
-        if self._saved is not None and not self._saved.done():
+        if self._saved is not None and not self._saved.done() and m.number == self.number:
             self._saved.set_result(m)
 
     def gone(self) -> None:

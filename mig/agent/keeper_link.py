@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from typing import Any
 
 from mig import patience, wire
@@ -21,6 +22,12 @@ class KeeperLink:
         self.sock, self.epoch = sock, epoch
         self._lock = asyncio.Lock()
         self._looked: asyncio.Future[wire.Map] | None = None
+        self._heard = time.monotonic()
+
+    @property
+    def silent_s(self) -> float:
+        """Seconds since it has said something."""
+        return time.monotonic() - self._heard
 
     async def send(self, m: Message) -> None:
         """Send one message; raises ``OSError`` when the keeper is gone."""
@@ -32,6 +39,7 @@ class KeeperLink:
         while (m := await wire.arecv(self.sock)).get("op") == home.Looked.op:
             if self._looked is not None and not self._looked.done():
                 self._looked.set_result(m)
+        self._heard = time.monotonic()
         return m
 
     async def look(self) -> dict[str, Any]:

@@ -8,19 +8,19 @@ import logging
 import signal
 import subprocess
 import time
-from collections.abc import Awaitable
-from typing import Any, Protocol
+from typing import Protocol
 
 from mig import patience
-from mig.agent import checkpoints, revival
+from mig.agent import checkpoints, permitting, revival
 from mig.agent.checkpoints import RUNS, Checkpoints
 from mig.agent.guarding import Guarding
 from mig.agent.home_source import Home
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.lease import LEASE_S, MARGIN_S, stands_after
+from mig.agent.lease import stands_after
+from mig.agent.permitting import RENEWED_S, Permitting
 from mig.agent.revival import Revival
 from mig.agent.stand_in import StandIn
-from mig.agent.together import Together, lacking
+from mig.agent.together import lacking
 from mig.agent.watchers import Reply
 from mig.checkpoints import disk
 from mig.checkpoints.disk import ENDED
@@ -32,14 +32,9 @@ from mig.messages import home, orders
 from mig.migration.machine import Outcome
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, SaveResult
-from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
-SILENT_S = 5.0
-"""Since the guest's keeper was heard last, which says something each second."""
-RENEWED_S = 1.0
-"""How often we tell the guest's keeper that it may run, as long as we hear that ourselves."""
 SECOND_S = 60.0
 """After the first checkpoint, which is taken when a job begins: what is lost with it would be the whole start of the program."""
 SOON_S = 3.0
@@ -49,27 +44,20 @@ AGAIN_S = 10.0
 """After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
 
 
-class Agent(checkpoints.Owner, Protocol):
+class Agent(checkpoints.Owner, permitting.Owner, Protocol):
     """What is needed of the home agent."""
 
     pid: int
-    heard: float
-    host_dead: bool
     arrived: asyncio.Event
     moving: asyncio.Lock
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
     stand_in: StandIn
-    together: Together
-    tasks: Tasks
 
     def answer_hop(self, answer: home.Moved) -> None: ...
-    def change(self, **changes: Any) -> None: ...
-    def event(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> Awaitable[None]: ...
     def finish(self) -> None: ...
     def idle_state(self) -> str: ...
     def is_at(self, host: NodeInfo) -> None: ...
-    def lost(self, why: str) -> Awaitable[None]: ...
 
 
 class Survival:
@@ -79,16 +67,14 @@ class Survival:
         self.agent = agent
         self.checkpoints = Checkpoints(agent)
         self.guarding = Guarding(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
+        self.permitting = Permitting(agent, self.checkpoints, self.guarding)
         self.starting_again = False
         agent.together.lacks = self._lacks
         self._saving: asyncio.Future[None] | None = None
-        self._renewing: asyncio.Future[None] | None = None
         self._why_not = ""
         """Why the last checkpoint could not be taken."""
-        self._leaving = self._stands = False
+        self._leaving = False
         self._began = time.monotonic()
-        self._allowed = 0.0
-        """Until when the guest may run where it is, by the monotonic clock."""
 
     # -- saving -------------------------------------------------------------------------------------------------------------------
 
@@ -103,7 +89,7 @@ class Survival:
     async def save_order(self, order: orders.Save, reply: Reply) -> None:
         """Take a checkpoint now."""
         self.checkpoints.wanted = True
-        self._allow()
+        self.permitting.begin()
         try:
             result = await self._save(order.reason)
         except MigError as e:
@@ -133,7 +119,7 @@ class Survival:
             self._saving = None
         if saves and self.checkpoints.wanted:
             self._saving = self.agent.tasks.spawn(self._save_regularly())
-            self._allow()
+            self.permitting.begin()
         else:
             await self.checkpoints.stop()
             self.guarding.over()
@@ -144,32 +130,6 @@ class Survival:
             notes.note_end(root, status)  # its home will ask for that
         self.checkpoints.ended()
         self.guarding.over()
-
-    def _allow(self) -> None:
-        if self._renewing is None:
-            self._renewing = self.agent.tasks.spawn(self._renew())
-
-    async def _renew(self) -> None:
-        """Allow the guest to run, for as long as its keeper is heard."""
-        a = self.agent
-        while True:
-            _, k = a.present()
-            now = time.monotonic()
-            if k is not None and now - a.heard < LEASE_S / 2:
-                self._tell_standing(a.row.where)
-                self._allowed = max(self._allowed, now + min(LEASE_S * patience.factor(), self.guarding.left_s))
-                with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.MayRun(until=int(max(self._allowed, now) * 1e9)))
-            await asyncio.sleep(RENEWED_S)
-
-    def _tell_standing(self, where: str) -> None:
-        """The guest stands still, or goes on, by what others permit."""
-        why = self.guarding.standing
-        self.agent.change(stands=why or self.agent.together.waits_for)
-        if bool(why) != self._stands:
-            self._stands = bool(why)
-            told = ("stands still", why) if why else ("goes on", "it is permitted again")
-            self.agent.tasks.spawn(self.agent.event("guard", told[0], reason=told[1], to=where))
 
     async def _save_regularly(self) -> None:
         wait = self._next_in() if self.checkpoints.kept.numbers() else 0.0
@@ -192,17 +152,6 @@ class Survival:
 
     # -- its host is lost ----------------------------------------------------------------------------------------------------------
 
-    async def host_silent(self, name: str) -> None:
-        """The pool has given up the guest's host: perhaps only its omdiscd is gone, or the guest is just leaving it."""
-        a = self.agent
-        async with a.moving:
-            pass
-        while a.host_dead and a.row.where == name:
-            if time.monotonic() > max(a.heard + SILENT_S, self._allowed + MARGIN_S):
-                await a.lost(f"{name} is silent")
-                return
-            await asyncio.sleep(SILENT_S / 10)
-
     async def start_again(self, why: str) -> str:
         """Start the guest from its last checkpoint; returns "", or why that was not possible."""
         a = self.agent
@@ -219,9 +168,11 @@ class Survival:
             for k in list(a.links.values()):
                 k.hang_up()  # whatever it still says comes from a copy that does not count any more
             a.links.clear()
+            a.board.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
+            stands = time.monotonic() + self.permitting.stands_in()
             async with a.moving:
                 await self.guarding.permitted()
-                taken = await self._store()
+                taken = await self._store(stands)
             a.late = self.checkpoints.signals()
             a.change(state=a.idle_state())
             a.is_at(a.node)
@@ -238,13 +189,18 @@ class Survival:
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         return ""
 
-    async def _store(self) -> float:
-        """Make a stored guest of the last checkpoint; returns when that was taken.  Once more if a helper is killed meanwhile."""
+    async def _store(self, stands: float) -> float:
+        """Make a stored guest of the last checkpoint; returns when that was taken.  Once more if a helper is killed meanwhile.
+
+        ``stands``: from when on no other copy can run, by the monotonic clock."""
         for left in reversed(range(TRIES)):
             self.agent.arrived.clear()
             try:
                 taken = await self.checkpoints.start_again()
                 await self.checkpoints.stored(self.agent.arrived)
+                await asyncio.sleep(stands - time.monotonic())
+                if self.agent.present()[1] is None:
+                    raise EOFError("its keeper was killed")
                 return taken
             except (OSError, EOFError, TimeoutError):
                 if not left:
@@ -365,6 +321,7 @@ class Survival:
         state, begin = await self.checkpoints.adopt(order.checkpoint, trust=order.trust)
         if guarded := self.checkpoints.guarded:
             self.guarding.begin(guarded, needed=True)
+        self.permitting.begin()
         a.facts = f = state.facts
         a.change(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses, state="settling")
 
@@ -406,7 +363,7 @@ async def _old_copy_stands(checkpoint: str) -> None:
     silent = 0.0
     if kept.about().boot != pidfd.boot_id():
         silent = procfs.age_s(1)
-    await asyncio.sleep(max(0.0, stands_after() - silent))
+    await asyncio.sleep(max(0.0, stands_after(patience.factor()) - silent))
 
 
 def _shuts_down() -> bool:

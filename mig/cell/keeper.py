@@ -183,6 +183,7 @@ class Keeper(KeeperBase):
     async def _take_in(self) -> None:
         """Say prepared, and restore the guest up to the barrier; it runs on when the source says so."""
         cell = self.house.cell
+        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=rings.places(),
@@ -233,6 +234,8 @@ class Keeper(KeeperBase):
             word = await self._fill()
         self._due(word, Go)
         await reach(Fault.BEFORE_RUNNING)
+        if self.request.leased:
+            await self._lease.begin(self.agent)
         self.journal.write(RUNNING)  # accepted: from here on only its own end stops the guest
         self.network.go()  # before home hears of it, and sends what has waited there
         cell.dismiss()
@@ -372,8 +375,8 @@ class Keeper(KeeperBase):
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
         proxied = sorted(self.proxies.proxied)
         await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
-        group, ahead = self.house.cell.guest_cgroup, self._clocks[0]
-        self._lease = Lease(group, ahead, lambda: self._moving is not None or self._shelved, lambda: self.held or self._shelved)
+        if self.request.leased:
+            self._tasks.spawn(self._lease.watch())
         self._tasks.spawn(self._read_agent())
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()

@@ -11,7 +11,11 @@ import logging
 import time
 from collections.abc import Callable
 
+from mig.agent.lease import may_run
+from mig.cell.agent_link import AgentLink
+from mig.errors import MigError
 from mig.kernel.cgroup import Cgroup
+from mig.messages.home import AskMayRun, MayRun
 
 log = logging.getLogger(__name__)
 
@@ -24,11 +28,11 @@ def _asleep() -> float:
 
 
 class Lease:
-    """``group``: of the guest; ``ahead``: nanoseconds by which home's monotonic clock is ahead of ours; ``busy``: whether a move, or
-    somebody else, decides whether the guest stands still; ``held``: whether it does, for them."""
+    """``group``: of the guest; ``ahead``: nanoseconds by which home's monotonic clock is ahead of ours; ``held``: whether the guest
+    stands still for a move, or for somebody else."""
 
-    def __init__(self, group: Cgroup, ahead: int, busy: Callable[[], bool], held: Callable[[], bool]) -> None:
-        self._group, self._ahead, self._busy, self._held = group, ahead, busy, held
+    def __init__(self, group: Cgroup, ahead: int, held: Callable[[], bool]) -> None:
+        self._group, self._ahead, self._held = group, ahead, held
         self._until = self._slept = 0.0
         self.stands = False
         """Whether the guest stands still for lack of a permission."""
@@ -40,6 +44,12 @@ class Lease:
         first, self._until = not self._until, max(self._until, (until - self._ahead) / 1e9)
         return first
 
+    async def begin(self, agent: AgentLink) -> None:
+        """Get the first permission, while nobody reads from the agent.  Raises :class:`MigError`, and as :meth:`AgentLink.talk`."""
+        self.renew((await agent.talk(AskMayRun(), MayRun)).until)
+        if not may_run(self._until, time.monotonic()):
+            raise MigError("its home does not let it run just now", hint="see mosps there")
+
     async def watch(self) -> None:
         """Until cancelled."""
         while True:
@@ -48,14 +58,14 @@ class Lease:
 
     def look(self) -> None:
         """Have it stand still or go on, as it may now; at once after a checkpoint, which has let it go on."""
-        allowed = not self._until or (time.monotonic() < self._until and _asleep() - self._slept < _LOOK)
+        allowed = not self._until or (may_run(self._until, time.monotonic()) and _asleep() - self._slept < _LOOK)
         if self._held():
             return  # CRIU, which may be at work in it, freezes and thaws it, too; afterwards it may be elsewhere
         if self.stands and allowed:
             log.info("home is heard again: the guest goes on")
             self._group.thaw()
             self.stands = False
-        elif not allowed and not self._busy():
+        elif not allowed:
             if not self.stands:
                 log.warning("home is silent, and may start the guest again elsewhere: it stands still here")
             self._group.begin_to_freeze()

@@ -495,6 +495,11 @@ class MayRun(Message, op="may run", by="the agent"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class AskMayRun(Message, op="ask may run", by="the keeper", answered=(MayRun,)):
+    """Only where ``prepare`` said ``leased``: ``go`` has come, may the copy begin?"""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Foreground(Message, op="foreground", by="the agent"):
     """Whether the guest is in the foreground of its terminal."""
 
@@ -597,6 +602,7 @@ class Offer(Message, op="offer", by="the agent", answered=(Answer,)):
 # -- by what is done with them --------------------------------------------------------------------------------------------------------
 
 NEWS = (
+    AskMayRun,
     Accepted,
     Running,
     Stored,

@@ -122,6 +122,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
+    leased: bool | None = None
+    """Whether home may start it again elsewhere, so that the copy needs a permission before its first instruction."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
 

@@ -123,8 +123,10 @@ def _runs(w: World) -> bool:
 
 
 @pytest.mark.parametrize("third", [False, True])
-def test_at_most_one_runs_it_and_one_can(third: bool) -> None:
+def test_at_most_one_runs_it_and_one_can(third: bool, capsys: pytest.CaptureFixture[str]) -> None:
     found = explored(third)
+    with capsys.disabled():
+        print(f"\na guard among {2 + third} nodes: {found}")
     assert not found.wrong, str(found)
 
 

@@ -14,10 +14,10 @@ AHEAD = 7_000_000_000
 """Nanoseconds by which home's clock is ahead."""
 
 
-def lease(busy: bool = False, held: Callable[[], bool] = lambda: False) -> tuple[Lease, list[str]]:
+def lease(held: Callable[[], bool] = lambda: False) -> tuple[Lease, list[str]]:
     said: list[str] = []
     group: Any = SimpleNamespace(thaw=lambda: said.append("on"), begin_to_freeze=lambda: said.append("still"))
-    return Lease(group, AHEAD, lambda: busy, held), said
+    return Lease(group, AHEAD, held), said
 
 
 def until(seconds: float) -> int:
@@ -49,13 +49,6 @@ def test_it_stands_still_until_home_is_heard_again() -> None:
     it.renew(until(1000))
     watched(it)
     assert said == ["still", "still", "on"]
-
-
-def test_a_move_under_way_decides_itself() -> None:
-    it, said = lease(busy=True)
-    it.renew(until(-1))
-    watched(it)
-    assert said == []
 
 
 def test_what_a_checkpoint_holds_is_left_to_it() -> None:

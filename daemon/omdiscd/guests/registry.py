@@ -6,6 +6,7 @@ An agent serves a guest whose home is here, a keeper one that runs here; a guest
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import socket
@@ -38,6 +39,7 @@ class Link:
         self.state: GuestState | None = None
         self.known = asyncio.Event()  # set with the first state
         self.closed = False
+        self.dead = ""  # the host of whose death it was told
         self._orders: dict[int, asyncio.Queue[wire.Map | None]] = {}
         self._ids = itertools.count(1)
         self._lock = asyncio.Lock()
@@ -199,6 +201,14 @@ class Guests:
         """Guests that run here and belong elsewhere."""
         home = self._me().name
         return sum(1 for k in self.keepers() if k.state is None or k.state.home != home)
+
+    async def tell_of_dead(self, living: set[str]) -> None:
+        """Tell agents whose host is none of these nodes, once: it may have died while no omdiscd ran here, or while the guest came."""
+        for x in self.agents():
+            before, x.dead = x.dead, x.state.where if x.state and x.state.where not in living else ""
+            if x.dead not in ("", before):
+                with contextlib.suppress(OSError):  # gone; its reader task notices
+                    await x.send(Node(name=x.dead, state="dead", boot=""))
 
     async def tell_agents(self, node: NodeInfo, state: str) -> None:
         """A node's state or boot changed: tell the agents whose guests are there, so that they can decide."""

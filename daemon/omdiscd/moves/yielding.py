@@ -9,6 +9,7 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 
+from mig import patience
 from mig.agent.lease import stands_after
 from mig.checkpoints import disk
 from mig.checkpoints.disk import Damaged
@@ -67,7 +68,7 @@ class Yielding:
             os.kill(agent.state.helper, signal.SIGTERM)
         while pidfd.still(who) or not (agent is None or agent.closed):
             await asyncio.sleep(_LOOK_S)
-        await asyncio.sleep(stands_after())  # its host may not have heard of it
+        await asyncio.sleep(stands_after(patience.factor()))  # its host may not have heard of it
 
     async def _go_on(self, job: str) -> None:
         tree = str(notes.tree(job))
