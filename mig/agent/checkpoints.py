@@ -145,6 +145,7 @@ class Checkpoints:
                     coming.cancel()
                 await asyncio.wait([coming])  # nobody writes any more
             self._marked = self._saved = self._arrival = None
+        log.info("checkpoint %d is whole", self.number)
         await self._keep_last()
         total = round((time.monotonic() - began) * 1e3, 1)
         return {

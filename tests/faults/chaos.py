@@ -10,11 +10,13 @@ import contextlib
 import fcntl
 import itertools
 import random
+import re
 import shutil
+import signal
+import subprocess
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,12 +28,10 @@ from tests.cluster.conftest import LabUnderTest
 from tests.waiting import PATIENCE
 
 from .conftest import HOME
-from .helpers import kill_one
-from .surviving import ROUNDS, Expected, Surviving
+from .helpers import FATAL, helpers, kill_one
+from .surviving import ROUNDS, Expected, Surviving, running
 
 OPTIONS = {"safe": ("-q", "-A", "5s"), "plain": ()}
-BLAME_S = 60.0
-"""Seconds after a fault in which a loss may be its consequence."""
 WORK = "/run/mig/work"
 
 
@@ -44,10 +44,11 @@ class Chaos:
         self.hosts = [n.name for n in lab.lab.nodes if n.name != HOME]
         self.story: list[str] = []
         self.seen: Counter[str] = Counter()
-        self._faults: list[tuple[float, str]] = []
-        self._no_locks = 0.0
+        self._hit = set[int]()
+        """Jobs, by their pids, whose host or one of whose helpers was killed."""
+        self._no_locks = set[int]()
+        self._unanswered: list[str] = []
         self._numbers = itertools.count()
-        self._began = time.monotonic()
         self._over = threading.Event()
         for host in self.hosts:
             self._small_disk(host)
@@ -74,7 +75,7 @@ class Chaos:
         end = time.monotonic() + PATIENCE
         while self.jobs:
             self.look(again=False)
-            assert time.monotonic() < end, self._tell(f"{[j.directory for j in self.jobs]} do not end")
+            assert time.monotonic() < end, self._tell(f"{[(j.directory, j.first_pid) for j in self.jobs]} do not end")
         for host in self.hosts:
             self.lab.run(host, ["umount", WORK], check=True)
 
@@ -82,9 +83,10 @@ class Chaos:
 
     def look(self, *, again: bool) -> None:
         """No job runs twice or has lost its lock; those that have ended did it as they should, and others begin in their place."""
+        self._run_once()
+        assert not self._unanswered, self._tell(f"orders had no answer: {self._unanswered}")
         for job, (kind, terminal) in list(self.jobs.items()):
             if not job.over:
-                self._runs_once(job)
                 assert not self._lock_is_free(job), self._tell(f"the lock of {job.directory} is free")
                 continue
             del self.jobs[job]
@@ -92,16 +94,18 @@ class Chaos:
             if again:
                 self.jobs[self._start(kind, terminal)] = kind, terminal
 
-    def _runs_once(self, job: Surviving) -> None:
+    def _run_once(self) -> None:
         """A frozen original does some steps, too, while a deputy is made of it; but not for long."""
+        twice = {job.directory for job in self.jobs}
         for _ in range(10):
-            if len(running := job.running()) <= 1:
+            now = running(self.lab)
+            if not (twice := {d for d in twice if len(now.get(d, ())) > 1}):
                 return
-        pytest.fail(self._tell(f"{job.directory} runs on {running}"))
+        pytest.fail(self._tell("; ".join(f"{d} runs on {now[d]}" for d in twice)))
 
     def _lock_is_free(self, job: Surviving) -> bool:
         """Whether somebody else at home gets it, though the job runs, or will be started again."""
-        if not self._rounds(job) or time.monotonic() < self._no_locks:
+        if not self._rounds(job) or job.first_pid in self._no_locks:
             return False
         with self.lab.path(HOME, f"{job.directory}/table").open() as f:
             try:
@@ -118,7 +122,10 @@ class Chaos:
 
     def _rounds(self, job: Surviving) -> int:
         log = self.lab.path(HOME, f"{job.directory}/log")
-        return log.read_text().count("\n") if log.exists() else 0
+        try:
+            return log.read_text().count("\n")
+        except FileNotFoundError:  # not yet, or it is just being undone
+            return 0
 
     def _judge(self, job: Surviving, kind: str) -> None:
         r = job.result
@@ -129,13 +136,25 @@ class Chaos:
             assert r.stdout == self.expected[0], self._tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
             assert job.files() == self.expected[1], self._tell(f"{job.directory} ({kind}) has left other files")
             self.seen[f"{kind}: ended well"] += 1
-            self.lab.run(HOME, ["rm", "-r", job.directory])
-            return
-        lost = self.lab.events(HOME, kind="lost")[-1:]
-        safe = kind == "safe" and any(self.lab.events(HOME, kind="checkpoint", outcome="saved", pid=e["pid"]) for e in lost)
-        to_blame = [what for t, what in self._faults if time.monotonic() - t < BLAME_S]
-        assert to_blame and not safe, self._tell(f"{job.directory} ({kind}) ended with {r.returncode} {r.stderr}: {lost}")
-        self.seen[f"{kind}: lost"] += 1
+        else:
+            self._judge_loss(job, kind, r)
+        pid = job.first_pid  # which another job may get
+        self._hit.discard(pid)
+        self._no_locks.discard(pid)
+        self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* /run/mig/log/*-{pid}.log")
+
+    def _judge_loss(self, job: Surviving, kind: str, r: subprocess.CompletedProcess[str]) -> None:
+        """By its agent's log: events are forgotten with each omdiscd, and after a thousand others."""
+        pid = job.first_pid
+        file = self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log")
+        log = file.read_text() if file.exists() else ""
+        lost = re.findall("the guest is lost: .*", log)
+        what = f"{job.directory} ({kind}, {pid}) ended with {r.returncode} {r.stderr} {lost}"
+        assert lost and r.returncode == 128 + signal.SIGKILL, self._tell(f"{what}, not as one that is lost")
+        assert pid in self._hit, self._tell(f"{what}, and nothing on which it depends was killed")
+        assert not re.search(r"checkpoint \d+ is whole", log), self._tell(f"{what}, though it had a checkpoint")
+        assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self._tell(f"{what}, and said something else before")
+        self.seen["plain: lost" if kind == "plain" else "safe: lost before its first checkpoint"] += 1
 
     def _keep(self, job: Surviving, said: str) -> None:
         """What it leaves, for a failing test."""
@@ -152,6 +171,7 @@ class Chaos:
                     shutil.copy(self.lab.path(node.name, "/run/moslab/omdiscd.log"), self.logs / node.name)
         with contextlib.suppress(MigError, OSError):
             (self.logs / "events").write_text("\n".join(map(str, self.lab.events(HOME))))
+        (self.logs / "story").write_text("\n".join(self.story))
         return f"{what}\nseed {self.seed}, logs in {self.logs}\n" + "\n".join(self.story[-40:])
 
     # -- moves -----------------------------------------------------------------------------------------------------------------
@@ -162,6 +182,7 @@ class Chaos:
             if not jobs or not (pid := (job := chance.choice(jobs)).pid):
                 continue
             to = chance.choice([*self.hosts, "home"])
+            asked = time.monotonic()
             try:
                 self.lab.ask(HOME, "migrate", wait=PATIENCE, pid=pid, to=to)
                 outcome = "arrived"
@@ -169,37 +190,38 @@ class Chaos:
                 outcome = str(e)
             except MigError as e:  # it is there, moves already, or has ended; its node is off
                 outcome = "; ".join([e.message, *e.reasons])
+            if time.monotonic() - asked >= PATIENCE:
+                self._unanswered.append(f"{pid} to {to}: {outcome}")
             self.seen["moves that arrived" if outcome == "arrived" else "moves that did not"] += 1
             self._note(f"{job.directory.rpartition('-')[2]} ({pid}) to {to}: {outcome}")
 
     # -- faults ----------------------------------------------------------------------------------------------------------------
 
     def _note(self, what: str) -> None:
-        self.story.append(f"{time.monotonic() - self._began:7.1f} {what}")
-
-    @contextlib.contextmanager
-    def _at(self, what: str) -> Iterator[None]:
-        """A fault that may cost a plain job."""
-        self._note(what)
-        self.seen[what.split()[0]] += 1
-        self._faults.append((float("inf"), what))
-        yield
-        self._faults[-1] = time.monotonic(), what
+        self.story.append(f"{time.strftime('%T')} {what}")
 
     def _fault(self) -> None:
         faults = {self._power: 2, self._cut: 2, self._daemon: 2, self._helper: 4, self._login: 2, self._full: 1, self._nothing: 3}
         self.random.choices(list(faults), list(faults.values()))[0]()
 
     def _nothing(self) -> None:
-        time.sleep(self.random.uniform(0, 5))
+        self._watch(self.random.uniform(0, 5))
 
     def _power(self) -> None:
         host = self.random.choice(self.hosts)
-        with self._at(f"power of {host}"):
-            self.lab.kill(host)
-            time.sleep(self.random.uniform(0, 12))
-            self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
-            self._small_disk(host)
+        self._note(f"power of {host}")
+        self.seen["power"] += 1
+        self._hit |= {h.guest for h in helpers(self.lab) if h.node == host}
+        self.lab.kill(host)
+        self._watch(self.random.uniform(0, 12))
+        self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
+        self._small_disk(host)
+
+    def _watch(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self._run_once()
+            time.sleep(0.3)
 
     def _cut(self) -> None:
         """For shorter or longer than the pool believes in it; nothing is lost by that."""
@@ -207,10 +229,7 @@ class Chaos:
         self._note(f"cut {host} for {seconds} s")
         self.seen["cut"] += 1
         self.lab.cut(host)
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            for job in list(self.jobs):
-                self._runs_once(job)
+        self._watch(seconds)
         self.lab.heal(host)
 
     def _daemon(self) -> None:
@@ -222,11 +241,14 @@ class Chaos:
 
     def _helper(self) -> None:
         """But no agent, with which even a job with checkpoints ends."""
-        with self._at("helper"):
-            victim = kill_one(self.lab, self.random, spare={"mig.agent.main"})
-            if victim and victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
-                self._no_locks = time.monotonic() + BLAME_S
-            self._note(f"killed {victim}")
+        chance = random.Random(self.random.random())  # how much of it is used depends on who is there
+        victim = kill_one(self.lab, chance, spare={"mig.agent.main"})
+        self.seen["helper"] += 1
+        self._note(f"killed {victim}")
+        if victim and victim.kind in {*FATAL, "mig.cell.recovered"}:
+            self._hit.add(victim.guest)
+        if victim and victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
+            self._no_locks.add(victim.guest)
 
     def _login(self) -> None:
         host = self.random.choice(self.hosts)

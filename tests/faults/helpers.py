@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import re
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 from omtools.moslab import power
 
+from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
 FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-homefs-pump", "mig-relay"}
@@ -27,6 +29,8 @@ class Helper(NamedTuple):
     """As the machine sees it."""
     kind: str
     """Its module, or its program."""
+    guest: int
+    """Whom it serves, by the pid at home; 0: omdiscd."""
 
 
 def helpers(lab: LabUnderTest) -> list[Helper]:
@@ -36,7 +40,7 @@ def helpers(lab: LabUnderTest) -> list[Helper]:
         if power.is_on(lab.lab, node):
             for pid in _processes(Path(lab.lab.node_cgroup(node).path)):
                 if kind := _kind(pid):
-                    found.append(Helper(node.name, pid, kind))
+                    found.append(Helper(node.name, pid, kind, _guest(pid)))
     return found
 
 
@@ -48,6 +52,17 @@ def _processes(group: Path) -> list[int]:
         except OSError:
             continue  # it is removed just now, or has threads only
     return pids
+
+
+def _guest(pid: int) -> int:
+    """By the name of its log, or of that of who has started it."""
+    with contextlib.suppress(ProcessLookupError):
+        while pid > 1:
+            with contextlib.suppress(OSError):
+                if m := re.search(r"/mig/log/.*-(\d+)[.]log", os.readlink(f"/proc/{pid}/fd/2")):
+                    return int(m[1])
+            pid = procfs.stat(pid).ppid
+    return 0
 
 
 def _kind(pid: int) -> str:

@@ -33,8 +33,8 @@ class Surviving:
         self.lab, self.directory, self.patience = lab, f"/var/tmp/{name}", patience
         lab.run(HOME, ["mkdir", "-p", "-m", "777", self.directory], check=True)
         program = ["python3", "-S", f"{GUESTS}/{self.script}", self.directory, str(ROUNDS), "0.05"]
-        self._program = [word.encode() for word in program[2:4]]
         command = ["mosrun", *options, *program] if options else program
+        command = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', f"{self.directory}.pid", *command]
         command = ["python3", "-S", f"{GUESTS}/on_terminal.py", *command] if terminal else command
         self._command = ["sh", "-c", 'cd "$0"; exec "$@"', self.directory, *command]
         self.result: subprocess.CompletedProcess[str] | None = None
@@ -56,6 +56,12 @@ class Surviving:
         found = self.lab.run(HOME, ["pgrep", "-f", f"^python3 -S [^ ]*{self.script} {self.directory} "]).stdout.split()
         return next(map(int, found), 0)
 
+    @property
+    def first_pid(self) -> int:
+        """With which it was started, also when it has ended; 0 in its first moment."""
+        file = self.lab.path(HOME, f"{self.directory}.pid")
+        return int(file.read_text() or 0) if file.exists() else 0
+
     def host(self) -> str:
         """The node on which it runs; "" while nobody knows."""
         return next((str(g["where"]) for g in self.lab.guests(HOME) if g["home"] == HOME and g["state"] == "running"), "")
@@ -69,18 +75,7 @@ class Surviving:
 
     def running(self, seconds: float = 0.2) -> list[str]:
         """Nodes on which a copy makes progress, one entry a copy."""
-        before = {p: switches(p) for p in self._copies()}
-        time.sleep(seconds)
-        return [node_of(self.lab, p) for p, n in before.items() if switches(p) > n >= 0]
-
-    def _copies(self) -> list[int]:
-        found = []
-        for p in map(int, filter(str.isdigit, os.listdir("/proc"))):
-            with contextlib.suppress(OSError):  # it ends just now
-                command = Path(f"/proc/{p}/cmdline").read_bytes().split(b"\0")
-                if command[2:4] == self._program and "python" in os.readlink(f"/proc/{p}/exe"):
-                    found.append(p)
-        return found
+        return running(self.lab, seconds).get(self.directory, [])
 
     def saved(self) -> int:
         """How many checkpoints there have been."""
@@ -102,6 +97,22 @@ class Surviving:
         """Name and contents of each, but what it has said with nobody there."""
         found = _files(self.lab.path(HOME, self.directory))
         return {name: contents for name, contents in found.items() if not name.startswith("mosrun-")}
+
+
+def running(lab: LabUnderTest, seconds: float = 0.2) -> dict[str, list[str]]:
+    """The nodes on which a copy makes progress, of all jobs by their directories."""
+    before = {}
+    for p in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):  # it ends just now
+            command = os.fsdecode(Path(f"/proc/{p}/cmdline").read_bytes()).split("\0")
+            if command[4:5] == [str(ROUNDS)] and "python" in os.readlink(f"/proc/{p}/exe"):
+                before[p] = command[3], switches(p)
+    time.sleep(seconds)
+    found: dict[str, list[str]] = {}
+    for p, (directory, n) in before.items():
+        if switches(p) > n >= 0 and (node := node_of(lab, p)):
+            found.setdefault(directory, []).append(node)
+    return found
 
 
 @pytest.fixture(scope="session")

@@ -22,9 +22,9 @@ from .surviving import Expected, checkpoints, expected
 __all__ = ["expected"]  # a fixture
 
 
-@pytest.mark.timeout(7200)
+@pytest.mark.timeout(9000)
 @pytest.mark.parametrize(
-    ("nodes", "jobs", "seconds"), [pytest.param(3, 4, 40, marks=pytest.mark.thorough), pytest.param(5, 12, 3600, marks=pytest.mark.long)]
+    ("nodes", "jobs", "seconds"), [pytest.param(3, 4, 40, marks=pytest.mark.thorough), pytest.param(5, 30, 7200, marks=pytest.mark.long)]
 )
 def test_chaos(own_lab: Callable[..., LabUnderTest], expected: Expected, tmp_path: Path, nodes: int, jobs: int, seconds: int) -> None:
     """``SECONDS`` and ``JOBS`` in the environment make it longer or shorter."""
