@@ -518,7 +518,7 @@ class Agent:
             log.warning("a reader at home does not take the guest's last output")
         self.externals.set_positions(positions)
         self.externals.close()
-        await self.survival.checkpoints.let_go()
+        await self.survival.checkpoints.let_go(status)
         self.survival.ended(status)
         await self.event("end", "ended", status=status)
         await self._end_deputy(status)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import time
@@ -73,6 +74,7 @@ class Checkpoints:
         self.owner = owner
         self.kept = Kept.of(owner.who)
         self.every, self.strict = 0.0, False
+        self._keep = 0
         self.wanted = False
         """Whether there may be any."""
         self.number = 0
@@ -100,6 +102,10 @@ class Checkpoints:
         """Of the guest that is started again."""
 
     # -- taking -------------------------------------------------------------------------------------------------------------------
+
+    def keep(self, count: int) -> None:
+        """As :attr:`About.keep`."""
+        self._keep, self.kept.count = count, count or KEPT
 
     async def take(self) -> SaveResult:
         """Take one now; raises :class:`MigError`."""
@@ -176,6 +182,7 @@ class Checkpoints:
     def _about(self) -> About:
         about = _about(self.owner.who, self.owner.facts, self.every)
         about.guarded = self.guarded.to_map() if self.guarded else {}
+        about.keep = self._keep
         return about
 
     async def _dumped(self, arrival: Arrival, what: str) -> None:
@@ -249,11 +256,12 @@ class Checkpoints:
         return await asyncio.to_thread(arrival.receive)
 
     async def _keep_last(self) -> None:
-        oldest = self.kept.needed(KEPT)
+        oldest = self.kept.needed(self.kept.count)
         held = self.kept.held
         self.kept.drop(n for n in self.kept.numbers() if n < oldest and n not in held)
         oldest = min([oldest, *held])
         await self.owner.belongings.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
+        oldest = min([self.kept.needed(KEPT), *held])  # older ones are recovered by hand, with other pipes
         self.owner.belongings.externals.forget(oldest)
         self._signals = [s for s in self._signals if s[0] >= oldest]
 
@@ -330,6 +338,8 @@ class Checkpoints:
             raise CannotMove(f"checkpoint {name} cannot go on here", reasons=lacking)
         about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
         self.every, self.wanted, self._opened = about.every, True, True
+        self.keep(about.keep)
+        about.failed = False
         self.number = self._from = self.kept.adopt(old, number, about)
         a.belongings.root = about.root
         if about.guarded:
@@ -412,17 +422,32 @@ class Checkpoints:
             self._signals.clear()
             self.kept.forget()
 
-    async def let_go(self) -> None:
+    async def let_go(self, status: int) -> None:
         """The guest has ended by itself: whoever hears of that finds its locks free, even if its host had no time to give them back."""
-        if self._opened:
+        if self._outlast(status):
+            await self.owner.belongings.files.stop()
+        elif self._opened:
             with contextlib.suppress(OSError, EOFError, TimeoutError):  # the file server has ended, and they with it
                 await self.owner.belongings.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
 
-    def ended(self) -> None:
+    def _outlast(self, status: int | None) -> bool:
+        """Whether its checkpoints stay when it ends so.  On a guard nothing does: its files go home."""
+        return bool(self._keep and status and self._opened and not self.owner.belongings.root and self.kept.numbers())
+
+    def ended(self, status: int | None) -> None:
         """The guest has ended by itself."""
         self._give_up("the guest has ended")
-        if self._opened:
-            self.kept.forget()
+        try:
+            if self._outlast(status):
+                self.kept.note(dataclasses.replace(self.kept.about(), failed=True, guarded={}))
+                return
+        except (OSError, Damaged) as e:
+            log.error("its checkpoints cannot stay, as it would go on from them at the next boot: %s", e)
+        try:
+            if self._opened:
+                self.kept.forget()
+        except OSError as e:  # its exit status must come all the same
+            log.error("its checkpoints cannot be removed (%s): mosctl checkpoints drop %s, before the next boot", e, self.kept.name)
 
     def lost(self) -> None:
         """The guest is gone for good.  A checkpoint stays, for who wants to have it go on from there; without one nothing does."""

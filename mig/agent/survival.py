@@ -83,6 +83,7 @@ class Survival:
         self.checkpoints.wanted |= bool(order.saves or order.save_s)
         if order.save_s:
             self.checkpoints.every, self.checkpoints.strict = order.save_s, bool(order.strict)
+            self.checkpoints.keep(order.keep or 0)
         if order.guarded and self.guarding.by is None:
             self.guarding.begin(self.checkpoints.guard_by(Guarded.from_map(order.guarded)))
 
@@ -128,7 +129,7 @@ class Survival:
         """The guest has ended by itself, or stays an ordinary process of this machine."""
         if (root := self.agent.belongings.root) and status is not None:
             notes.note_end(root, status)  # its home will ask for that
-        self.checkpoints.ended()
+        self.checkpoints.ended(status)
         self.guarding.over()
 
     async def _save_regularly(self) -> None:

@@ -41,7 +41,7 @@ from mig.model import Mapped, ProcessFacts, ProcessId
 DIRECTORY = paths.STATE / "checkpoints"
 UNFINISHED, _GONE = ".new", ".gone"
 KEPT = 2
-"""Checkpoints on the disk: if the last one turns out to be damaged, the one before it is taken."""
+"""Checkpoints on the disk, unless the user says otherwise: if the last one turns out to be damaged, the one before it is taken."""
 ENDED = "ended "
 """With its status behind it: what is known of a job that has ended at its guard (:meth:`Kept.elsewhere`)."""
 _IN_ORDER, _MEMORY, _ELSEWHERE = "in-order", "memory", "elsewhere"
@@ -69,6 +69,10 @@ class About(Mapped):
     """As :class:`mig.guard.notes.Guarded`, if it has a guard."""
     root: str = ""
     """The tree of its files, where this is not its home, but was its guard."""
+    keep: int = 0
+    """As ``mosrun --keep``; 0: it was not given."""
+    failed: bool = False
+    """Whether the job has ended, and not well: it goes on only by hand."""
 
 
 @dataclass
@@ -99,6 +103,8 @@ class Kept:
         self.directory = directory
         self.held: set[int] = set()
         """Checkpoints that the job's guard has, or gets: they stay."""
+        self.count = KEPT
+        """So many of the last ones stay."""
 
     @classmethod
     def of(cls, who: ProcessId) -> Kept:
@@ -243,7 +249,7 @@ class Kept:
         Raises :class:`MigError` where the disk has no room for what that lacks.
         """
         d, numbers = self.directory / f"{number}{UNFINISHED}", self.numbers()
-        free = [n for n in numbers if n < self.needed(KEPT - 1) and n not in self.held]
+        free = [n for n in numbers if n < self.needed(max(1, self.count - 1)) and n not in self.held]
         places = [*self.directory.glob(f"*{UNFINISHED}"), *(self.directory / str(n) for n in free)]
         old = next((p for p in places if (p / _MEMORY / THERE).exists()), None)
         there = sum(f.stat().st_blocks * 512 for f in (old / _MEMORY).iterdir()) if old is not None else 0

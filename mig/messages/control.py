@@ -305,6 +305,8 @@ class Flags(Message, by="mosrun"):
     """With it: whether the job ends if it does something else when it is started again."""
     guard: str = ""
     """With it: the node that takes over if this one stays away."""
+    keep: int = 0
+    """With it: so many checkpoints are kept, and outlast a job that fails; 0: two, which do not."""
 
 
 class Placed(TypedDict):
@@ -318,6 +320,8 @@ class Placed(TypedDict):
     """With ``anywhere``: variables with which it uses only what all CPUs have."""
     unknown: NotRequired[list[str]]
     """With it: nodes that do not tell what their CPU can do."""
+    uncovered: NotRequired[list[str]]
+    """With ``save_s``: what stands in the way of checkpoints on this node."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -66,6 +66,8 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     """Seconds from one checkpoint to the next, from now on; missing: as before."""
     strict: bool | None = None
     """With it: whether the guest ends if it does something else when it is started again."""
+    keep: int | None = None
+    """With it: as ``mosrun --keep``."""
     guarded: dict[str, Any] | None = None
     """Who guards the job, as :class:`mig.guard.notes.Guarded`."""
 

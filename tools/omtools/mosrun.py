@@ -19,7 +19,7 @@ from mig.names import shown
 from mig.paths import in_cell
 
 USAGE = """usage: mosrun [-b | -h | -N NODE | -j NODES] [-A MINUTES [--strict]
-              [--guard NODE]] [-L] [-S] [-q] [--anywhere] CMD [ARG…]
+              [--keep N] [--guard NODE]] [-L] [-S] [-q] [--anywhere] CMD [ARG…]
 """
 HELP = (
     USAGE
@@ -39,6 +39,7 @@ mosrun.
   -q          quiet: do not warn when no omdiscd answers, or options do nothing
   --anywhere  it can go to every node: it uses only what all their CPUs have
   --strict    with -A: end it if, started again, it writes something else
+  --keep N    with -A: keep the last N checkpoints (2), also if it fails
   --guard NODE  with -A: NODE goes on with it if this machine stays away
   --help, --version
 
@@ -51,7 +52,7 @@ exit status: that of CMD; 127 CMD not found, 126 not executable, and before CMD
 SWITCHES = {"b": "best", "h": "home", "L": "locked", "S": "own_sockets", "q": "quiet"}
 WORDS = {"--anywhere": "anywhere", "--strict": "strict"}
 VALUED = {"N": "NODE", "j": "NODES", "A": "MINUTES"}
-GUARD = "--guard"
+GUARD, KEEP = "--guard", "--keep"
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 SHORTEST, LONGEST = 5, 7 * 86400
 """Seconds from one checkpoint to the next."""
@@ -74,6 +75,7 @@ class Options(NamedTuple):
     save_s: float = 0.0
     strict: bool = False
     guard: str = ""
+    keep: int = 0
 
     def flags(self) -> dict[str, Any]:
         """As they travel in the ``job`` message."""
@@ -90,6 +92,8 @@ class Options(NamedTuple):
             f |= {"save_s": self.save_s, "strict": self.strict}
         if self.guard:
             f["guard"] = self.guard
+        if self.keep:
+            f["keep"] = self.keep
         return f
 
     @property
@@ -159,6 +163,9 @@ def parse(args: list[str]) -> Options:
             if not given["guard"]:
                 raise BadInput(f"{GUARD} needs the name of a node", hint=USAGE.strip())
             continue
+        if word.partition("=")[0] == KEEP:
+            given["keep"] = _count(word.partition("=")[2] or (rest.pop(0) if rest else ""))
+            continue
         letters = word[1:]
         if letters.isdigit():
             given["node"] = letters  # openMosix's way to name a node
@@ -180,8 +187,8 @@ def parse(args: list[str]) -> Options:
     o = Options(rest, **given)
     if o.best + o.home + bool(o.node) + bool(o.nodes) > 1:
         raise BadInput("only one of -b, -h, -N and -j can be given")
-    if o.strict and not o.save_s:
-        raise BadInput("--strict needs -A")
+    if (o.strict or o.keep) and not o.save_s:
+        raise BadInput(f"{'--strict' if o.strict else KEEP} needs -A")
     if o.guard and not o.save_s:
         raise BadInput(f"{GUARD} needs -A", hint="as in mosrun -A 10 --guard n3 CMD")
     return o
@@ -202,6 +209,12 @@ def _valued(letter: str, value: str) -> dict[str, Any]:
     if not nodes:
         raise BadInput("-j needs the names of nodes, as in -j n1,n2")
     return {"nodes": nodes}
+
+
+def _count(text: str) -> int:
+    if not (text.isdecimal() and len(text) <= 3 and int(text)):
+        raise BadInput(f"{KEEP} {text}: not a number from 1 to 999", hint=f"as in mosrun -A 10 {KEEP} 5 CMD")
+    return int(text)
 
 
 def _seconds(text: str) -> float:
@@ -267,10 +280,14 @@ def _register(o: Options) -> dict[str, str]:
         if o.placed:
             raise error from e
         if not o.quiet:
-            _say(f"{error.message}: {o.command[0]} runs here and will not move")
+            _say(f"{error.message}: {o.command[0]} runs here and will not move{', and is not saved' if o.save_s else ''}")
         return {}
     if o.save_s and not o.quiet:
-        _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (mosctl events tells)")
+        from omtools import uncovered
+
+        older = [f"an older version of omdiscd runs here: {KEEP} does nothing"] if o.keep and "uncovered" not in answer else []
+        known = [f"  - {line}" for line in (*older, *answer.get("uncovered", ()), *uncovered.inherited())]
+        _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (mosctl events tells)", *known)
     if o.anywhere and not o.quiet and "unknown" not in answer:
         _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --anywhere")
     elif unknown := answer.get("unknown") or () if not o.quiet else ():
@@ -284,7 +301,7 @@ def _goes_along(o: Options) -> None:
     if o.node or o.nodes:
         why = f"this is part of a job that was moved, and goes where that goes; {cmd} was not started"
         raise BadInput(why, hint="start it outside of that job, or without -N and -j")
-    if (o.best or o.home or o.locked or o.anywhere) and not o.quiet:
+    if (o.best or o.home or o.locked or o.anywhere or o.save_s) and not o.quiet:
         _say(f"this is part of a job that was moved: {cmd} goes where that goes, whatever its options say")
 
 

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 @dataclass()
 class Job(Mapped):
-    """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``: as in
+    """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``, ``keep``: as in
     :class:`mig.messages.control.Flags`; ``guarded``: as :class:`mig.guard.notes.Guarded`."""
 
     pid: int
@@ -45,6 +45,7 @@ class Job(Mapped):
     save_s: float = 0.0
     strict: bool = False
     guarded: dict[str, Any] = field(default_factory=dict)
+    keep: int = 0
 
 
 class Jobs:
@@ -57,9 +58,9 @@ class Jobs:
         self._tasks: set[asyncio.Task[None]] = set()
         mover.checkpoints = self._checkpoints
 
-    def _checkpoints(self, pid: int) -> tuple[float, bool, dict[str, Any]]:
+    def _checkpoints(self, pid: int) -> dict[str, Any]:
         job = self.of(pid, self.mover.sampler.table.ancestors(pid))
-        return (job.save_s, job.strict, job.guarded) if job else (0.0, False, {})
+        return {name: getattr(job, name) or None for name in ("save_s", "strict", "keep", "guarded")} if job else {}
 
     @property
     def starting(self) -> int:

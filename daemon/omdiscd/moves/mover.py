@@ -91,8 +91,8 @@ class Mover:
         self.sampler, self.guests, self.spawner, self.targets = sampler, guests, spawner, targets
         self.active: dict[int, tuple[str, Candidate]] = {}
         """Moves that this daemon waits for: by pid here the name of the target, and what leaves."""
-        self.checkpoints: Callable[[int], tuple[float, bool, dict[str, Any]]] = lambda pid: (0.0, False, {})
-        """How often the job of a process wants checkpoints, how strict it is about them, and who guards it."""
+        self.checkpoints: Callable[[int], dict[str, Any]] = lambda pid: {}
+        """What the job of a process wants of checkpoints, as fields of an order."""
 
     # -- which process ------------------------------------------------------------------------------------------------------------
 
@@ -315,10 +315,10 @@ class Mover:
             reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)
             if reasons:
                 raise CannotMove(f"process {s.pid} ({s.comm}) cannot move to {to.name}; nothing was touched", reasons=reasons)
-            save_s, strict, guarded = self.checkpoints(s.pid) if s.keeper is None else (0.0, False, {})
+            saving = self.checkpoints(s.pid) if s.keeper is None else {}
             order = Move(
                 to=to, kind="store" if store else "home" if to.name == s.home else "remote", timeout=limit, stretch=timeout is None,
-                saves=saves or None, save_s=save_s or None, strict=strict or None, guarded=guarded or None, reason=reason, auto=auto,
+                saves=saves or None, **saving, reason=reason, auto=auto,
                 memory_mode=memory, limit_bps=limit_bps, hold_s=hold_s, frozen=True if frozen else None, cgroup=frozen or None,
                 by_hand=by_hand or None,
             )  # fmt: skip

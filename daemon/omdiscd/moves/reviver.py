@@ -40,7 +40,7 @@ async def go_on(who: ProcessId, events: Events) -> None:
     """The agent of this process was killed, and its deputy and guest have ended with it."""
     kept = Kept.of(who)
     try:
-        if kept.numbers() and (about := kept.about()).every:
+        if kept.numbers() and (about := kept.about()).every and not about.failed:
             await _permitted(kept, about, events)
     except Damaged as e:
         log.warning("%s", e)
@@ -53,7 +53,7 @@ def _waiting() -> Iterator[tuple[Kept, About]]:
         except Damaged as e:
             log.warning("%s", e)
             continue
-        if about.every and about.boot != pidfd.boot_id() and (kept.numbers() or about.guarded) and not kept.elsewhere:
+        if about.every and about.boot != pidfd.boot_id() and (kept.numbers() or about.guarded) and not (kept.elsewhere or about.failed):
             yield kept, about
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import time
 from collections.abc import Callable
 from typing import Any
 
+from mig.checkpoints import outlook
 from mig.config import Config
 from mig.cpu import masks
 from mig.economy.efficiency import efficiency
@@ -156,6 +158,7 @@ class Operations:
         job = Job(
             s.pid, procfs.stat(s.pid).start, s.uids[0], s.comm, home=flags.home, locked=flags.locked, quiet=flags.quiet, nodes=names,
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
+            keep=max(0, flags.keep),
         )  # fmt: skip
         if flags.guard:
             job.guarded = await self._guarded(s, flags.guard)
@@ -181,6 +184,8 @@ class Operations:
             await self.jobs.hold(job, to)
         self.jobs.register(job)
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
+        if job.save_s:
+            answer["uncovered"] = await asyncio.to_thread(outlook.of, s.pid)
         if flags.anywhere:
             cpus, answer["unknown"] = self.targets.kinds()
             answer["environment"] = masks.environment(cpus)

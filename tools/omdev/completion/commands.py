@@ -22,6 +22,7 @@ def mosrun_parser() -> argparse.ArgumentParser:
         p.add_argument(f"-{letter}", metavar=metavar, help=texts[f"-{letter}"])
     p.add_argument("--anywhere", action="store_true", help="it can go to every node, whatever CPU that has")
     p.add_argument("--strict", action="store_true", help="with -A: end it if, started again, it writes something else")
+    p.add_argument("--keep", metavar="N", help="with -A: keep the last N checkpoints, also if it fails")
     p.add_argument("--help", action="store_true", help="print help")
     p.add_argument("--version", action="store_true", help="print the version")
     p.add_argument("command", metavar="CMD", nargs=argparse.REMAINDER)

@@ -1,0 +1,44 @@
+"""What checkpoints cannot cover of a job, as far as the descriptors tell with which it is about to start."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+from collections.abc import Iterator
+
+_NAMES = {0: "its input", 1: "its output", 2: "its error output"}
+_HARMLESS = {os.makedev(1, minor) for minor in (3, 5, 7)}  # null, zero, full
+
+
+def inherited() -> Iterator[str]:
+    """A line for each descriptor of this process about which there is something to say."""
+    parents = {(st.st_dev, st.st_ino) for _, st in _descriptors(os.getppid())}
+    told = set[tuple[int, int]]()
+    for fd, st in _descriptors(os.getpid()):
+        key = st.st_dev, st.st_ino
+        if key not in told and os.get_inheritable(fd) and (what := _of(fd, st, shared=key in parents)):
+            told.add(key)
+            yield f"{_NAMES.get(fd, f'its descriptor {fd}')} is {what}"
+
+
+def _descriptors(pid: int) -> Iterator[tuple[int, os.stat_result]]:
+    with contextlib.suppress(OSError):  # another user's
+        for fd in sorted(map(int, os.listdir(f"/proc/{pid}/fd"))):
+            with contextlib.suppress(OSError):  # closed meanwhile
+                yield fd, os.stat(f"/proc/{pid}/fd/{fd}")
+
+
+def _of(fd: int, st: os.stat_result, *, shared: bool) -> str:
+    path, access = os.readlink(f"/proc/self/fd/{fd}"), fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+    match stat.S_IFMT(st.st_mode):
+        case stat.S_IFSOCK:
+            return "a socket: no checkpoint is taken until it has closed that; give it a file or a pipe"
+        case stat.S_IFIFO if access != os.O_WRONLY:
+            return "a pipe: if this machine is restarted, the job finds that ended early; give it a file"
+        case stat.S_IFCHR | stat.S_IFBLK if not os.isatty(fd) and st.st_rdev not in _HARMLESS:
+            return f"the device {path}: what it does with that is neither undone nor repeated"
+        case stat.S_IFREG if shared and access != os.O_RDONLY:
+            return f"{path}, which its parent has open too: if both write to it, the job cannot be started again"
+    return ""
