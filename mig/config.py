@@ -178,6 +178,10 @@ class Config:
     # Nodes that guard jobs which are saved regularly (mosrun -A) and name no guard themselves: the first of them that can.  It keeps their
     # checkpoints and files too, and goes on with them if this machine stays away (docs/checkpoints.md).  Cost: disk space there.
     checkpoint_on: tuple[str, ...] = ()
+    # Seconds (10 to 86400) for which a host keeps the guest of a silent home, and a home waits for a silent host; the shorter of the two
+    # nodes' counts.  Longer: guests outlast longer cuts and a sleeping home; cost: a dead home's guests hold their memory for so long, and
+    # a dead host's are known as lost later.  300 s outlast the restart of a switch.
+    orphan_grace: float = 300.0
     # For tests: agents and keepers stop, fail or die at named points of a move (mig.faults).  Never on a machine that is used.
     faults: bool = False
     # Factor for all time limits (helpers that start, steps of a move, silent nodes).  0: found at each start; 1 unless the machine is more
@@ -258,6 +262,8 @@ class Config:
             Rejoin.parse(self.rejoin_after)
         except ValueError as e:
             out.append(f"rejoin_after = {e}")
+        if not 10 <= self.orphan_grace <= 86400:
+            out.append(f"orphan_grace = {self.orphan_grace}: must be 10..86400 seconds")
         if 0 < self.patience < 1:
             out.append(f"patience = {self.patience}: must be 1 or more, or 0 to find it at the start")
         if not -1 <= self.guest_nice <= 19:

@@ -23,7 +23,7 @@ LARGEST = 100.0
 """No factor is larger, whoever says so."""
 _SLOW, _SPARE = 10.0, 4.0
 """A machine is slow that takes so many times as long as a standard one; and so much the limits have to spare."""
-_NAME = "MIG_PATIENCE"
+_NAME, _GRACE = "MIG_PATIENCE", "MIG_ORPHAN_GRACE"
 
 
 def by_slowness(times: float) -> float:
@@ -59,6 +59,16 @@ def meet(other: float) -> None:
     """This process has to do with a node of that factor."""
     if other > factor():
         use(other)
+
+
+def grace() -> float:
+    """Seconds for which what connects a guest with its home may be silent: ``orphan_grace`` of the omdiscd that started this process."""
+    return float(os.environ.get(_GRACE, 300))
+
+
+def use_grace(seconds: float) -> None:
+    """For all that this process starts from now on."""
+    os.environ[_GRACE] = f"{seconds:g}"
 
 
 def tell_commands(factor: float) -> None:

@@ -160,6 +160,7 @@ class Daemon:
         listening.decide(me.everywhere)
         me.patience = patience.sane(self.config.patience or resources.patience())
         patience.use(me.patience)
+        patience.use_grace(self.config.orphan_grace)
         try:
             await self.discovery.start()
             self.peers.start(me.addr, me.port)

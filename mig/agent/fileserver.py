@@ -13,7 +13,7 @@ import signal
 import socket
 import threading
 
-from mig import logs, wire
+from mig import patience, logs, wire
 from mig.agent.questions import Questions
 from mig.errors import BadInput, MigError
 from mig.homefs.guest import Guest
@@ -166,7 +166,7 @@ def main() -> None:
     openers.block_signals()
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
-    secure = None if args.bare else lambda s: links.answer(s)[0]
+    secure = None if args.bare else lambda s: links.answer(s, dead_after=patience.grace())[0]
     ask, offer, parts = nobody_asks, nobody_offers, None
     if args.ask_fd is not None:
         questions = Questions(socket.socket(fileno=args.ask_fd))

@@ -64,7 +64,7 @@ class Switchboard:
 
     async def _hello(self, conn: socket.socket, source: str) -> None:
         try:
-            s, peer = await links.accept(conn)
+            s, peer = await links.accept(conn, dead_after=patience.grace())
         except links.Resumed:
             log.info("%s goes on with a connection that it had", source)
             return

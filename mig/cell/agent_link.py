@@ -27,7 +27,7 @@ _LOOKS, _MOST_LOOKS, _QUICK_NS = 5, 30, 2_000_000
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
     """A connection to the agent that ``request`` (a prepare message) names; ``kind``, ``about``: see :class:`mig.messages.home.Hello`."""
-    s = await links.connect(home.id, *request.agent, lasting=True)
+    s = await links.connect(home.id, *request.agent, dead_after=patience.grace(), lasting=True)
     await wire.asend(s, **Hello(token=request.token, epoch=request.epoch, kind=kind, mid=request.mid, **about).to_map())
     return s
 

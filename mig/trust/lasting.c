@@ -497,6 +497,14 @@ static void copy_option(int from, int to, int level, int option)
 		setsockopt(to, level, option, &value, sizeof value);
 }
 
+/* For as long as TCP itself would believe in a silent peer: the owner of the connection has said that. */
+static long give_up_ms(const struct conn *c)
+{
+	int ms = 0;
+	socklen_t n = sizeof ms;
+	return !getsockopt(c->tcp, IPPROTO_TCP, TCP_USER_TIMEOUT, &ms, &n) && ms > 0 ? ms : GIVE_UP_MS;
+}
+
 static void begin_heir(struct conn *c)
 {
 	static const int tcp_options[] = {TCP_NODELAY, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT, TCP_RTO_MAX_MS, TCP_RTO_MIN_US, TCP_DELACK_MAX_US};
@@ -555,7 +563,7 @@ void lasting_look(struct conn *c)
 	}
 	if (!l->client || !c->shaken || c->broken || c->dead)
 		return;
-	if (l->torn && now - l->torn > GIVE_UP_MS) {
+	if (l->torn && now - l->torn > give_up_ms(c)) {
 		lose(c);
 		return;
 	}

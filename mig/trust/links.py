@@ -366,7 +366,7 @@ def dial(node: int | None, addr: str, port: int, *, timeout: float | None = None
     try:
         s.settimeout(timeout or patience.PROOF())
         s.connect((addr, port))
-        wire.tune(s)
+        wire.tune(s, patience.grace()) if lasting else wire.tune(s)
     except BaseException:
         s.close()
         raise
