@@ -4,7 +4,7 @@
 # by command and verb: options; options that take a value, each with its kind; places, each with its kind; verbs
 declare -gA _mig_options=(
     [migrate]='-h --help --version --checkpoint --dry-run --json --timeout --mode --free --own-sockets --limit'
-    [mosrun]='-b -h -L -S -q -N -j -A --anywhere --strict --help --version'
+    [mosrun]='-b -h -L -S -q -N -j -A --anywhere --strict --keep --help --version'
     [mosps]='-h --help --version -a --all --json'
     [mosctl]='-h --help --version'
     ['mosctl status']='-h --help --json'
@@ -58,7 +58,7 @@ declare -gA _mig_options=(
 )
 declare -gA _mig_valued=(
     [migrate]='--timeout=none --mode=words:auto,pre-copy,pre-copy-only,post-copy,full --limit=none'
-    [mosrun]='-N=node -j=nodes -A=none'
+    [mosrun]='-N=node -j=nodes -A=none --keep=none'
     ['mosctl events']=--since=none
     ['mosctl invite']='--minutes=none --uses=none'
     [mosmon]=--view=words:chart,processes,nodes,events

@@ -92,9 +92,10 @@ complete -c mosrun -s j -x -a '(__mig_lists)' -d 'on the best of these nodes, gi
 complete -c mosrun -s A -x -d 'survive the death of machines: a checkpoint this often (30s, 1h),'
 complete -c mosrun -l anywhere -d 'it can go to every node, whatever CPU that has'
 complete -c mosrun -l strict -d 'with -A: end it if, started again, it writes something else'
+complete -c mosrun -l keep -x -d 'with -A: keep the last N checkpoints, also if it fails'
 complete -c mosrun -l help -d 'print help'
 complete -c mosrun -l version -d 'print the version'
-complete -c mosrun -n '__mig_at 1+ -N,-j,-A' -a '(__mig_command 0 -N,-j,-A)'
+complete -c mosrun -n '__mig_at 1+ -N,-j,-A,--keep' -a '(__mig_command 0 -N,-j,-A,--keep)'
 
 complete -c mosps -f
 complete -c mosps -s h -l help -d 'show this help message and exit'

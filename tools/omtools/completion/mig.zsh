@@ -43,6 +43,7 @@ _mig_mosrun() {
         '-A[survive the death of machines\: a checkpoint this often (30s, 1h),]:MINUTES: ' \
         '--anywhere[it can go to every node, whatever CPU that has]' \
         '--strict[with -A\: end it if, started again, it writes something else]' \
+        '--keep[with -A\: keep the last N checkpoints, also if it fails]:N: ' \
         '--help[print help]' \
         '--version[print the version]' \
         '(-)1:command: _command_names -e' '*::arguments: _normal'
