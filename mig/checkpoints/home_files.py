@@ -16,4 +16,4 @@ def put_back(kept: Kept, number: int, *, trust: bool = False) -> Result:
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
         if (reasons := mend(str(kept.undo), number, started)) and not trust:
             return Result(reasons)
-    return undo(str(kept.undo), number, lasting=True)
+    return undo(str(kept.undo), number, lasting=True, trust=trust and kept.lost_power())

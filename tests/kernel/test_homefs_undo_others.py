@@ -150,3 +150,15 @@ def test_a_killed_server_and_an_undoing_that_is_broken_off(first: int, count: in
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert os.path.isdir(REPO)
+
+
+@pytest.mark.parametrize(("file", "at"), [("data", 100), ("log", 24), ("log", 40)])
+def test_a_damaged_log_undoes_nothing(home: Home, host: Host, marked: str, log_directory: str, file: str, at: int) -> None:
+    """The disk has lost all of a file from some byte on."""
+    host.run('os.chdir("tree"); open("old", "r+").write("x" * 50000); open("new", "w").write("x")')
+    after, spoilt = picture(marked), Path(log_directory, "1", file)
+    with spoilt.open("r+b") as f:
+        f.seek(at)
+        f.write(bytes(spoilt.stat().st_size - at))
+    [why, *_] = home.ask("undo", to=1)["conflicts"]
+    assert "is damaged" in why and picture(marked) == after

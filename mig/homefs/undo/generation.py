@@ -120,6 +120,8 @@ class Generation:
         else:
             self._loose = end
         self._end = end
+        if self._slots and self._slots[0][0] != GIVEN_UP:
+            r.WRITTEN.pack_into(self._slots[0], r.WRITTEN_AT, end)
         return end
 
     # -- for a power failure -------------------------------------------------------------------------------------------------------------
@@ -214,7 +216,7 @@ class Generation:
 
     def give_up(self, why: str) -> None:
         """It cannot be undone.  Needs no room."""
-        text = why.encode()[: r.SLOT_SIZE - 2]
+        text = why.encode()[: r.SLOT_SIZE - 2].ljust(r.SLOT_SIZE - 1, b"\0")
         self._slots[0][: len(text) + 1] = bytes([GIVEN_UP]) + text
         os.fdatasync(self._seen)
 
@@ -237,6 +239,29 @@ def _write(fd: int, data: bytes | memoryview, at: int) -> None:
 def _more(fd: int, at: int, size: int) -> mmap.mmap:
     os.posix_fallocate(fd, at, size)
     return mmap.mmap(fd, size, offset=at)
+
+
+def is_there(data: int, old: r.Old) -> bool:
+    """Whether these old contents are in that file as they were written."""
+    return xxhash.xxh3_64_intdigest(os.pread(data, old.size, old.position)) == old.digest
+
+
+def check(path: str) -> None:
+    """Raises :class:`Damaged` where the generation at ``path`` has lost records or old contents."""
+    try:
+        given_up, slots = read_seen(path)
+        if given_up:
+            return
+        end = r.BEGINNING.size
+        with open(f"{path}/log", "rb") as log, open(f"{path}/data", "rb") as data:
+            for record, at in r.whole(log.read()):
+                end = at
+                if isinstance(record, r.Old) and record.position >= 0 and not is_there(data.fileno(), record):
+                    raise r.Damaged("old contents of a file have changed on the disk")
+    except FileNotFoundError as e:
+        raise r.Damaged(f"{e.filename} is missing") from e
+    if len(slots) < r.SLOT_SIZE or end < r.WRITTEN.unpack_from(slots, r.WRITTEN_AT)[0]:
+        raise r.Damaged("a record has changed on the disk")
 
 
 def read_seen(path: str) -> tuple[str, bytes]:

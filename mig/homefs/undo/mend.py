@@ -11,12 +11,10 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-import xxhash
-
 from mig.homefs.undo import files, ordered, progress
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
-from mig.homefs.undo.generation import GIVEN_UP, directory_of, numbers_in, read_seen, remove_generation
+from mig.homefs.undo.generation import GIVEN_UP, directory_of, is_there, numbers_in, read_seen, remove_generation
 from mig.homefs.undo.history import NOTHING, History, Name, Step, is_told, path_of, without_failed
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.records import Key
@@ -80,7 +78,7 @@ def _generation(directory: str, number: int) -> _Torn:
     records, end = list[r.Record](), r.BEGINNING.size
     with open(f"{path}/data", "rb") as data:
         for record, end in r.whole(log):
-            if isinstance(record, r.Old) and record.position >= 0 and not _is_there(data.fileno(), record):
+            if isinstance(record, r.Old) and record.position >= 0 and not is_there(data.fileno(), record):
                 if end <= length:
                     raise r.Damaged("old contents of a file have changed on the disk")
                 continue  # they were not overwritten yet
@@ -88,10 +86,6 @@ def _generation(directory: str, number: int) -> _Torn:
     if end < length:
         raise r.Damaged("its end is missing")
     return _Torn(number, path, head, without_failed(records), bytearray(slots), settled)
-
-
-def _is_there(data: int, old: r.Old) -> bool:
-    return xxhash.xxh3_64_intdigest(os.pread(data, old.size, old.position)) == old.digest
 
 
 class _Mending:
@@ -111,6 +105,7 @@ class _Mending:
         for g in reversed(self._torn):  # so that the log is only shorter if power fails in between
             if g.slots[0] != GIVEN_UP:
                 r.SETTLED.pack_into(g.slots, r.SETTLED_AT, g.settled, 0)
+                r.WRITTEN.pack_into(g.slots, r.WRITTEN_AT, 0)
             _write(f"{g.path}/seen", bytes(g.slots))
             head = r.BEGINNING.pack(r.MAGIC, r.begun(g.head) + 1)  # another log than that of the tail
             _write(f"{g.path}/log", head + b"".join(map(r.pack, g.records)))

@@ -37,6 +37,8 @@ SLOT = Struct("=QQIIIII")  # Seen
 OTHERS = Struct("=I")  # how it ends
 SETTLED = Struct("=QQ")  # slot 0, from SETTLED_AT on: when all slots were on the disk, and how much of the log (ns since 1970, bytes)
 SETTLED_AT = 8
+WRITTEN = Struct("=Q")  # slot 0, from WRITTEN_AT on: bytes of the log that were written whole; 0: not known
+WRITTEN_AT = 24
 SLOT_SIZE = 64
 HOLE, INLINE = -1, -2
 """Positions of what is not in the data."""

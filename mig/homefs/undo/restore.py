@@ -17,7 +17,7 @@ from mig.homefs.undo import files, progress, safe
 from mig.homefs.undo import records as r
 from mig.homefs.undo.conflicts import conflicts
 from mig.homefs.undo.devices import Devices
-from mig.homefs.undo.generation import Generation, directory_of, kept_as, numbers_in, read_seen, remove_generation
+from mig.homefs.undo.generation import Generation, check, directory_of, kept_as, numbers_in, read_seen, remove_generation
 from mig.homefs.undo.history import NOTHING, History, Look, Name, Step
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.progress import Progress
@@ -37,10 +37,10 @@ class Result:
     bytes: int = 0
 
 
-def undo(directory: str, to: int, *, lasting: bool = False) -> Result:
+def undo(directory: str, to: int, *, lasting: bool = False, trust: bool = False) -> Result:
     """Undo all since mark ``to``, whose log is empty afterwards.  Needs root.  Raises ``OSError``; when it is called again it goes on.
 
-    ``lasting``: the log is there until all that was put back is on the disk.
+    ``lasting``: the log is there until all that was put back is on the disk.  ``trust``: what is left of a damaged log is undone.
     """
     directory = os.path.realpath(directory)
     begun = progress.begun(directory)
@@ -50,6 +50,8 @@ def undo(directory: str, to: int, *, lasting: bool = False) -> Result:
     numbers = [n for n in numbers_in(directory) if n >= to]
     if begun is None and to not in numbers:
         return Result([f"there is no mark {to}"])
+    if begun is None and not trust and (why := _damaged(directory, numbers)):
+        return Result(why)
     result, tree = Result(), Tree()
     try:
         if begun is None:
@@ -78,6 +80,15 @@ def undo(directory: str, to: int, *, lasting: bool = False) -> Result:
     Generation(directory, to).close()
     progress.end(directory)
     return result
+
+
+def _damaged(directory: str, numbers: list[int]) -> list[str]:
+    for number in numbers:
+        try:
+            check(directory_of(directory, number))
+        except r.Damaged as e:
+            return [f"the log of what was changed after mark {number} is damaged: {e}"]
+    return []
 
 
 def _read(directory: str, numbers: list[int], look: Look | None) -> tuple[History, list[str]]:
