@@ -83,7 +83,7 @@ def jobs() -> Iterator[tuple[Kept, About]]:
     with contextlib.suppress(FileNotFoundError):
         for name in sorted(os.listdir(GUARDS)):
             if _NAME.fullmatch(name):
-                with contextlib.suppress(Damaged):
+                with contextlib.suppress(Damaged, NotADirectoryError):
                     if (kept := Kept(GUARDS / name)).numbers() or claims(name).taken:
                         yield kept, kept.about()
 
@@ -105,8 +105,8 @@ def word(name: str) -> Word:
 
 def tidy(age_s: float) -> None:
     """Forget words that bind no more, and are so old that nobody asks for them."""
-    with contextlib.suppress(FileNotFoundError):
-        for f in GUARDS.glob("*.word"):
+    for f in GUARDS.glob("*.word"):
+        with contextlib.suppress(OSError, Damaged):  # it stays
             if time.time() - f.stat().st_mtime > age_s and not word(f.stem).binds:
                 f.unlink()
 
@@ -180,8 +180,8 @@ def note_over(g: Guarded) -> None:
 
 def over() -> Iterator[Guarded]:
     """Those of whom it has to be told."""
-    with contextlib.suppress(FileNotFoundError):
-        for f in sorted(GUARDS.glob("*.over")):
+    for f in sorted(GUARDS.glob("*.over")):
+        with contextlib.suppress(FileNotFoundError, wire.WireError, TypeError):  # nobody knows whom to tell
             yield Guarded.from_map(wire.unpack(f.read_bytes()))
 
 
@@ -202,9 +202,14 @@ def forget(name: str) -> None:
 
 def _read(file: Path, missing: Any) -> Any:
     try:
-        return wire.loads(file.read_bytes())
+        found = wire.loads(file.read_bytes())
+        if not isinstance(found, str if isinstance(missing, str) else list):
+            raise ValueError(found)
     except FileNotFoundError:
         return missing
+    except (ValueError, TypeError) as e:
+        raise Damaged(f"{file} is damaged: this node neither permits that job nor takes it over") from e
+    return found
 
 
 def _write(file: Path, value: Any) -> None:

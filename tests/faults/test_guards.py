@@ -8,7 +8,9 @@ import shutil
 import signal
 import time
 
+import shutil
 import pytest
+from mig.checkpoints.disk import About, Kept
 
 from tests.cluster.conftest import LabUnderTest
 
@@ -282,3 +284,15 @@ def test_the_configuration_names_guards(lab: LabUnderTest) -> None:
     more.unlink()
     lab.run(HOME, "mosctl reload", check=True)
     lab.signal(HOME, job, signal.SIGKILL)
+
+
+def test_damaged_notes_end_no_omdiscd(lab: LabUnderTest) -> None:
+    guards = lab.path("n3", "/var/lib/mig/guards")
+    spoilt, daemon = guards / "1-1-aaaaaaaa", lab.daemon_pid("n3")
+    spoilt.mkdir(parents=True)
+    (spoilt / "claims").write_bytes(b"\xc1")
+    (spoilt / "1").mkdir()
+    Kept(spoilt).note(About(1, 1, "aaaaaaaa", "spoilt", 1000, 1000))
+    [said] = lab.wait_for(lambda: lab.events("n3", kind="guard", comm="spoilt"), "it tells of them")
+    shutil.rmtree(spoilt)
+    assert "claims is damaged" in said["error"] and lab.daemon_pid("n3") == daemon

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from mig import paths, patience, wire
 from mig.checkpoints import disk
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, Damaged, Kept
 from mig.config import Config
 from mig.errors import CannotMove, MigError
 from mig.guard import notes, returning, roles, taking
@@ -24,7 +24,7 @@ from mig.messages import nodes
 from mig.messages.keeper_orders import End
 from mig.messages.message import Message, read
 from mig.model import NodeInfo
-from mig.tasks import Tasks
+from mig.tasks import Tasks, lasting
 from mig.trust.store import Peer
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests
@@ -102,9 +102,13 @@ class Guards:
         """This node leaves the pool: the homes of its jobs need its permission no more."""
         self._leaving = True
         for kept, _ in notes.jobs():
-            c = notes.claims(kept.name)
-            if (then := roles.frees(c)) != c:
-                notes.note_claims(kept.name, then)
+            try:
+                c = notes.claims(kept.name)
+                if (then := roles.frees(c)) != c:
+                    notes.note_claims(kept.name, then)
+            except (Damaged, OSError) as e:
+                log.error("the home of job %s still needs a permission: %s", kept.name, e)
+                continue
             line = self._lines.get(kept.name)
             if then.free and line is not None and line.fileno() >= 0:
                 with contextlib.suppress(OSError, TimeoutError):
@@ -232,20 +236,27 @@ class Guards:
 
     async def run(self) -> None:
         """Look after them until cancelled."""
-        self._tasks.spawn(self._tell())
+        await asyncio.gather(lasting(self._tell), lasting(self._watch))
+
+    async def _watch(self) -> None:
+        """What is wrong with one job keeps no other from being taken over."""
         await asyncio.to_thread(notes.tidy, _OLD_S)
         for kept, _ in notes.jobs():
-            if notes.yielded(kept.name) == notes.OVER:
-                self._tasks.spawn(self._forget(kept.name))
+            with contextlib.suppress(Damaged):  # it stays, for mosctl checkpoints drop
+                if notes.yielded(kept.name) == notes.OVER:
+                    self._tasks.spawn(self._forget(kept.name))
+        resting: dict[str, float] = {}
         while True:
             await asyncio.sleep(_LOOK_S)
+            resting = {job: until for job, until in resting.items() if until > clock()}
             for kept, about in notes.jobs():
                 try:
-                    await self._look(kept, about)
-                except (MigError, OSError) as e:
+                    if kept.name not in resting:
+                        await self._look(kept, about)
+                except Exception as e:
                     log.exception("job %s cannot be taken over", kept.name)
                     self.events.add("guard", pid=about.pid, comm=about.comm, outcome="failed", error=str(e), reason=f"{kept.name} stays")
-                    await asyncio.sleep(_AGAIN_S)
+                    resting[kept.name] = clock() + _AGAIN_S
 
     async def _tell(self) -> None:
         """The guards of jobs that have ended here hear of that, whenever they are there."""
