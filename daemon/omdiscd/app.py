@@ -183,15 +183,13 @@ class Daemon:
         )
         if me.patience > 1:
             log.info("limits of time are %g times as long as on an ordinary machine (patience in omdiscd.toml)", me.patience)
-        parts = (
-            self.control.run, self.peers.run, self.discovery.run, self.sampler.run, self.guests.run, self._keep_learning, self.owner.run,
-            self.guards.run, watchdog,
-        )  # fmt: skip
+        parts = (self.control.run, self.peers.run, self.discovery.run, self.guards.run, watchdog)
+        looking = (self.sampler.run, self.guests.run, self._keep_learning, self.owner.run)
         lesser = (
             self.balancer.run, self._recover, self.evictor.run, self.shelf.run, self.netwatch.run, self.facts.run, self.coming_home.run,
-            Verdicts(self.discovery.nodes, self.events).run, self._tell_of_dead,
+            Verdicts(self.discovery.nodes, self.events).run, self._tell_of_dead, self.jobs.run,
         )  # fmt: skip
-        tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *map(lasting, lesser))]
+        tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in looking), *map(lasting, lesser))]
         waiting = asyncio.ensure_future(stop.wait())
         ready()
         loop.call_later(_NURSERY_S, self.spawner.nursery.begin)
@@ -286,7 +284,8 @@ class Daemon:
     def _node_changed(self, c: Changed) -> None:
         n = c.node
         outcome = "rebooted" if c.rebooted else c.state
-        self._learn()
+        with contextlib.suppress(OSError):  # it is tried each second, and told there
+            self._learn()
         self.events.add("node", to=n.name, addr=n.addr, outcome=outcome, reason=f"was {c.before}" if c.before else "new")
         if c.rebooted or c.state in ("alive", "dead", "left"):
             self._begin(self.guests.tell_agents(n, c.state))

@@ -44,7 +44,8 @@ from mig.model import GuestState, MoveResult, NodeInfo, ProcessFacts
 from mig.network import taken
 from mig.network.home import HomeNetwork
 from mig.network.ports import Question
-from mig.tasks import Tasks
+from mig.tasks import Tasks, lasting
+from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +98,7 @@ class Agent:
         self.board.listen(self.node.addr)
         self.watchers.start()
         self.tasks.spawn(address.follow(self.node, self.board, self.belongings))
-        self.tasks.spawn(self._watch_deputy())
+        self.tasks.spawn(lasting(self._watch_deputy, 1.0))
         self.tasks.spawn(unneeded.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
         await self.ended.wait()
         self.tasks.cancel()
@@ -176,6 +177,9 @@ class Agent:
                 result = await (self._move_on(order) if self.epoch else self._leave_home(order))
             except MigError as e:
                 error = e
+            except Exception as e:  # else it would count as moving for ever, and never be saved again
+                log.exception("the move failed")
+                error = failure(f"{self.node.name} could not move {self.facts.comm} ({self.pid})", e, "mosps shows where it is")
             if self.row.state in ("moving", "in-doubt"):
                 self.change(state=self.idle_state())
         result |= {"pid": self.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}

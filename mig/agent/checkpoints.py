@@ -19,9 +19,10 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, Protocol
 
-from mig import patience, spawn, wire
+from mig import patience
 from mig.agent.belongings import Belongings
 from mig.agent.keeper_link import KeeperLink
+from mig.agent.stored_keeper import StoredKeeper
 from mig.agent.switchboard import Switchboard
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.arrival import Arrival
@@ -35,8 +36,7 @@ from mig.kernel import procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId, SaveResult
-from mig.tasks import Tasks
-from mig.unforeseen import in_words
+from mig.unforeseen import failure, in_words
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +59,7 @@ class Owner(Protocol):
     row: GuestState
     board: Switchboard
     belongings: Belongings
+    arrived: asyncio.Event
 
     def present(self) -> tuple[int, KeeperLink | None]:
         """The epoch, and the connection to its keeper."""
@@ -87,6 +88,8 @@ class Checkpoints:
         """Whether the guard has a checkpoint."""
         self.came_from = ""
         """The guard, if the checkpoint from which the job goes on had to come from there."""
+        self.damaged: list[str] = []
+        """What is wrong with those that were passed over for it."""
         self._opened = self._given_up = False
         self._arrival: Arrival | None = None
         self._marked: asyncio.Future[None] | None = None
@@ -96,9 +99,7 @@ class Checkpoints:
         self._from = 0
         self._noted = 0
         """The checkpoint after which is what the guest does now."""
-        self._keepers = Tasks()
-        self._keeper: spawn.Process | None = None
-        self._keeper_ends: asyncio.Future[None] | None = None
+        self._keeper: StoredKeeper | None = None
         """Of the guest that is started again."""
 
     # -- taking -------------------------------------------------------------------------------------------------------------------
@@ -110,7 +111,11 @@ class Checkpoints:
     async def take(self) -> SaveResult:
         """Take one now; raises :class:`MigError`."""
         async with self._one:
-            return await self._take()
+            try:
+                return await self._take()
+            except (OSError, EOFError, RuntimeError, MemoryError) as e:
+                a = self.owner
+                raise failure(f"{a.node.name} could take no checkpoint of {a.facts.comm} ({a.who.pid})", e, "it runs on") from e
 
     async def _take(self) -> SaveResult:
         a = self.owner
@@ -226,7 +231,12 @@ class Checkpoints:
         marked = self._marked
         if marked is None or marked.done() or number != self.number:
             return
-        await self._note(number)
+        try:
+            await self._note(number)
+        except (MigError, OSError, EOFError) as e:  # its host lets the guest go on when no answer comes
+            if marked is self._marked:
+                self._give_up(failure(f"{self.owner.node.name} cannot note what it changes in files", e, "it runs on").message)
+            return
         if marked is self._marked and not marked.done():  # else its host does not wait any more, and would take this for the next answer
             marked.set_result(None)
             await k.send(home.Marked())
@@ -275,7 +285,10 @@ class Checkpoints:
     @property
     def there(self) -> bool:
         """Whether it can be started again."""
-        return self._opened and not self._given_up and (self.guard_has or bool(self.kept.numbers()))
+        try:
+            return self._opened and not self._given_up and (self.guard_has or bool(self.kept.numbers()))
+        except OSError:
+            return True  # who starts it finds out
 
     def give_up(self) -> None:
         """It is not to be started again."""
@@ -284,38 +297,42 @@ class Checkpoints:
     async def start_again(self) -> float:
         """Make a stored guest of the last good checkpoint; returns when that was taken.
 
-        Its host is dead, or is treated as if it were: what it still says is not heard any more.  Raises :class:`MigError`; files and
-        output are as they were then.
+        Its host is dead, or is treated as if it were: what it still says is not heard any more.  Raises :class:`CannotMove` where it
+        never will be possible, and anything else where it may be tried again.
         """
         a = self.owner
         async with self._one:
             pass  # one that was on its way is whole now, or will never be
-        self.came_from = ""
         number, img, state = await self._last_good()
-        self._starts[number] = self._starts.get(number, 0) + 1
-        if self._starts[number] > STARTS:
-            raise MigError(f"it was lost {STARTS} times after checkpoint {number}")
-        a.belongings.externals.rewind(number)
+        if not self.kept.undo.exists():
+            raise CannotMove(f"{self.kept.undo}, the log of what it has changed in files, is gone")
+        if self._starts.get(number, 0) >= STARTS:
+            raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
+        try:
+            a.belongings.externals.rewind(number)
+        except MoveFailed as e:
+            raise CannotMove(e.message) from e
         await a.belongings.serve_again()
         files = a.belongings.files
         await files.ask(f.HandOver(), f.HandedOver)  # its locks stay its own: nobody sees what is half done
         undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=patience.UNDOING())
         if undone.conflicts:
-            raise MigError("home's files cannot be put back to where they were at its last checkpoint", reasons=undone.conflicts)
+            raise CannotMove("home's files cannot be put back to where they were at its last checkpoint", reasons=undone.conflicts)
         log.info("checkpoint %d: %d file(s) put back, %d bytes", number, undone.files, undone.bytes)
         await self._begin(img, state)
-        self._from = number
+        self._from, self._starts[number] = number, self._starts.get(number, 0) + 1
         return state.taken
 
     async def _begin(self, img: Path, state: State) -> None:
-        """Start the keeper of a guest that is this checkpoint, and wait until it has connected."""
+        """Start the keeper of a guest that is this checkpoint, and wait until it has the guest."""
         a = self.owner
         epoch = a.present()[0] + 1
         mid = a.board.moves[epoch] = a.new_move()
         a.board.hosts[epoch] = a.node.id
         request = a.homes_part(mid, epoch, "store") | {"facts": state.facts.to_map(), "patience": patience.factor()}
-        self._start(request, img, state)
-        await a.board.wait_for(epoch, [])
+        a.arrived.clear()
+        self._keeper = StoredKeeper(request, img, state)
+        await self._keeper.has_it(a.arrived)
 
     # -- for a process that is gone ---------------------------------------------------------------------------------------------------
 
@@ -348,7 +365,7 @@ class Checkpoints:
 
         async def begin() -> None:
             await self._note(self.number)
-            await self._begin(self.kept.directory / str(self.number) / "img", state)
+            await self._begin(self.kept.images(self.number), state)
 
         return state, begin
 
@@ -364,15 +381,11 @@ class Checkpoints:
         return [(sig, group) for n, sig, group in self._signals if n >= self._from]
 
     async def _last_good(self) -> tuple[int, Path, State]:
-        why: list[str] = []
-        for number in reversed(self.kept.numbers()):
-            try:
-                img, state = await asyncio.to_thread(self.kept.load, number)
-                self.kept.drop(n for n in self.kept.numbers() if n > number)  # else the next one would take the place of this one
-                return number, img, state
-            except Damaged as e:
-                log.error("%s", e)
-                why.append(str(e))
+        number, why = await asyncio.to_thread(self.kept.last_good)
+        self.damaged += why
+        if number:
+            self.kept.drop(n for n in self.kept.numbers() if n > number)  # else the next one would take the place of this one
+            return number, self.kept.images(number), self.kept.state(number)
         if self.guarded is not None and self.guard_has:
             try:
                 number = await asyncio.to_thread(fetching.fetch, self.kept, self.guarded)
@@ -380,36 +393,12 @@ class Checkpoints:
                 return number, *await asyncio.to_thread(self.kept.load, number)
             except MigError as e:
                 why.append(str(e))
-        raise MigError("it has no checkpoint that can be used", reasons=why)
-
-    def _start(self, request: dict[str, Any], img: Path, state: State) -> None:
-        fd = os.memfd_create("mig-recovered", os.MFD_CLOEXEC)
-        try:
-            os.write(fd, wire.dumps({"request": request, "images": str(img), "state": state.to_map()}))
-            os.lseek(fd, 0, os.SEEK_SET)
-            self._keeper = spawn.start("mig.cell.recovered", "--state", str(fd), fds=(fd,), own_group=True)
-            self._keeper_ends = self._keepers.spawn(_reap(self._keeper))
-        finally:
-            os.close(fd)
-
-    async def stored(self, arrived: asyncio.Event) -> None:
-        """Wait until the keeper has told that it has the guest.  Raises ``EOFError``, ``TimeoutError``."""
-        assert self._keeper_ends is not None
-        told = asyncio.ensure_future(arrived.wait())
-        try:
-            either: list[asyncio.Future[Any]] = [told, self._keeper_ends]
-            await asyncio.wait(either, timeout=patience.HELPER(), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            told.cancel()
-        if not arrived.is_set():
-            raise EOFError("its keeper was killed") if self._keeper_ends.done() else TimeoutError("its keeper does not answer")
+        raise CannotMove("it has no checkpoint that can be used", reasons=why)
 
     async def drop_stored(self) -> None:
         """Nothing of the last try may come to life."""
-        if self._keeper is not None and self._keeper_ends is not None:
-            if not self._keeper_ends.done():
-                self._keeper.kill()
-            await asyncio.wait([self._keeper_ends])
+        if self._keeper is not None:
+            await self._keeper.end()
         self.owner.board.drop(self.owner.present()[0] + 1)
 
     async def stop(self) -> None:
@@ -454,11 +443,6 @@ class Checkpoints:
         self._give_up("the guest is lost")
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()
-
-
-async def _reap(child: spawn.Process) -> None:
-    await spawn.ended(child.pid)
-    child.wait()
 
 
 def _about(who: ProcessId, facts: ProcessFacts, every: float) -> About:

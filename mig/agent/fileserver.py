@@ -13,7 +13,7 @@ import signal
 import socket
 import threading
 
-from mig import patience, logs, wire
+from mig import logs, patience, wire
 from mig.agent.questions import Questions
 from mig.errors import BadInput, MigError
 from mig.homefs.guest import Guest
@@ -27,6 +27,7 @@ from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.trust import links, listening
+from mig.unforeseen import in_words, shortage
 
 
 class Doors:
@@ -140,6 +141,10 @@ def serve(server: HomeServer, doors: Doors, control: socket.socket) -> None:
             reply = answer(server, doors, m)
         except MigError as e:
             reply = f.Failed(error=e.to_wire())
+        except Exception as e:
+            if not shortage(e):
+                raise
+            reply = f.Failed(error=in_words(e).to_wire())  # our end would be the guest's
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
             return

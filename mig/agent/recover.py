@@ -20,7 +20,20 @@ from mig.homefs import names
 from mig.kernel import pidfd
 from mig.kernel.cgroup import Cgroup
 from mig.migration import home_locks
-from mig.migration.journal import ACCEPTED, ARRIVED, BEGIN, CAPTURED, COMMIT, DAMAGED, FROZEN, NAMED, ROLLED_BACK, UNLOCKED, Journal, unfinished
+from mig.migration.journal import (
+    ACCEPTED,
+    ARRIVED,
+    BEGIN,
+    CAPTURED,
+    COMMIT,
+    DAMAGED,
+    FROZEN,
+    NAMED,
+    ROLLED_BACK,
+    UNLOCKED,
+    Journal,
+    unfinished,
+)
 from mig.migration.peer import Destination
 from mig.model import NodeInfo, ProcessId
 

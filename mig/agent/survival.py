@@ -24,14 +24,16 @@ from mig.agent.together import lacking
 from mig.agent.watchers import Reply
 from mig.checkpoints import disk
 from mig.checkpoints.disk import ENDED
-from mig.errors import MigError, MoveFailed
+from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import notes
+from mig.guard.asking import clock
 from mig.guard.notes import Guarded
 from mig.kernel import pidfd, procfs
 from mig.messages import home, orders
 from mig.migration.machine import Outcome
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, SaveResult
+from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +41,8 @@ SECOND_S = 60.0
 """After the first checkpoint, which is taken when a job begins: what is lost with it would be the whole start of the program."""
 SOON_S = 3.0
 """The same for a job with a guard, which gets the second one: by then most programs have opened what they need."""
-TRIES = 3
+AT_THE_LATEST_S = 30.0
+"""After a new start that failed; each reads the whole checkpoint."""
 AGAIN_S = 10.0
 """After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
 
@@ -48,7 +51,6 @@ class Agent(checkpoints.Owner, permitting.Owner, Protocol):
     """What is needed of the home agent."""
 
     pid: int
-    arrived: asyncio.Event
     moving: asyncio.Lock
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
@@ -75,6 +77,9 @@ class Survival:
         """Why the last checkpoint could not be taken."""
         self._leaving = False
         self._began = time.monotonic()
+        self._due = 0.0
+        """When the next checkpoint is, by the monotonic clock; moves do not put it off."""
+        self._again: asyncio.Task[object] | None = None
 
     # -- saving -------------------------------------------------------------------------------------------------------------------
 
@@ -122,6 +127,7 @@ class Survival:
             self._saving = self.agent.tasks.spawn(self._save_regularly())
             self.permitting.begin()
         else:
+            self._due = 0.0
             await self.checkpoints.stop()
             self.guarding.over()
 
@@ -133,18 +139,22 @@ class Survival:
         self.guarding.over()
 
     async def _save_regularly(self) -> None:
-        wait = self._next_in() if self.checkpoints.kept.numbers() else 0.0
+        ahead = time.time() - clock()
         while self.checkpoints.every:
-            await asyncio.sleep(wait)
-            if self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guarding.left_s <= 0:
-                wait = 0.5
-                continue
-            try:
-                await self._save(f"every {self.checkpoints.every:g} s")
-                wait = self._next_in()
-            except MigError as e:
-                log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
-                wait = min(AGAIN_S, self.checkpoints.every)
+            set_back = time.time() - clock() < ahead - 1  # what others change in its files would look older than its own changes
+            ahead = max(ahead, time.time() - clock())
+            if time.monotonic() < self._due and not set_back:
+                await asyncio.sleep(min(1.0, self._due - time.monotonic()))
+            elif self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guarding.left_s <= 0:
+                await asyncio.sleep(0.5)
+            else:
+                ahead = time.time() - clock()
+                try:
+                    await self._save("the clock was set back" if set_back else f"every {self.checkpoints.every:g} s")
+                    self._due = time.monotonic() + self._next_in()
+                except MigError as e:
+                    log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
+                    self._due = time.monotonic() + min(AGAIN_S, self.checkpoints.every)
 
     def _next_in(self) -> float:
         """Seconds from one checkpoint to the next."""
@@ -156,7 +166,8 @@ class Survival:
     async def start_again(self, why: str) -> str:
         """Start the guest from its last checkpoint; returns "", or why that was not possible."""
         a = self.agent
-        self.starting_again = True
+        self.starting_again, self._again = True, asyncio.current_task()
+        self.checkpoints.came_from, self.checkpoints.damaged = "", []
         began, where = time.monotonic(), a.row.where
         log.warning("%s: the guest is started again from its last checkpoint", why)
         e = MoveFailed(f"{a.facts.comm} ({a.pid}) was lost: {why}; it is started again from its last checkpoint")
@@ -175,7 +186,8 @@ class Survival:
                 await self.guarding.permitted()
                 taken = await self._store(stands)
             a.late = self.checkpoints.signals()
-            a.change(state=a.idle_state())
+            self._due = time.monotonic() + self._next_in()
+            a.change(state=a.idle_state(), stands="")
             a.is_at(a.node)
         except (MigError, OSError, EOFError, TimeoutError) as error:
             log.exception("it cannot be started again")
@@ -183,32 +195,45 @@ class Survival:
             reasons = "; ".join([str(error) or type(error).__name__, *getattr(error, "reasons", [])])
             return f"{why}, and it cannot be started again: {reasons}"
         finally:
-            self.starting_again = False
+            self.starting_again = self._again is None
         again = f"{why}; it goes on from its checkpoint of {time.time() - taken:.0f} s ago"
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
+        again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         return ""
 
     async def _store(self, stands: float) -> float:
-        """Make a stored guest of the last checkpoint; returns when that was taken.  Once more if a helper is killed meanwhile.
+        """Make a stored guest of the last checkpoint; returns when that was taken.  Raises :class:`CannotMove`.
 
-        ``stands``: from when on no other copy can run, by the monotonic clock."""
-        for left in reversed(range(TRIES)):
-            self.agent.arrived.clear()
+        ``stands``: from when on no other copy can run, by the monotonic clock.  A job is not given up for what may pass, or be mended: a
+        full disk, no pids, a killed helper, a permission."""
+        a, wait, said = self.agent, 0.25, ""
+        while True:
             try:
                 taken = await self.checkpoints.start_again()
-                await self.checkpoints.stored(self.agent.arrived)
                 await asyncio.sleep(stands - time.monotonic())
-                if self.agent.present()[1] is None:
-                    raise EOFError("its keeper was killed")
+                if a.present()[1] is None:
+                    raise MigError("its keeper was killed")
                 return taken
-            except (OSError, EOFError, TimeoutError):
-                if not left:
-                    raise
-                log.exception("it could not be stored; once more")
-                await self.checkpoints.drop_stored()
-        raise AssertionError
+            except CannotMove:
+                raise
+            except Exception as e:
+                log.exception("it could not be stored; once more in %g s", wait)
+                error = failure(f"{a.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {a.pid}")
+            await self.checkpoints.drop_stored()
+            a.change(stands=error.message)
+            if error.message != said:
+                said = error.message
+                await a.event("recover", "waits", reason="; ".join(filter(None, [said, *error.reasons, error.hint])))
+            await asyncio.sleep(wait)
+            wait = min(2 * wait, AT_THE_LATEST_S)
+
+    def _not_again(self) -> None:
+        """The job goes on in another way: the end of its keeper's connection is no loss, and a new start that waits is dropped."""
+        if self.starting_again and self._again is not None:
+            self._again.cancel()
+        self.starting_again, self._again = True, None
 
     def differs(self, external: int, at: int, text: str) -> None:
         """Started again, the guest has not written what it had written before."""
@@ -235,7 +260,7 @@ class Survival:
     async def _elsewhere(self, guard: NodeInfo) -> None:
         """Ours ends, wherever it stands still; its deputy ends when the job has ended at the guard, and omdiscd has its results."""
         a = self.agent
-        self.starting_again = True  # the end of its keeper's connection is no loss
+        self._not_again()
         self.checkpoints.give_up()
         self.checkpoints.gone()
         for k in list(a.links.values()):
@@ -285,7 +310,7 @@ class Survival:
     async def _home_goes_down(self) -> None:
         a = self.agent
         log.info("this machine is shut down: the guest goes on from its last checkpoint afterwards")
-        self.starting_again = True  # the end of its keeper's connection is no loss
+        self._not_again()
         for k in list(a.links.values()):
             k.hang_up()
         await a.belongings.stop()
@@ -329,7 +354,6 @@ class Survival:
         async def stored() -> None:
             await self.guarding.permitted()
             await begin()
-            await asyncio.wait_for(a.arrived.wait(), patience.HELPER())
 
         source = Revival(Home(a.pid, a.node, a.belongings, a.board), f, order.ends, a.new_move(), stored)
         try:
@@ -343,6 +367,7 @@ class Survival:
             raise as_error(result, f"{f.comm} ({a.pid}) could not be started again", a.node.name, left="saved")
         a.change(state=a.idle_state())
         a.is_at(a.node)
+        self._due = time.monotonic() + self._next_in()
         self._outlives_home()
         return state.taken
 

@@ -59,7 +59,12 @@ class Switchboard:
         loop = asyncio.get_running_loop()
         with listener:
             while True:
-                s, source = await loop.sock_accept(listener)
+                try:
+                    s, source = await loop.sock_accept(listener)
+                except OSError as e:  # out of descriptors
+                    log.warning("accept: %s", e)
+                    await asyncio.sleep(0.2)
+                    continue
                 self._tasks.spawn(self._hello(s, listening.plain(str(source[0]))))
 
     async def _hello(self, conn: socket.socket, source: str) -> None:

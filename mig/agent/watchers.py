@@ -19,7 +19,7 @@ from mig import patience, wire
 from mig.messages.message import Message
 from mig.messages.watching import Event, Failed, State, Watch
 from mig.model import GuestState
-from mig.tasks import Tasks
+from mig.tasks import Tasks, lasting
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class Watchers:
         finally:
             os.umask(old)
         self._listener.listen(8)
-        self._tasks.spawn(self._accept())
+        self._tasks.spawn(lasting(self._accept, 0.2))
         self._tasks.spawn(self._tick())
 
     async def _accept(self) -> None:

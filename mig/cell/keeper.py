@@ -67,7 +67,9 @@ from mig.migration.runner import Runner, as_error, describe
 from mig.model import MoveResult, NodeInfo
 from mig.network import carried, sockets
 from mig.network import cell as cells
+from mig.tasks import lasting
 from mig.trust import links
+from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -385,7 +387,7 @@ class Keeper(KeeperBase):
             watch = threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True)
             watch.start()
         self._tasks.spawn(self._source_knows())
-        self._tasks.spawn(self._report())
+        self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.spawn(self.network.watch())
         await self.over.wait()
         self.services.close()
@@ -439,9 +441,9 @@ class Keeper(KeeperBase):
                     case home.Foreground(on=on):
                         await self.house.cell.set_foreground(on)
                     case home.Move() as order:
-                        self._tasks.spawn(self._move(order))
+                        self._tasks.spawn(self._answered(order, self._move(order)))
                     case home.Save() as order:
-                        self._tasks.spawn(self._save(order))
+                        self._tasks.spawn(self._answered(order, self._save(order)))
                     case home.Look():
                         self._tasks.spawn(self._tell_facts())
                     case home.Offer() as offer:
@@ -546,6 +548,7 @@ class Keeper(KeeperBase):
             result = await runner.run(timeout, stretch=order.stretch)
         finally:
             self._moving = None
+        self.committed = result.outcome is Outcome.ARRIVED
         await source.settled(result.outcome)
         if result.outcome is not Outcome.ARRIVED:
             await source.close()
@@ -626,7 +629,7 @@ def main() -> int:
         keeper.prepare()
     except Exception as e:
         log.exception("the cell could not be prepared")
-        error = e if isinstance(e, MigError) else MigError(f"{keeper.node.name} could not prepare a cell: {e}")
+        error = e if isinstance(e, MigError) else failure("it could not prepare a cell", e)
         keeper.journal.conclude(ABORTED)
         conn.setblocking(True)
         with contextlib.suppress(OSError):

@@ -13,7 +13,7 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from pathlib import Path
 from typing import TypeVar
 
@@ -28,9 +28,9 @@ from mig.messages.message import Message
 from mig.messages.moving import Abort, Aborted, Failed, KeepersRequest, Known, Running
 from mig.migration.journal import ABORTED, PREPARED, Journal
 from mig.model import GuestState, NodeInfo
-from mig.tasks import Tasks
+from mig.tasks import Tasks, lasting
 from mig.trust import links
-from mig.unforeseen import in_words
+from mig.unforeseen import failure, in_words, shortage
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +63,8 @@ class KeeperBase:
         self._agent: AgentLink | None = None
         self.over = asyncio.Event()
         self._told_to_abort = False
+        self.committed = False
+        """Whether the guest has moved on."""
         self._tasks = Tasks()
         known = request.deputy or self.facts.pid
         self.row = GuestState(
@@ -85,7 +87,7 @@ class KeeperBase:
     async def serve(self) -> None:
         """Follow the source up to GO or abort; then look after the guest until it ends or has moved on."""
         self.conn.setblocking(False)
-        self._tasks.spawn(self._follow_addresses())
+        self._tasks.spawn(lasting(self._follow_addresses))
         try:
             await self._take_in()
         except Exception as e:  # whatever it is: what was not accepted must never run
@@ -148,7 +150,7 @@ class KeeperBase:
         else:
             self.journal.conclude(ABORTED)
         with contextlib.suppress(OSError):
-            if not isinstance(why, (GivenUp, EOFError, OSError)):
+            if not isinstance(why, (GivenUp, EOFError, OSError)) or shortage(why):
                 await self._say(Failed(error=in_words(why).to_wire()))
             await self._say(Aborted())
         self.close()
@@ -182,6 +184,21 @@ class KeeperBase:
     def _doubt(self, error: str) -> None:
         self.row.state = "in-doubt"
         self._tasks.spawn(self.tell_agent(home.Doubt(error=error)))
+
+    async def _answered(self, order: home.Move | home.Save, work: Awaitable[None]) -> None:
+        """Home waits for an answer to its order, whatever the work on it runs into."""
+        try:
+            await work
+        except Exception as e:
+            log.exception("the order '%s' failed", order.op)
+            error = failure(f"{self.node.name} could not {order.op} {self.facts.comm} ({self.facts.pid})", e, "it is still there")
+            if isinstance(order, home.Save):
+                await self.tell_agent(home.Saved(number=order.number, error=error.to_wire()))
+            elif self.committed:
+                self.over.set()  # ours must never run again; home hears of the copy from its keeper
+            else:
+                self.row.state = "running" if self.row.state == "moving" else self.row.state
+                await self._not_moved(error)
 
     async def _not_moved(self, error: MigError) -> None:
         await self.tell_agent(home.Moved(ok=False, error=error.to_wire()))

@@ -53,7 +53,10 @@ class Lease:
     async def watch(self) -> None:
         """Until cancelled."""
         while True:
-            self.look()
+            try:
+                self.look()
+            except OSError as e:
+                log.warning("the guest can be neither frozen nor thawed: %s", e)
             await asyncio.sleep(_LOOK)
 
     def look(self) -> None:

@@ -100,7 +100,8 @@ class Stored(KeeperBase):
             while not self.over.is_set():
                 m = await self.agent.receive()
                 if m.get("op") == home.Move.op:
-                    self._tasks.spawn(self._move(home.Move.from_map(m)))
+                    order = home.Move.from_map(m)
+                    self._tasks.spawn(self._answered(order, self._move(order)))
                 elif m.get("op") == home.Kill.op:
                     self.over.set()
         except (EOFError, OSError) as e:
@@ -117,13 +118,14 @@ class Stored(KeeperBase):
         if self._moving:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
             return
-        self._moving, self.row.state = True, "moving"
         source = StoredSource(self, Destination(to), order.request)
+        self._moving, self.row.state = True, "moving"
         runner = Runner(source, list(PLAN), progress=self._progress, doubt=self._doubt)
         try:
             result = await runner.run(order.timeout)
         finally:
             self._moving, self.row.state = False, "stored"
+        self.committed = result.outcome is Outcome.ARRIVED
         await source.settled(result.outcome)
         if result.outcome is not Outcome.ARRIVED:
             await self._not_moved(as_error(result, what, self.node.name, left="stored"))

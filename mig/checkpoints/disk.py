@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import math
 import os
 import shutil
 from collections.abc import Iterable
@@ -37,6 +38,7 @@ from mig.homefs.undo.generation import remove_generation
 from mig.kernel import pidfd
 from mig.migration import workdir
 from mig.model import Mapped, ProcessFacts, ProcessId
+from mig.unforeseen import shortage
 
 DIRECTORY = paths.STATE / "checkpoints"
 UNFINISHED, _GONE = ".new", ".gone"
@@ -139,7 +141,10 @@ class Kept:
 
     def about(self) -> About:
         """Raises :class:`Damaged`."""
-        return About.from_map(_read(self.directory / "about"))
+        try:
+            return About.from_map(_read(self.directory / "about"))
+        except TypeError as e:
+            raise Damaged(f"{self.directory / 'about'} is damaged: {e}") from e
 
     def adopt(self, old: Kept, number: int, about: About) -> int:
         """Take over a checkpoint of a process that is gone, for another that goes on from it; returns its new number.
@@ -170,6 +175,25 @@ class Kept:
         """The last one that is trusted, else the last one; there is one."""
         numbers = self.numbers()
         return next((n for n in reversed(numbers) if self.trusted(n)), numbers[-1])
+
+    def last_good(self, latest: float = math.inf) -> tuple[int, list[str]]:
+        """The last one up to ``latest`` that is not damaged, 0 if there is none, and what is wrong with those after it.  Blocking.
+
+        Raises ``OSError`` where this node lacks what it needs to find out."""
+        why: list[str] = []
+        for number in reversed([n for n in self.numbers() if n <= latest]):
+            try:
+                self.load(number)
+                return number, why
+            except (Damaged, OSError, TypeError) as e:
+                if short := shortage(e):
+                    raise short from None
+                why.append(str(e))
+        return 0, why
+
+    def images(self, number: int) -> Path:
+        """Where they lie."""
+        return self.directory / str(number) / "img"
 
     def needed(self, count: int) -> int:
         """The oldest one that may be wanted here: of the last ``count``, or what there is for a power failure; there is one."""
@@ -216,12 +240,13 @@ class Kept:
             return []
 
     def sizes(self) -> list[tuple[int, float, int]]:
-        """Number, wall time and bytes of each; raises :class:`Damaged`."""
+        """Number, wall time and bytes of each whose sums can be read."""
         out = []
         for n in self.numbers():
             d = self.directory / str(n)
-            sums = _read(d / "sums")
-            out.append((n, d.stat().st_mtime, sum(int(size) for size, _ in sums["files"].values()) + int(sums.get(_MEMORY, 0))))
+            with contextlib.suppress(Damaged, FileNotFoundError, KeyError):
+                sums = _read(d / "sums")
+                out.append((n, d.stat().st_mtime, sum(int(size) for size, _ in sums["files"].values()) + int(sums.get(_MEMORY, 0))))
         return out
 
     def facts(self, number: int) -> ProcessFacts:

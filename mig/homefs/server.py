@@ -49,6 +49,7 @@ from mig.model import HeldLock
 from mig.trust import listening
 from mig.trust.links import Resumed
 from mig.trust.strangers import Strangers
+from mig.unforeseen import failure, shortage
 
 log = logging.getLogger(__name__)
 
@@ -274,11 +275,16 @@ class HomeServer:
                     return
                 if e.errno in (errno.ECONNABORTED, errno.EINTR):
                     continue
-                raise
+                if not shortage(e):
+                    raise
+                time.sleep(0.1)
+                continue
             if self._greeting.acquire(blocking=False):
-                threading.Thread(target=self._serve, args=(s, listening.plain(str(source))), name="homefs", daemon=True).start()
-            else:
-                s.close()
+                with contextlib.suppress(RuntimeError):  # no thread: that move fails, and the next one is served
+                    threading.Thread(target=self._serve, args=(s, listening.plain(str(source))), name="homefs", daemon=True).start()
+                    continue
+                self._greeting.release()
+            s.close()
 
     def _serve(self, s: socket.socket, source: str) -> None:
         with contextlib.ExitStack() as held:
@@ -454,7 +460,7 @@ class HomeServer:
         try:
             return self.undo_log.undo(to, directory)
         except OSError as e:
-            raise MigError(f"what the guest has changed in home's files could not be undone: {e}") from e
+            raise failure("what the guest has changed in home's files could not be undone", e) from e
 
     def _end_mounts(self) -> None:
         """Nothing that their hosts have asked or will ask is done any more, when this returns."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import stat
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -94,3 +96,29 @@ def read_only(lab: LabUnderTest, node: str) -> Iterator[None]:
         yield
     finally:
         lab.run(node, f"umount -l {STATE}", check=True)
+
+
+@contextlib.contextmanager
+def own_disk(lab: LabUnderTest, node: str, image: Path) -> Iterator[Path]:
+    """Checkpoints lie on an ext4 of 300 MB in this file; yields where, as the machine reaches it."""
+    place = f"{STATE}/checkpoints"
+    subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", image, "300M"], check=True, capture_output=True)
+    device = subprocess.run(["losetup", "--find", "--show", image], check=True, capture_output=True, text=True).stdout.strip()
+    try:
+        os.mknod(lab.path(node, "/dev/own"), stat.S_IFBLK | 0o600, os.stat(device).st_rdev)
+        lab.run(node, f"mkdir -p {place} && mount /dev/own {place} && rm /dev/own && rmdir {place}/lost+found", check=True)
+        assert lab.path(node, place).stat().st_dev == os.stat(device).st_rdev
+        yield lab.path(node, place)
+    finally:
+        lab.run(node, f"umount -l {place}")
+        subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@contextlib.contextmanager
+def stalled(disk: Path) -> Iterator[None]:
+    """Each write to an :func:`own_disk` waits."""
+    subprocess.run(["fsfreeze", "--freeze", disk], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)

@@ -8,10 +8,9 @@ import shutil
 import signal
 import time
 
-import shutil
 import pytest
-from mig.checkpoints.disk import About, Kept
 
+from mig.checkpoints.disk import About, Kept
 from tests.cluster.conftest import LabUnderTest
 
 from .conftest import HOME, nothing_left

@@ -39,7 +39,7 @@ def test_the_source_ends_before_it_has_the_verdict(lab: LabUnderTest, job: Job, 
 
 
 def test_a_verdict_stays_while_its_source_may_ask(lab: LabUnderTest) -> None:
-    source = next(n["id"] for n in lab.ask("n3", "nodes")["nodes"] if n["name"] == "n2")
+    source = next(n["id"] for n in lab.ask("n3", "status")["nodes"] if n["name"] == "n2")
     asks = Journal("0-1-1", "source", journals(lab, "n2"))
     asks.write(BEGIN)
     wanted, unwanted = (Journal(mid, "destination", journals(lab, "n3")) for mid in ("0-1-1", "0-1-2"))

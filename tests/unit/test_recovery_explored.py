@@ -1,8 +1,8 @@
 """Every way in which a saved job can lose its host or home, in the middle of a move too: at most one copy runs, and one can again.
 
 What is permitted, when a guest is given up and how long home waits is decided by :mod:`mig.agent.lease` itself.  What is around that is
-modelled after the code, a move by no more than what ``test_moves_explored`` proves of it.  Each permission may arrive at any time, never, or
-again; the pool may take any host for dead.  The bound: one move, any number of mishaps, until the job is started again on a third cell.
+modelled after the code, a move by no more than what ``test_moves_explored`` proves of it.  Each permission may arrive at any time, never,
+or again; the pool may take any host for dead.  The bound: one move, any number of mishaps, until the job is started again on a third cell.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LONG = 6.0
 
 class Cell(NamedTuple):
     state: str = ""
-    """``barrier``, ``asks`` (it has GO), ``thawed``, ``held`` (by a move), ``dumped`` (for a checkpoint), ``dead``; "": there is none yet."""
+    """``barrier``, ``asks`` (it has GO), ``thawed``, ``held`` (by a move), ``dumped`` (for a checkpoint), ``dead``; "": none yet."""
     until: float = 0.0
     sent: frozenset[float] = frozenset()
     """Permissions that may still arrive, and are worth something."""

@@ -42,7 +42,25 @@ def test_options_end_at_the_command(args: list[str], expected: Options) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["--keep 3 a", "-A 5 --keep 0 a", "-A 5 --keep a", "-A 5 --keep", "", "-b", "-N", "-j , a", "-x a", "--best a", "-b -h a", "-N n1 -b a", "-A a a", "-A 1s a", "-A 9h9 a", "--strict a"]
+    "line",
+    [
+        "--keep 3 a",
+        "-A 5 --keep 0 a",
+        "-A 5 --keep a",
+        "-A 5 --keep",
+        "",
+        "-b",
+        "-N",
+        "-j , a",
+        "-x a",
+        "--best a",
+        "-b -h a",
+        "-N n1 -b a",
+        "-A a a",
+        "-A 1s a",
+        "-A 9h9 a",
+        "--strict a",
+    ],
 )
 def test_nonsense_is_refused(line: str) -> None:
     with pytest.raises(BadInput):

@@ -1,7 +1,7 @@
 """Journals that outlive their moves: verdicts whose source died before it could say ``known``, and damaged ones.
 
 A forgotten verdict reads as ``aborted``, on which a source thaws its original.  So none goes by its age.  Whoever may ask has a journal on
-the source's node, from before the destination hears of the move until he knows its outcome; only that node's word that there is none counts.
+the source's node, from before the destination hears of the move until its outcome is known; only that node's word that it is gone counts.
 """
 
 from __future__ import annotations

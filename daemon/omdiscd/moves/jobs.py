@@ -20,12 +20,15 @@ from mig.kernel import cgroup, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import dataclass
+from mig.tasks import beat
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
 from omdiscd.moves.mover import STARTING, Mover
 
 log = logging.getLogger(__name__)
+
+_UNSAVED_S = 2.0
 
 
 @dataclass()
@@ -56,6 +59,7 @@ class Jobs:
         self.table: dict[int, Job] = {}
         self._file = paths.RUN / "jobs.json"
         self._tasks: set[asyncio.Task[None]] = set()
+        self._held = set[int]()
         mover.checkpoints = self._checkpoints
 
     def _checkpoints(self, pid: int) -> dict[str, Any]:
@@ -118,6 +122,25 @@ class Jobs:
             )
         return out
 
+    async def run(self) -> None:
+        """Until cancelled: jobs that want checkpoints, and whose start in a cell has failed, get into one here."""
+        waited: dict[int, int] = {}
+        while True:
+            await beat(_UNSAVED_S)
+            unsaved = [j for j in self.table.values() if j.save_s and runs(j.pid, j.start) and not self.mover.guests.agent(j.pid)]
+            waited = {j.pid: waited.get(j.pid, 0) + 1 for j in unsaved if j.pid not in self._held}
+            for pid, looks in waited.items():
+                if (looks in (2, 4, 8) or looks % 30 == 0) and pid not in self.mover.active:
+                    await self._into_cell(pid, tell=looks == 2)
+
+    async def _into_cell(self, pid: int, *, tell: bool) -> None:
+        try:
+            if (s := self.mover.subject(pid)).link is None:
+                await self.mover.move(s, self._me(), reason="for its checkpoints")
+        except MigError as e:
+            if tell:
+                self.events.add("checkpoint", pid=pid, home=self._me().name, outcome="failed", error=e.message, reason="; ".join(e.reasons))
+
     # -- starting elsewhere -------------------------------------------------------------------------------------------------------
 
     async def hold(self, job: Job, to: NodeInfo) -> None:
@@ -150,6 +173,7 @@ class Jobs:
         self, job: Job, to: NodeInfo, group: Cgroup, back: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         given = False
+        self._held.add(job.pid)
 
         def hand_over() -> None:
             # before, the holder lets the job go when we die; afterwards the agent's journal says what may be done with it
@@ -181,6 +205,7 @@ class Jobs:
                     os.kill(holder, signal.SIGKILL)
             await asyncio.to_thread(release, group, back.path)
         finally:
+            self._held.discard(job.pid)
             writer.close()
 
 

@@ -33,6 +33,8 @@ class Shelf:
         self.guests, self.mover, self.jobs = guests, mover, jobs
         self._wait: dict[int, float] = {}
         self._not_before: dict[int, float] = {}
+        self._failed: dict[int, list[int]] = {}
+        """By guest: the nodes to which it could not be brought, which come last."""
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -44,6 +46,7 @@ class Shelf:
         """Bring back those for which there is room, those that have waited longest first."""
         rows = [a.state for a in self.guests.agents() if a.state and a.state.state == "stored"]
         here, now = {s.pid for s in rows}, time.monotonic()
+        self._failed = {p: nodes for p, nodes in self._failed.items() if p in here}
         self._wait = {p: w for p, w in self._wait.items() if p in here}
         self._not_before = {p: t for p, t in self._not_before.items() if p in here and t > now}
         for s in sorted(rows, key=lambda s: s.since):
@@ -61,7 +64,8 @@ class Shelf:
         if not targets.unfit(me, uses, s.comm, me.name):
             nodes[me.id] = me
         who = reservation(me.id, s.pid)
-        for v in order_for_start([NodeView.of(n) for n in nodes.values()], k, s.rss)[:ASKED]:
+        best = order_for_start([NodeView.of(n) for n in nodes.values()], k, s.rss)
+        for v in sorted(best, key=lambda v: self._failed.get(s.pid, []).count(v.id))[:ASKED]:
             n = nodes[v.id]
             if n.id == me.id:
                 if self.mover.sampler.mine().fits(s.rss + targets.config.mem_reserve):
@@ -76,7 +80,10 @@ class Shelf:
         try:
             await self.mover.move(self.mover.subject(s.pid), to, reason=f"{to.name} has room for it again")
         except (MigError, OSError) as e:
-            wait = self._wait[s.pid] = min(AT_THE_LATEST, 2 * self._wait.get(s.pid, AGAIN / 2))
+            failed, wait = self._failed.setdefault(s.pid, []), 0.0
+            if to.id in failed:  # else another node may do
+                wait = self._wait[s.pid] = min(AT_THE_LATEST, 2 * self._wait.get(s.pid, AGAIN / 2))
+            failed.append(to.id)
             self._not_before[s.pid] = time.monotonic() + wait
             why = "; ".join([str(e), *getattr(e, "reasons", [])])
             log.warning("process %d (%s) stays stored, next try in %.0f s: %s", s.pid, s.comm, wait, why)

@@ -21,6 +21,7 @@ from mig.messages.message import M
 from mig.records import dataclass
 from mig.tasks import Tasks
 from mig.trust.strangers import Strangers
+from mig.unforeseen import failure, shortage
 from omdiscd.requests.silent import Watch
 
 log = logging.getLogger(__name__)
@@ -149,7 +150,8 @@ class Control:
                 raise
             except Exception as e:
                 log.exception("request %s of process %d failed", call.request.get("op"), caller.pid)
-                await call.fail(MigError(f"omdiscd failed: {type(e).__name__}: {e}", hint="its log has the details"))
+                unknown = MigError(f"omdiscd failed: {type(e).__name__}: {e}", hint="its log has the details")
+                await call.fail(failure("omdiscd of this node could not do it", e, "mosps shows what runs") if shortage(e) else unknown)
         except zmq.ZMQError as e:
             log.debug("process %d is gone: %s", caller.pid, e)
 

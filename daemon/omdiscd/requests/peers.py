@@ -18,12 +18,13 @@ from mig.cpu import alike
 from mig.errors import MigError
 from mig.messages import nodes
 from mig.messages.message import Message, read
-from mig.messages.moving import KeepersRequest, Prepare, Refused
+from mig.messages.moving import Failed, KeepersRequest, Prepare, Refused
 from mig.migration import journal
 from mig.model import NodeInfo, ProcessFacts
 from mig.trust import links, listening
 from mig.trust.store import Peer
 from mig.trust.strangers import Strangers
+from mig.unforeseen import failure
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
@@ -153,8 +154,7 @@ class PeerServer:
             while True:
                 m = await asyncio.wait_for(wire.arecv(conn), _IDLE)
                 if m.get("op") == Prepare.op:
-                    await self.spawner.ready()
-                    await self._prepare(conn, Prepare.from_map(m), peer)
+                    await self._take_in(conn, Prepare.from_map(m), peer)
                     return
                 if m.get("op") == nodes.Order.op and self.order is not None:
                     await self.order(conn, nodes.Order.from_map(m))
@@ -234,6 +234,13 @@ class PeerServer:
             others = [n for n in self.nodes() if n.id != info.id and n.name != source and n.state == "alive" and n.accepting]
             reasons += alike.refusal(facts, home, info, others)
         return home, info, reasons
+
+    async def _take_in(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
+        try:
+            await self.spawner.ready()
+            await self._prepare(conn, asked, peer)
+        except OSError as e:
+            await wire.asend(conn, **Failed(error=failure("no keeper could be started", e).to_wire()).to_map())
 
     async def _prepare(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
         facts = asked.facts

@@ -85,6 +85,11 @@ class SavedJobs:
         if m.force and (runs := await self._runs_again(call, m.checkpoint)) is not None:
             return runs
         kept, number, about = _gone(call, m.checkpoint)
+        if "/" not in m.checkpoint and kept.numbers()[0] < number:
+            good, damaged = await asyncio.to_thread(kept.last_good, number)
+            number = good or number
+            if damaged and m.pid:
+                self.guards.events.add("recover", pid=about.pid, comm=about.comm, outcome="passed over", reason="; ".join(damaged))
         if not m.pid:
             if not m.force and (refused := await returning.refused(kept, about)) is not None:
                 raise refused

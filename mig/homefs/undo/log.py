@@ -106,6 +106,9 @@ class UndoLog:
 
     def mark(self, number: int, directory: str) -> None:
         """Changes belong to generation ``number`` from now on; the guest stands still.  Raises ``OSError``."""
+        if self._settler is None:  # first: there may be no thread to be had
+            (settler := threading.Thread(target=self._settle, name="settling", daemon=True)).start()
+            self._settler = settler
         directory = os.path.realpath(directory)
         fresh = Generation(directory, number, self._generation)
         if self._generation is not None:
@@ -116,9 +119,6 @@ class UndoLog:
         self._kept[number] = {}
         self._safety.made(number, directory, self._devices)
         self._devices = set()
-        if self._settler is None:
-            self._settler = threading.Thread(target=self._settle, name="settling", daemon=True)
-            self._settler.start()
 
     def forget(self, before: int) -> None:
         """The marks before that one are not needed any more."""
@@ -171,7 +171,9 @@ class UndoLog:
             safe.forget(self.directory)
             done = undo(self.directory, to)
             if not done.conflicts:
-                self._remove([n for n in self._numbers() if n >= to])
+                self._remove([n for n in self._numbers() if n > to])
+                if to in self._kept:  # its empty log stays until the next is there, for which there may be no room
+                    self._expose(to)
                 self.mark(to, self.directory)
         return done
 

@@ -42,7 +42,10 @@ class Safety:
         with self._lock:
             if self._owed is not None:
                 self._owed |= devices
-        threading.Thread(target=self._write, args=(mark, directory, self._valid), name="safety", daemon=True).start()
+        try:
+            threading.Thread(target=self._write, args=(mark, directory, self._valid), name="safety", daemon=True).start()
+        except RuntimeError as e:
+            log.warning("mark %d would not hold after a power failure: %s", mark, e)
 
     def void(self) -> None:
         """Files are about to be put back: nothing is known of what is on the disk."""
