@@ -90,7 +90,7 @@ class Checkpoints:
         """The guard, if the checkpoint from which the job goes on had to come from there."""
         self.damaged: list[str] = []
         """What is wrong with those that were passed over for it."""
-        self._opened = self._given_up = False
+        self._opened = self._given_up = self._over = False
         self._arrival: Arrival | None = None
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
@@ -121,6 +121,8 @@ class Checkpoints:
         a = self.owner
         epoch, k = a.present()
         what = f"{a.facts.comm} ({a.who.pid})"
+        if self._over:
+            raise CannotMove(f"no checkpoint can be taken of {what}: it has ended")
         if k is None or a.row.state not in RUNS:
             raise CannotMove(f"no checkpoint can be taken of {what}: it is {a.row.state}")
         began = time.monotonic()
@@ -425,6 +427,7 @@ class Checkpoints:
 
     def ended(self, status: int | None) -> None:
         """The guest has ended by itself."""
+        self._over = True
         self._give_up("the guest has ended")
         try:
             if self._outlast(status):
@@ -440,6 +443,7 @@ class Checkpoints:
 
     def lost(self) -> None:
         """The guest is gone for good.  A checkpoint stays, for who wants to have it go on from there; without one nothing does."""
+        self._over = True
         self._give_up("the guest is lost")
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()

@@ -63,19 +63,22 @@ class Chaos:
     def go_on(self, seconds: float) -> None:
         """For so long, then until the last job has ended."""
         end = time.monotonic() + seconds
-        mover = threading.Thread(target=self._move_about, args=(random.Random(self.seed + 1),))
-        mover.start()
+        chances = [random.Random(self.seed + 1 + n) for n in range(max(1, len(self.jobs) // 10))]
+        movers = [threading.Thread(target=self._move_about, args=(chance,)) for chance in chances]
+        for mover in movers:
+            mover.start()
         try:
             while time.monotonic() < end:
                 self._fault()
                 self.look(again=True)
         finally:
             self._over.set()
-            mover.join()
+            for mover in movers:
+                mover.join()
         end = time.monotonic() + PATIENCE
         while self.jobs:
             self.look(again=False)
-            assert time.monotonic() < end, self._tell(f"{[(j.directory, j.first_pid) for j in self.jobs]} do not end")
+            assert time.monotonic() < end, self.tell(f"{[(j.directory, j.first_pid) for j in self.jobs]} do not end")
         for host in self.hosts:
             self.lab.run(host, ["umount", WORK], check=True)
 
@@ -84,10 +87,10 @@ class Chaos:
     def look(self, *, again: bool) -> None:
         """No job runs twice or has lost its lock; those that have ended did it as they should, and others begin in their place."""
         self._run_once()
-        assert not self._unanswered, self._tell(f"orders had no answer: {self._unanswered}")
+        assert not self._unanswered, self.tell(f"orders had no answer: {self._unanswered}")
         for job, (kind, terminal) in list(self.jobs.items()):
             if not job.over:
-                assert not self._lock_is_free(job), self._tell(f"the lock of {job.directory} is free")
+                assert not self._lock_is_free(job), self.tell(f"the lock of {job.directory} is free")
                 continue
             del self.jobs[job]
             self._judge(job, kind)
@@ -101,7 +104,7 @@ class Chaos:
             now = running(self.lab)
             if not (twice := {d for d in twice if len(now.get(d, ())) > 1}):
                 return
-        pytest.fail(self._tell("; ".join(f"{d} runs on {now[d]}" for d in twice)))
+        pytest.fail(self.tell("; ".join(f"{d} runs on {now[d]}" for d in twice)))
 
     def _lock_is_free(self, job: Surviving) -> bool:
         """Whether somebody else at home gets it, though the job runs, or will be started again."""
@@ -129,18 +132,20 @@ class Chaos:
 
     def _judge(self, job: Surviving, kind: str) -> None:
         r = job.result
-        assert r is not None, self._tell(f"{job.directory} ({kind}) has not ended")
+        assert r is not None, self.tell(f"{job.directory} ({kind}) has not ended")
         self._keep(job, r.stdout)
         if r.returncode == 0:
             wrong = next((x for x in itertools.zip_longest(r.stdout.splitlines(), self.expected[0].splitlines()) if x[0] != x[1]), "")
-            assert r.stdout == self.expected[0], self._tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
-            assert job.files() == self.expected[1], self._tell(f"{job.directory} ({kind}) has left other files")
+            assert r.stdout == self.expected[0], self.tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
+            assert job.files() == self.expected[1], self.tell(f"{job.directory} ({kind}) has left other files")
             self.seen[f"{kind}: ended well"] += 1
         else:
             self._judge_loss(job, kind, r)
         pid = job.first_pid  # which another job may get
         self._hit.discard(pid)
         self._no_locks.discard(pid)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy(self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log"), self.logs)
         self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* /run/mig/log/*-{pid}.log")
 
     def _judge_loss(self, job: Surviving, kind: str, r: subprocess.CompletedProcess[str]) -> None:
@@ -150,10 +155,10 @@ class Chaos:
         log = file.read_text() if file.exists() else ""
         lost = re.findall("the guest is lost: .*", log)
         what = f"{job.directory} ({kind}, {pid}) ended with {r.returncode} {r.stderr} {lost}"
-        assert lost and r.returncode == 128 + signal.SIGKILL, self._tell(f"{what}, not as one that is lost")
-        assert pid in self._hit, self._tell(f"{what}, and nothing on which it depends was killed")
-        assert not re.search(r"checkpoint \d+ is whole", log), self._tell(f"{what}, though it had a checkpoint")
-        assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self._tell(f"{what}, and said something else before")
+        assert lost and r.returncode == 128 + signal.SIGKILL, self.tell(f"{what}, not as one that is lost")
+        assert pid in self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
+        assert not re.search(r"checkpoint \d+ is whole", log), self.tell(f"{what}, though it had a checkpoint")
+        assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self.tell(f"{what}, and said something else before")
         self.seen["plain: lost" if kind == "plain" else "safe: lost before its first checkpoint"] += 1
 
     def _keep(self, job: Surviving, said: str) -> None:
@@ -162,7 +167,7 @@ class Chaos:
         shutil.copytree(self.lab.path(HOME, job.directory), self.logs / "job", symlinks=True)
         (self.logs / "job" / "said").write_text(said)
 
-    def _tell(self, what: str) -> str:
+    def tell(self, what: str) -> str:
         """For a failing test: what has happened, and where all logs are."""
         for node in self.lab.lab.nodes:
             if power.is_on(self.lab.lab, node):

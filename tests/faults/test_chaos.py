@@ -16,7 +16,7 @@ from tests.cluster import logins
 from tests.cluster.conftest import LabUnderTest
 
 from .chaos import Chaos
-from .conftest import nothing_left
+from .conftest import HOME, nothing_left
 from .surviving import Expected, checkpoints, expected
 
 __all__ = ["expected"]  # a fixture
@@ -36,5 +36,6 @@ def test_chaos(own_lab: Callable[..., LabUnderTest], expected: Expected, tmp_pat
     chaos = Chaos(lab, expected, seed, int(os.environ.get("JOBS", jobs)), tmp_path)
     chaos.go_on(float(os.environ.get("SECONDS", seconds)))
     print(dict(chaos.seen))
+    chaos.tell("its logs are kept for what follows")
     nothing_left(lab)
-    assert not checkpoints(lab)
+    assert not checkpoints(lab), lab.run(HOME, ["find", "/var/lib/mig/checkpoints"]).stdout

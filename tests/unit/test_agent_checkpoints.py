@@ -75,3 +75,13 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
             await second
 
     asyncio.run(save())
+
+
+def test_none_is_begun_of_a_guest_that_has_just_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "DIRECTORY", tmp_path)
+    guest: Any = Guest()
+    checkpoints = Checkpoints(guest)
+    checkpoints.ended(0)
+    with pytest.raises(MigError, match="has ended"):
+        asyncio.run(checkpoints.take())
+    assert not os.listdir(tmp_path)
