@@ -145,6 +145,7 @@ class Checkpoints:
                 request = a.homes_part(a.board.moves[epoch], epoch, "store")
                 await k.send(home.Save(number=self.number, request=request, ahead=True))
                 coming = asyncio.create_task(self._receive(epoch, arrival))
+                coming.add_done_callback(lambda t: t.cancelled() or t.exception())  # its host may know better what failed
                 await self._dumped(arrival, what)
             saved, size = await self._outcome(arrival, coming)
         except (OSError, EOFError, TimeoutError) as e:

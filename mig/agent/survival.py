@@ -135,6 +135,8 @@ class Survival:
         """The guest has ended by itself, or stays an ordinary process of this machine."""
         if (root := self.agent.belongings.root) and status is not None:
             notes.note_end(root, status)  # its home will ask for that
+        if self._saving is not None:
+            self._saving.cancel()
         self.checkpoints.ended(status)
         self.guarding.over()
 

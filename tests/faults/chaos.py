@@ -31,7 +31,6 @@ from .conftest import HOME
 from .helpers import FATAL, helpers, kill_one
 from .surviving import ROUNDS, Expected, Surviving, running
 
-OPTIONS = {"safe": ("-q", "-A", "5s"), "plain": ()}
 WORK = "/run/mig/work"
 
 
@@ -47,16 +46,20 @@ class Chaos:
         self._hit = set[int]()
         """Jobs, by their pids, whose host or one of whose helpers was killed."""
         self._no_locks = set[int]()
+        self._got: dict[Surviving, tuple[int, float]] = {}
+        """How far each job is, and since when."""
         self._unanswered: list[str] = []
         self._numbers = itertools.count()
         self._over = threading.Event()
         for host in self.hosts:
             self._small_disk(host)
-        kinds = itertools.cycle(itertools.product(OPTIONS, (False, True)))
+        # less often with many jobs, or checkpoints take all the CPU of a small machine
+        self._options = {"safe": ("-q", "-A", f"{max(5, 2 * jobs // 3)}s"), "plain": ()}
+        kinds = itertools.cycle(itertools.product(self._options, (False, True)))
         self.jobs = {self._start(kind, terminal): (kind, terminal) for kind, terminal in itertools.islice(kinds, jobs)}
 
     def _start(self, kind: str, terminal: bool) -> Surviving:
-        job = Surviving(self.lab, f"chaos-{self.seed}-{next(self._numbers)}", *OPTIONS[kind], terminal=terminal, patience=1800)
+        job = Surviving(self.lab, f"chaos-{self.seed}-{next(self._numbers)}", *self._options[kind], terminal=terminal, patience=1800)
         job.let_end()
         return job
 
@@ -75,10 +78,8 @@ class Chaos:
             self._over.set()
             for mover in movers:
                 mover.join()
-        end = time.monotonic() + PATIENCE
         while self.jobs:
             self.look(again=False)
-            assert time.monotonic() < end, self.tell(f"{[(j.directory, j.first_pid) for j in self.jobs]} do not end")
         for host in self.hosts:
             self.lab.run(host, ["umount", WORK], check=True)
 
@@ -90,12 +91,20 @@ class Chaos:
         assert not self._unanswered, self.tell(f"orders had no answer: {self._unanswered}")
         for job, (kind, terminal) in list(self.jobs.items()):
             if not job.over:
+                self._gets_on(job)
                 assert not self._lock_is_free(job), self.tell(f"the lock of {job.directory} is free")
                 continue
             del self.jobs[job]
+            self._got.pop(job, None)
             self._judge(job, kind)
             if again:
                 self.jobs[self._start(kind, terminal)] = kind, terminal
+
+    def _gets_on(self, job: Surviving) -> None:
+        rounds, now = self._rounds(job), time.monotonic()
+        if job not in self._got or self._got[job][0] != rounds:
+            self._got[job] = rounds, now
+        assert now < self._got[job][1] + PATIENCE, self.tell(f"{job.directory} ({job.first_pid}) hangs after {rounds} rounds")
 
     def _run_once(self) -> None:
         """A frozen original does some steps, too, while a deputy is made of it; but not for long."""
@@ -183,8 +192,8 @@ class Chaos:
 
     def _move_about(self, chance: random.Random) -> None:
         while not self._over.wait(chance.uniform(0, 1)):
-            jobs = [j for j in list(self.jobs) if not j.over]
-            if not jobs or not (pid := (job := chance.choice(jobs)).pid):
+            jobs = [j for j in list(self.jobs) if not j.over and self._rounds(j)]
+            if not jobs or not (pid := (job := chance.choice(jobs)).first_pid):
                 continue
             to = chance.choice([*self.hosts, "home"])
             asked = time.monotonic()

@@ -30,7 +30,8 @@ def test_chaos(own_lab: Callable[..., LabUnderTest], expected: Expected, tmp_pat
     """``SECONDS`` and ``JOBS`` in the environment make it longer or shorter."""
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
     print(f"\nchaos with seed {seed}")
-    lab = own_lab("--set", "leave_on=login", "--set", "rejoin_after=0s", "--set", "allow_root_guests=false", nodes=nodes)
+    cpus = ("--cpus", str(len(os.sched_getaffinity(0)))) if nodes > 3 else ()  # all jobs begin at home, for which its share is too little
+    lab = own_lab(*cpus, "--set", "leave_on=login", "--set", "rejoin_after=0s", "--set", "allow_root_guests=false", nodes=nodes)
     for node in lab.lab.nodes[1:]:
         logins.prepare(lab, node.name)
     chaos = Chaos(lab, expected, seed, int(os.environ.get("JOBS", jobs)), tmp_path)
