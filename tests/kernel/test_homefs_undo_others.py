@@ -162,3 +162,17 @@ def test_a_damaged_log_undoes_nothing(home: Home, host: Host, marked: str, log_d
         f.write(bytes(spoilt.stat().st_size - at))
     [why, *_] = home.ask("undo", to=1)["conflicts"]
     assert "is damaged" in why and picture(marked) == after
+
+
+@pytest.mark.parametrize("between", ["pass", "os.pwrite(f, b'y' * 99, at + (3 << 20))", "os.ftruncate(f, at + (2 << 20) + 5)"])
+def test_what_is_copied_ahead_of_the_guest_is_as_it_was(home: Home, host: Host, log_directory: str, between: str) -> None:
+    home.run('os.mkdir("tree"); open("tree/large", "wb").write(os.urandom((20 << 20) + 77))')
+    before = picture(f"{home.here}/tree")
+    home.ask("mark", number=1, directory=log_directory)
+    host.run(f"""
+        f = os.open("tree/large", os.O_WRONLY)
+        for at in range(0, 18_000_000, 100_000):
+            os.pwrite(f, b"x" * 100_000, at)
+            if at in (1_200_000, 5_000_000): {between}
+    """)
+    assert home.ask("undo", to=1)["conflicts"] == [] and picture(f"{home.here}/tree") == before

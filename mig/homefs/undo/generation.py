@@ -14,6 +14,7 @@ import xxhash
 from mig.homefs import syscalls
 from mig.homefs.undo import files, ordered
 from mig.homefs.undo import records as r
+from mig.homefs.undo.early import Early
 
 SLOTS = 4096
 """More slots are added at a time: 256 KiB."""
@@ -181,6 +182,12 @@ class Generation:
             self._new_data = True
         self.append(r.Old(slot, offset, size, at, digest))
         return size
+
+    def early(self, slot: int, fd: int, offsets: range) -> Early:
+        """Begin to copy these pieces of a file."""
+        with self._copying:
+            at, self._written = self._written, self._written + len(offsets) * offsets.step
+        return Early(slot, fd, offsets, self._data, at)
 
     def slot(self) -> int:
         """A new one."""

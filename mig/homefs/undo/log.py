@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from mig.homefs import syscalls
 from mig.homefs.undo import files, progress, safe
 from mig.homefs.undo import records as r
+from mig.homefs.undo.early import Early
 from mig.homefs.undo.generation import CHUNK, INLINE, Generation, clear_generation, kept_as, numbers_in, remove_generation
 from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.restore import Result, undo
@@ -67,6 +68,8 @@ class File:
     """Likewise, before it changes at all: old contents are not in the log itself."""
     ahead: int = 0
     """Bytes that were saved at a time, as it is overwritten from one end to the other."""
+    early: Early | None = None
+    """What comes after them."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
@@ -264,7 +267,7 @@ class UndoLog:
     def save(self, file: File, fd: int, start: int, end: int) -> None:
         """The contents from ``start`` to ``end`` are about to go: save what existed at the mark and was not saved yet."""
         end = min(end, file.size)
-        if start >= end or self._noting is None or file.saved.find(0, start // BLOCK, -(-end // BLOCK)) < 0:
+        if start >= end or (noting := self._noting) is None or file.saved.find(0, start // BLOCK, -(-end // BLOCK)) < 0:
             return
         with file.lock:
             first = start // BLOCK
@@ -273,11 +276,21 @@ class UndoLog:
                 end = min(max(end, start + file.ahead), file.size)
             else:
                 file.ahead = 0
+            if file.early is not None and start <= file.early.offsets.start < end:
+                end = max(end, file.early.offsets.stop)
             try:
                 with files.readable(fd) as source:
-                    self._save(file, self._noting, source, first, -(-end // BLOCK))
+                    self._save(file, noting, source, first, -(-end // BLOCK))
+                    if file.ahead > CHUNK:
+                        self._save_early(file, noting, source, -(-end // BLOCK))
             except OSError as e:
                 self._failed(e)
+
+    def _save_early(self, file: File, noting: Generation, fd: int, block: int) -> None:
+        at = block * BLOCK
+        end = at + min(2 * file.ahead, AHEAD, file.size - at) // CHUNK * CHUNK
+        if end > at and file.saved.find(1, block, end // BLOCK) < 0 and not files.hole(fd, at, end):
+            file.early = noting.early(file.slot, fd, range(at, end, CHUNK))
 
     def _save(self, file: File, noting: Generation, fd: int, first: int, end: int) -> None:
         while (first := file.saved.find(0, first, end)) >= 0:
@@ -288,6 +301,9 @@ class UndoLog:
                 if until - at > CHUNK and (hole := files.hole(fd, at, until)):
                     file.noted = noting.append(r.Old(file.slot, at, hole, r.HOLE, 0))
                     at += hole
+                elif file.early is not None and (old := file.early.piece(at, until)):
+                    file.text = file.beside = noting.append(old)
+                    at += old.size
                 elif saved := noting.append_old(file.slot, fd, at, min(CHUNK, until - at)):
                     at += saved
                     file.text = noting.length
