@@ -16,6 +16,8 @@ from mig import patience
 from mig.agent import fifos, holding
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import let_go, link
+from mig.deputy.convert import Deputy, DeputyError
+from mig.deputy.helper import Helper
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
@@ -48,9 +50,8 @@ class StandIn:
         try:
             await let_go.let_go(source.group.procs(), source.home.belongings.locks)
             self._keep_members(source)
-            assert source.converter is not None
             await holding.keep_exit_writes(source)
-            deputy = await source.converter.convert(self.pid, str(source.group.path), source.drop_signals, hold=holds)
+            deputy = await self._convert(source, holds)
             self.holder = deputy.holder or 0
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
             self._close_locked(self._deputy)
@@ -69,6 +70,19 @@ class StandIn:
             self._in_place.set()
             for fd in served:
                 os.close(fd)
+
+    async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
+        """Once more where the original is as it was: its converter may have been killed."""
+        assert source.converter is not None
+        what = self.pid, str(source.group.path), source.drop_signals
+        try:
+            return await source.converter.convert(*what, hold=holds)
+        except DeputyError as e:
+            if not e.rolled_back:
+                raise
+            log.warning("%s; another converter tries", e)
+        with Helper() as another:
+            return await another.convert(*what, hold=holds)
 
     def _keep_members(self, source: HomeSource) -> None:
         """The descendants run elsewhere: here they end at once, or, where their memory is still to be sent, later."""

@@ -19,6 +19,7 @@ from tests.cluster.helpers import own_server, servant
 from tests.waiting import first, some
 
 from .conftest import HOME, Background, Faults, Job, Watch, events, left, nothing_left
+from .short import no_pids
 
 LEGS = {"first": ("n1", "n2", "n2"), "later": ("n2", "n3", "n3"), "home": ("n2", "n1", "home")}
 """Source, destination, and what the destination is called for ``migrate``."""
@@ -124,7 +125,10 @@ def test_death_of_the_agent_of_a_guest_without_deputy(lab: LabUnderTest, job: Jo
     faults.wait("n2", "before_running")
     for converter in _of_home(lab, module="mig.deputy.convert_main"):
         lab.signal(HOME, converter, signal.SIGKILL)
-    faults.clear("n2", "before_running")
+    with no_pids(lab, HOME):  # for another converter
+        faults.clear("n2", "before_running")
+        log = lab.path(HOME, f"/run/mig/log/agent-{job.pid}.log")
+        job.until(lambda: "no deputy could be made" in log.read_text(), "home gives that up")
     assert move.wait().returncode == 0
     job.until(lambda: job.running() == ["n2"], "it runs there")
     assert sorted(job.copies().values()) == [HOME, "n2"]

@@ -88,6 +88,18 @@ def test_the_file_server_dies_in_the_pause(lab: LabUnderTest, job: Job, faults: 
     job.end()
 
 
+def test_the_converter_dies_before_its_turn(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    """Without a deputy the guest would get no signal, and end as by SIGKILL whatever its status is."""
+    faults.set("n2", "before_running", "hang")
+    move = Background(job, "n2")
+    faults.wait("n2", "before_running")
+    kill(lab, HOME, "mig.deputy.convert_main")
+    faults.clear("n2", "before_running")
+    assert move.wait().returncode == 0
+    job.runs_once("n2")
+    job.end()
+
+
 def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Faults) -> None:
     """A deleted file that has another name gets one more for the restore, which it loses when there will be none."""
     with servant(lab) as s:
