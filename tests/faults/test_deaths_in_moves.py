@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import time
+from pathlib import Path
 
 import pytest
 from omtools.moslab import enter
@@ -11,6 +13,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.waiting import PATIENCE
 
 from .conftest import HOME, Background, Faults, Job, events
+from .helpers import helpers
 
 long = pytest.mark.long
 
@@ -94,3 +97,19 @@ def test_a_move_lets_nothing_run_without_home(lab: LabUnderTest, faults: Faults,
     [row] = lab.wait_for(lambda: [g for g in lab.ask("n2", "guests", all=True)["guests"] if g["stands"]], "it stands still where it was")
     assert row["state"] == "moving" or point == "before_running"
     assert not lab.guests("n3")
+
+
+@long
+def test_a_node_loses_power_while_its_keeper_waits_for_homes_files(lab: LabUnderTest, job: Job) -> None:
+    job.move("n2")
+    [guest] = lab.wait_for(lambda: lab.ask("n2", "guests", all=True)["guests"], "its host knows it")
+    [keeper] = [h.pid for h in helpers(lab) if h.kind == "mig.cell.keeper"][:1]
+    lab.cut(HOME)
+
+    def waits() -> bool:
+        lab.spawn("n2", ["migrate", "--dry-run", str(guest["host_pid"]), "n3"])
+        time.sleep(1)
+        return any("request_wait" in f.read_text() for f in Path(f"/proc/{keeper}/task").glob("*/wchan"))
+
+    lab.wait_for(waits, "it looks at the guest's files")
+    lab.kill("n2")  # which looks whether anything is left

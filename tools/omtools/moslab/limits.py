@@ -10,6 +10,7 @@ would, instead of for longer than a whole migration takes.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -77,10 +78,28 @@ def join_node(lab: Lab, node: Node) -> None:
         (v1 / f"moslab-{lab.name}" / node.name / "cgroup.procs").write_text(str(os.getpid()))
 
 
+def _kill(group: cgroup.Cgroup) -> None:
+    """A keeper that waits for home's files outlasts SIGKILL if whoever would abort its mount is killed with it: the kernel stays on."""
+    try:
+        group.kill(1.0)
+    except TimeoutError:
+        for threads in group.path.rglob("cgroup.threads"):
+            for tid in map(int, threads.read_text().split()):
+                with contextlib.suppress(OSError):  # it has ended
+                    _abort_mounts(tid)
+        group.kill()
+
+
+def _abort_mounts(tid: int) -> None:
+    for _, m in mounts.parse_info(Path(f"/proc/{tid}/mountinfo").read_bytes()):
+        if m.kind == "fuse.homefs" and (device := mounts.device(tid, m.where)) and m.where != "/":
+            Path(f"/proc/{tid}/root/sys/fs/fuse/connections/{os.minor(device)}/abort").write_text("1")
+
+
 def kill_node(lab: Lab, node: Node) -> None:
     """SIGKILL everything of the node; returns when nothing is left.  The groups that its processes made go, its own stay."""
     group = lab.node_cgroup(node)
-    group.kill()
+    _kill(group)
     for below in group.path.iterdir():
         if below.is_dir():
             cgroup.Cgroup(below).remove()
@@ -89,7 +108,7 @@ def kill_node(lab: Lab, node: Node) -> None:
 def remove(lab: Lab) -> None:
     """SIGKILL everything of the lab and remove its groups, in both hierarchies; nothing there is fine."""
     if lab.cgroup.exists():
-        lab.cgroup.kill()
+        _kill(lab.cgroup)
         lab.cgroup.remove()
     v1 = v1_cpu()
     if v1 is not None:
