@@ -39,6 +39,7 @@ from omdiscd.gossip.sockets import Wire, all_wires
 from omdiscd.guests.recovery import Recovery
 from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
+from omdiscd.guests.verdicts import Verdicts
 from omdiscd.load import resources
 from omdiscd.load.node_facts import Facts
 from omdiscd.load.sampler import Sampler
@@ -159,6 +160,7 @@ class Daemon:
         listening.decide(me.everywhere)
         me.patience = patience.sane(self.config.patience or resources.patience())
         patience.use(me.patience)
+        patience.use_grace(self.config.orphan_grace)
         try:
             await self.discovery.start()
             self.peers.start(me.addr, me.port)
@@ -181,14 +183,13 @@ class Daemon:
         )
         if me.patience > 1:
             log.info("limits of time are %g times as long as on an ordinary machine (patience in omdiscd.toml)", me.patience)
-        parts = (
-            self.control.run, self.peers.run, self.discovery.run, self.sampler.run, self.guests.run, self._keep_learning, self.owner.run,
-            self.guards.run, watchdog,
-        )  # fmt: skip
+        parts = (self.control.run, self.peers.run, self.discovery.run, self.guards.run, watchdog)
+        looking = (self.sampler.run, self.guests.run, self._keep_learning, self.owner.run)
         lesser = (
             self.balancer.run, self._recover, self.evictor.run, self.shelf.run, self.netwatch.run, self.facts.run, self.coming_home.run,
+            Verdicts(self.discovery.nodes, self.events).run, self._tell_of_dead, self.jobs.run,
         )  # fmt: skip
-        tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *map(lasting, lesser))]
+        tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in looking), *map(lasting, lesser))]
         waiting = asyncio.ensure_future(stop.wait())
         ready()
         loop.call_later(_NURSERY_S, self.spawner.nursery.begin)
@@ -225,6 +226,13 @@ class Daemon:
             self.recovery.look()
             if litter():
                 await asyncio.to_thread(sweep)
+
+    async def _tell_of_dead(self) -> None:
+        await asyncio.sleep(2 * self.config.dead_s)  # who lives is known by then
+        while True:
+            await beat(2)
+            if self.guests.agents():
+                await self.guests.tell_of_dead({n.name for n in self.discovery.nodes() if n.state != "dead"})
 
     async def _keep_learning(self) -> None:
         while True:
@@ -276,7 +284,8 @@ class Daemon:
     def _node_changed(self, c: Changed) -> None:
         n = c.node
         outcome = "rebooted" if c.rebooted else c.state
-        self._learn()
+        with contextlib.suppress(OSError):  # it is tried each second, and told there
+            self._learn()
         self.events.add("node", to=n.name, addr=n.addr, outcome=outcome, reason=f"was {c.before}" if c.before else "new")
         if c.rebooted or c.state in ("alive", "dead", "left"):
             self._begin(self.guests.tell_agents(n, c.state))

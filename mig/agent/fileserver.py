@@ -13,7 +13,7 @@ import signal
 import socket
 import threading
 
-from mig import logs, wire
+from mig import logs, patience, wire
 from mig.agent.questions import Questions
 from mig.errors import BadInput, MigError
 from mig.homefs.guest import Guest
@@ -27,6 +27,7 @@ from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.trust import links, listening
+from mig.unforeseen import in_words, shortage
 
 
 class Doors:
@@ -140,6 +141,10 @@ def serve(server: HomeServer, doors: Doors, control: socket.socket) -> None:
             reply = answer(server, doors, m)
         except MigError as e:
             reply = f.Failed(error=e.to_wire())
+        except Exception as e:
+            if not shortage(e):
+                raise
+            reply = f.Failed(error=in_words(e).to_wire())  # our end would be the guest's
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
             return
@@ -166,7 +171,7 @@ def main() -> None:
     openers.block_signals()
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
-    secure = None if args.bare else lambda s: links.answer(s)[0]
+    secure = None if args.bare else lambda s: links.answer(s, dead_after=patience.grace())[0]
     ask, offer, parts = nobody_asks, nobody_offers, None
     if args.ask_fd is not None:
         questions = Questions(socket.socket(fileno=args.ask_fd))

@@ -8,68 +8,58 @@ import logging
 import signal
 import subprocess
 import time
-from collections.abc import Awaitable
-from typing import Any, Protocol
+from typing import Protocol
 
 from mig import patience
-from mig.agent import checkpoints, revival
+from mig.agent import checkpoints, permitting, revival
 from mig.agent.checkpoints import RUNS, Checkpoints
 from mig.agent.guarding import Guarding
 from mig.agent.home_source import Home
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.lease import LEASE_S, MARGIN_S, stands_after
+from mig.agent.lease import stands_after
+from mig.agent.permitting import RENEWED_S, Permitting
 from mig.agent.revival import Revival
 from mig.agent.stand_in import StandIn
-from mig.agent.together import Together, lacking
+from mig.agent.together import lacking
 from mig.agent.watchers import Reply
 from mig.checkpoints import disk
 from mig.checkpoints.disk import ENDED
-from mig.errors import MigError, MoveFailed
+from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import notes
+from mig.guard.asking import clock
 from mig.guard.notes import Guarded
 from mig.kernel import pidfd, procfs
 from mig.messages import home, orders
 from mig.migration.machine import Outcome
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, SaveResult
-from mig.tasks import Tasks
+from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
-SILENT_S = 5.0
-"""Since the guest's keeper was heard last, which says something each second."""
-RENEWED_S = 1.0
-"""How often we tell the guest's keeper that it may run, as long as we hear that ourselves."""
 SECOND_S = 60.0
 """After the first checkpoint, which is taken when a job begins: what is lost with it would be the whole start of the program."""
 SOON_S = 3.0
 """The same for a job with a guard, which gets the second one: by then most programs have opened what they need."""
-TRIES = 3
+AT_THE_LATEST_S = 30.0
+"""After a new start that failed; each reads the whole checkpoint."""
 AGAIN_S = 10.0
 """After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
 
 
-class Agent(checkpoints.Owner, Protocol):
+class Agent(checkpoints.Owner, permitting.Owner, Protocol):
     """What is needed of the home agent."""
 
     pid: int
-    heard: float
-    host_dead: bool
-    arrived: asyncio.Event
     moving: asyncio.Lock
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
     stand_in: StandIn
-    together: Together
-    tasks: Tasks
 
     def answer_hop(self, answer: home.Moved) -> None: ...
-    def change(self, **changes: Any) -> None: ...
-    def event(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> Awaitable[None]: ...
     def finish(self) -> None: ...
     def idle_state(self) -> str: ...
     def is_at(self, host: NodeInfo) -> None: ...
-    def lost(self, why: str) -> Awaitable[None]: ...
 
 
 class Survival:
@@ -79,16 +69,17 @@ class Survival:
         self.agent = agent
         self.checkpoints = Checkpoints(agent)
         self.guarding = Guarding(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
+        self.permitting = Permitting(agent, self.checkpoints, self.guarding)
         self.starting_again = False
         agent.together.lacks = self._lacks
         self._saving: asyncio.Future[None] | None = None
-        self._renewing: asyncio.Future[None] | None = None
         self._why_not = ""
         """Why the last checkpoint could not be taken."""
-        self._leaving = self._stands = False
+        self._leaving = False
         self._began = time.monotonic()
-        self._allowed = 0.0
-        """Until when the guest may run where it is, by the monotonic clock."""
+        self._due = 0.0
+        """When the next checkpoint is, by the monotonic clock; moves do not put it off."""
+        self._again: asyncio.Task[object] | None = None
 
     # -- saving -------------------------------------------------------------------------------------------------------------------
 
@@ -97,13 +88,14 @@ class Survival:
         self.checkpoints.wanted |= bool(order.saves or order.save_s)
         if order.save_s:
             self.checkpoints.every, self.checkpoints.strict = order.save_s, bool(order.strict)
+            self.checkpoints.keep(order.keep or 0)
         if order.guarded and self.guarding.by is None:
             self.guarding.begin(self.checkpoints.guard_by(Guarded.from_map(order.guarded)))
 
     async def save_order(self, order: orders.Save, reply: Reply) -> None:
         """Take a checkpoint now."""
         self.checkpoints.wanted = True
-        self._allow()
+        self.permitting.begin()
         try:
             result = await self._save(order.reason)
         except MigError as e:
@@ -133,8 +125,9 @@ class Survival:
             self._saving = None
         if saves and self.checkpoints.wanted:
             self._saving = self.agent.tasks.spawn(self._save_regularly())
-            self._allow()
+            self.permitting.begin()
         else:
+            self._due = 0.0
             await self.checkpoints.stop()
             self.guarding.over()
 
@@ -142,48 +135,28 @@ class Survival:
         """The guest has ended by itself, or stays an ordinary process of this machine."""
         if (root := self.agent.belongings.root) and status is not None:
             notes.note_end(root, status)  # its home will ask for that
-        self.checkpoints.ended()
+        if self._saving is not None:
+            self._saving.cancel()
+        self.checkpoints.ended(status)
         self.guarding.over()
 
-    def _allow(self) -> None:
-        if self._renewing is None:
-            self._renewing = self.agent.tasks.spawn(self._renew())
-
-    async def _renew(self) -> None:
-        """Allow the guest to run, for as long as its keeper is heard."""
-        a = self.agent
-        while True:
-            _, k = a.present()
-            now = time.monotonic()
-            if k is not None and now - a.heard < LEASE_S / 2:
-                self._tell_standing(a.row.where)
-                self._allowed = max(self._allowed, now + min(LEASE_S * patience.factor(), self.guarding.left_s))
-                with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.MayRun(until=int(max(self._allowed, now) * 1e9)))
-            await asyncio.sleep(RENEWED_S)
-
-    def _tell_standing(self, where: str) -> None:
-        """The guest stands still, or goes on, by what others permit."""
-        why = self.guarding.standing
-        self.agent.change(stands=why or self.agent.together.waits_for)
-        if bool(why) != self._stands:
-            self._stands = bool(why)
-            told = ("stands still", why) if why else ("goes on", "it is permitted again")
-            self.agent.tasks.spawn(self.agent.event("guard", told[0], reason=told[1], to=where))
-
     async def _save_regularly(self) -> None:
-        wait = self._next_in() if self.checkpoints.kept.numbers() else 0.0
+        ahead = time.time() - clock()
         while self.checkpoints.every:
-            await asyncio.sleep(wait)
-            if self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guarding.left_s <= 0:
-                wait = 0.5
-                continue
-            try:
-                await self._save(f"every {self.checkpoints.every:g} s")
-                wait = self._next_in()
-            except MigError as e:
-                log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
-                wait = min(AGAIN_S, self.checkpoints.every)
+            set_back = time.time() - clock() < ahead - 1  # what others change in its files would look older than its own changes
+            ahead = max(ahead, time.time() - clock())
+            if time.monotonic() < self._due and not set_back:
+                await asyncio.sleep(min(1.0, self._due - time.monotonic()))
+            elif self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guarding.left_s <= 0:
+                await asyncio.sleep(0.5)
+            else:
+                ahead = time.time() - clock()
+                try:
+                    await self._save("the clock was set back" if set_back else f"every {self.checkpoints.every:g} s")
+                    self._due = time.monotonic() + self._next_in()
+                except MigError as e:
+                    log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
+                    self._due = time.monotonic() + min(AGAIN_S, self.checkpoints.every)
 
     def _next_in(self) -> float:
         """Seconds from one checkpoint to the next."""
@@ -192,21 +165,11 @@ class Survival:
 
     # -- its host is lost ----------------------------------------------------------------------------------------------------------
 
-    async def host_silent(self, name: str) -> None:
-        """The pool has given up the guest's host: perhaps only its omdiscd is gone, or the guest is just leaving it."""
-        a = self.agent
-        async with a.moving:
-            pass
-        while a.host_dead and a.row.where == name:
-            if time.monotonic() > max(a.heard + SILENT_S, self._allowed + MARGIN_S):
-                await a.lost(f"{name} is silent")
-                return
-            await asyncio.sleep(SILENT_S / 10)
-
     async def start_again(self, why: str) -> str:
         """Start the guest from its last checkpoint; returns "", or why that was not possible."""
         a = self.agent
-        self.starting_again = True
+        self.starting_again, self._again = True, asyncio.current_task()
+        self.checkpoints.came_from, self.checkpoints.damaged = "", []
         began, where = time.monotonic(), a.row.where
         log.warning("%s: the guest is started again from its last checkpoint", why)
         e = MoveFailed(f"{a.facts.comm} ({a.pid}) was lost: {why}; it is started again from its last checkpoint")
@@ -219,11 +182,14 @@ class Survival:
             for k in list(a.links.values()):
                 k.hang_up()  # whatever it still says comes from a copy that does not count any more
             a.links.clear()
+            a.board.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
+            stands = time.monotonic() + self.permitting.stands_in()
             async with a.moving:
                 await self.guarding.permitted()
-                taken = await self._store()
+                taken = await self._store(stands)
             a.late = self.checkpoints.signals()
-            a.change(state=a.idle_state())
+            self._due = time.monotonic() + self._next_in()
+            a.change(state=a.idle_state(), stands="")
             a.is_at(a.node)
         except (MigError, OSError, EOFError, TimeoutError) as error:
             log.exception("it cannot be started again")
@@ -231,27 +197,45 @@ class Survival:
             reasons = "; ".join([str(error) or type(error).__name__, *getattr(error, "reasons", [])])
             return f"{why}, and it cannot be started again: {reasons}"
         finally:
-            self.starting_again = False
+            self.starting_again = self._again is None
         again = f"{why}; it goes on from its checkpoint of {time.time() - taken:.0f} s ago"
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
+        again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         return ""
 
-    async def _store(self) -> float:
-        """Make a stored guest of the last checkpoint; returns when that was taken.  Once more if a helper is killed meanwhile."""
-        for left in reversed(range(TRIES)):
-            self.agent.arrived.clear()
+    async def _store(self, stands: float) -> float:
+        """Make a stored guest of the last checkpoint; returns when that was taken.  Raises :class:`CannotMove`.
+
+        ``stands``: from when on no other copy can run, by the monotonic clock.  A job is not given up for what may pass, or be mended: a
+        full disk, no pids, a killed helper, a permission."""
+        a, wait, said = self.agent, 0.25, ""
+        while True:
             try:
                 taken = await self.checkpoints.start_again()
-                await self.checkpoints.stored(self.agent.arrived)
+                await asyncio.sleep(stands - time.monotonic())
+                if a.present()[1] is None:
+                    raise MigError("its keeper was killed")
                 return taken
-            except (OSError, EOFError, TimeoutError):
-                if not left:
-                    raise
-                log.exception("it could not be stored; once more")
-                await self.checkpoints.drop_stored()
-        raise AssertionError
+            except CannotMove:
+                raise
+            except Exception as e:
+                log.exception("it could not be stored; once more in %g s", wait)
+                error = failure(f"{a.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {a.pid}")
+            await self.checkpoints.drop_stored()
+            a.change(stands=error.message)
+            if error.message != said:
+                said = error.message
+                await a.event("recover", "waits", reason="; ".join(filter(None, [said, *error.reasons, error.hint])))
+            await asyncio.sleep(wait)
+            wait = min(2 * wait, AT_THE_LATEST_S)
+
+    def _not_again(self) -> None:
+        """The job goes on in another way: the end of its keeper's connection is no loss, and a new start that waits is dropped."""
+        if self.starting_again and self._again is not None:
+            self._again.cancel()
+        self.starting_again, self._again = True, None
 
     def differs(self, external: int, at: int, text: str) -> None:
         """Started again, the guest has not written what it had written before."""
@@ -278,7 +262,7 @@ class Survival:
     async def _elsewhere(self, guard: NodeInfo) -> None:
         """Ours ends, wherever it stands still; its deputy ends when the job has ended at the guard, and omdiscd has its results."""
         a = self.agent
-        self.starting_again = True  # the end of its keeper's connection is no loss
+        self._not_again()
         self.checkpoints.give_up()
         self.checkpoints.gone()
         for k in list(a.links.values()):
@@ -328,7 +312,7 @@ class Survival:
     async def _home_goes_down(self) -> None:
         a = self.agent
         log.info("this machine is shut down: the guest goes on from its last checkpoint afterwards")
-        self.starting_again = True  # the end of its keeper's connection is no loss
+        self._not_again()
         for k in list(a.links.values()):
             k.hang_up()
         await a.belongings.stop()
@@ -365,13 +349,13 @@ class Survival:
         state, begin = await self.checkpoints.adopt(order.checkpoint, trust=order.trust)
         if guarded := self.checkpoints.guarded:
             self.guarding.begin(guarded, needed=True)
+        self.permitting.begin()
         a.facts = f = state.facts
         a.change(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses, state="settling")
 
         async def stored() -> None:
             await self.guarding.permitted()
             await begin()
-            await asyncio.wait_for(a.arrived.wait(), patience.HELPER())
 
         source = Revival(Home(a.pid, a.node, a.belongings, a.board), f, order.ends, a.new_move(), stored)
         try:
@@ -385,6 +369,7 @@ class Survival:
             raise as_error(result, f"{f.comm} ({a.pid}) could not be started again", a.node.name, left="saved")
         a.change(state=a.idle_state())
         a.is_at(a.node)
+        self._due = time.monotonic() + self._next_in()
         self._outlives_home()
         return state.taken
 
@@ -406,7 +391,7 @@ async def _old_copy_stands(checkpoint: str) -> None:
     silent = 0.0
     if kept.about().boot != pidfd.boot_id():
         silent = procfs.age_s(1)
-    await asyncio.sleep(max(0.0, stands_after() - silent))
+    await asyncio.sleep(max(0.0, stands_after(patience.factor()) - silent))
 
 
 def _shuts_down() -> bool:

@@ -59,12 +59,17 @@ class Switchboard:
         loop = asyncio.get_running_loop()
         with listener:
             while True:
-                s, source = await loop.sock_accept(listener)
+                try:
+                    s, source = await loop.sock_accept(listener)
+                except OSError as e:  # out of descriptors
+                    log.warning("accept: %s", e)
+                    await asyncio.sleep(0.2)
+                    continue
                 self._tasks.spawn(self._hello(s, listening.plain(str(source[0]))))
 
     async def _hello(self, conn: socket.socket, source: str) -> None:
         try:
-            s, peer = await links.accept(conn)
+            s, peer = await links.accept(conn, dead_after=patience.grace())
         except links.Resumed:
             log.info("%s goes on with a connection that it had", source)
             return

@@ -67,7 +67,9 @@ from mig.migration.runner import Runner, as_error, describe
 from mig.model import MoveResult, NodeInfo
 from mig.network import carried, sockets
 from mig.network import cell as cells
+from mig.tasks import lasting
 from mig.trust import links
+from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -183,6 +185,7 @@ class Keeper(KeeperBase):
     async def _take_in(self) -> None:
         """Say prepared, and restore the guest up to the barrier; it runs on when the source says so."""
         cell = self.house.cell
+        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=rings.places(),
@@ -233,6 +236,8 @@ class Keeper(KeeperBase):
             word = await self._fill()
         self._due(word, Go)
         await reach(Fault.BEFORE_RUNNING)
+        if self.request.leased:
+            await self._lease.begin(self.agent)
         self.journal.write(RUNNING)  # accepted: from here on only its own end stops the guest
         self.network.go()  # before home hears of it, and sends what has waited there
         cell.dismiss()
@@ -372,8 +377,8 @@ class Keeper(KeeperBase):
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
         proxied = sorted(self.proxies.proxied)
         await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
-        group, ahead = self.house.cell.guest_cgroup, self._clocks[0]
-        self._lease = Lease(group, ahead, lambda: self._moving is not None or self._shelved, lambda: self.held or self._shelved)
+        if self.request.leased:
+            self._tasks.spawn(self._lease.watch())
         self._tasks.spawn(self._read_agent())
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()
@@ -382,7 +387,7 @@ class Keeper(KeeperBase):
             watch = threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True)
             watch.start()
         self._tasks.spawn(self._source_knows())
-        self._tasks.spawn(self._report())
+        self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.spawn(self.network.watch())
         await self.over.wait()
         self.services.close()
@@ -436,9 +441,9 @@ class Keeper(KeeperBase):
                     case home.Foreground(on=on):
                         await self.house.cell.set_foreground(on)
                     case home.Move() as order:
-                        self._tasks.spawn(self._move(order))
+                        self._tasks.spawn(self._answered(order, self._move(order)))
                     case home.Save() as order:
-                        self._tasks.spawn(self._save(order))
+                        self._tasks.spawn(self._answered(order, self._save(order)))
                     case home.Look():
                         self._tasks.spawn(self._tell_facts())
                     case home.Offer() as offer:
@@ -543,6 +548,7 @@ class Keeper(KeeperBase):
             result = await runner.run(timeout, stretch=order.stretch)
         finally:
             self._moving = None
+        self.committed = result.outcome is Outcome.ARRIVED
         await source.settled(result.outcome)
         if result.outcome is not Outcome.ARRIVED:
             await source.close()
@@ -623,8 +629,8 @@ def main() -> int:
         keeper.prepare()
     except Exception as e:
         log.exception("the cell could not be prepared")
-        error = e if isinstance(e, MigError) else MigError(f"{keeper.node.name} could not prepare a cell: {e}")
-        keeper.journal.write(ABORTED)
+        error = e if isinstance(e, MigError) else failure("it could not prepare a cell", e)
+        keeper.journal.conclude(ABORTED)
         conn.setblocking(True)
         with contextlib.suppress(OSError):
             wire.send(conn, **Failed(error=error.to_wire()).to_map())

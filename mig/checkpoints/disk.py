@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import math
 import os
 import shutil
 from collections.abc import Iterable
@@ -37,11 +38,12 @@ from mig.homefs.undo.generation import remove_generation
 from mig.kernel import pidfd
 from mig.migration import workdir
 from mig.model import Mapped, ProcessFacts, ProcessId
+from mig.unforeseen import shortage
 
 DIRECTORY = paths.STATE / "checkpoints"
 UNFINISHED, _GONE = ".new", ".gone"
 KEPT = 2
-"""Checkpoints on the disk: if the last one turns out to be damaged, the one before it is taken."""
+"""Checkpoints on the disk, unless the user says otherwise: if the last one turns out to be damaged, the one before it is taken."""
 ENDED = "ended "
 """With its status behind it: what is known of a job that has ended at its guard (:meth:`Kept.elsewhere`)."""
 _IN_ORDER, _MEMORY, _ELSEWHERE = "in-order", "memory", "elsewhere"
@@ -69,6 +71,10 @@ class About(Mapped):
     """As :class:`mig.guard.notes.Guarded`, if it has a guard."""
     root: str = ""
     """The tree of its files, where this is not its home, but was its guard."""
+    keep: int = 0
+    """As ``mosrun --keep``; 0: it was not given."""
+    failed: bool = False
+    """Whether the job has ended, and not well: it goes on only by hand."""
 
 
 @dataclass
@@ -99,6 +105,8 @@ class Kept:
         self.directory = directory
         self.held: set[int] = set()
         """Checkpoints that the job's guard has, or gets: they stay."""
+        self.count = KEPT
+        """So many of the last ones stay."""
 
     @classmethod
     def of(cls, who: ProcessId) -> Kept:
@@ -133,7 +141,10 @@ class Kept:
 
     def about(self) -> About:
         """Raises :class:`Damaged`."""
-        return About.from_map(_read(self.directory / "about"))
+        try:
+            return About.from_map(_read(self.directory / "about"))
+        except TypeError as e:
+            raise Damaged(f"{self.directory / 'about'} is damaged: {e}") from e
 
     def adopt(self, old: Kept, number: int, about: About) -> int:
         """Take over a checkpoint of a process that is gone, for another that goes on from it; returns its new number.
@@ -164,6 +175,25 @@ class Kept:
         """The last one that is trusted, else the last one; there is one."""
         numbers = self.numbers()
         return next((n for n in reversed(numbers) if self.trusted(n)), numbers[-1])
+
+    def last_good(self, latest: float = math.inf) -> tuple[int, list[str]]:
+        """The last one up to ``latest`` that is not damaged, 0 if there is none, and what is wrong with those after it.  Blocking.
+
+        Raises ``OSError`` where this node lacks what it needs to find out."""
+        why: list[str] = []
+        for number in reversed([n for n in self.numbers() if n <= latest]):
+            try:
+                self.load(number)
+                return number, why
+            except (Damaged, OSError, TypeError) as e:
+                if short := shortage(e):
+                    raise short from None
+                why.append(str(e))
+        return 0, why
+
+    def images(self, number: int) -> Path:
+        """Where they lie."""
+        return self.directory / str(number) / "img"
 
     def needed(self, count: int) -> int:
         """The oldest one that may be wanted here: of the last ``count``, or what there is for a power failure; there is one."""
@@ -210,12 +240,13 @@ class Kept:
             return []
 
     def sizes(self) -> list[tuple[int, float, int]]:
-        """Number, wall time and bytes of each; raises :class:`Damaged`."""
+        """Number, wall time and bytes of each whose sums can be read."""
         out = []
         for n in self.numbers():
             d = self.directory / str(n)
-            sums = _read(d / "sums")
-            out.append((n, d.stat().st_mtime, sum(int(size) for size, _ in sums["files"].values()) + int(sums.get(_MEMORY, 0))))
+            with contextlib.suppress(Damaged, FileNotFoundError, KeyError):
+                sums = _read(d / "sums")
+                out.append((n, d.stat().st_mtime, sum(int(size) for size, _ in sums["files"].values()) + int(sums.get(_MEMORY, 0))))
         return out
 
     def facts(self, number: int) -> ProcessFacts:
@@ -243,7 +274,7 @@ class Kept:
         Raises :class:`MigError` where the disk has no room for what that lacks.
         """
         d, numbers = self.directory / f"{number}{UNFINISHED}", self.numbers()
-        free = [n for n in numbers if n < self.needed(KEPT - 1) and n not in self.held]
+        free = [n for n in numbers if n < self.needed(max(1, self.count - 1)) and n not in self.held]
         places = [*self.directory.glob(f"*{UNFINISHED}"), *(self.directory / str(n) for n in free)]
         old = next((p for p in places if (p / _MEMORY / THERE).exists()), None)
         there = sum(f.stat().st_blocks * 512 for f in (old / _MEMORY).iterdir()) if old is not None else 0

@@ -122,6 +122,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
+    leased: bool | None = None
+    """Whether home may start it again elsewhere, so that the copy needs a permission before its first instruction."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
 
@@ -178,6 +180,8 @@ class KeepersRequest(Prepare, op="prepare", by="the destination's omdiscd"):
     """Groups that the guest has at home and does not get here."""
     patience: float = 1.0
     """The largest factor for limits of time of the nodes that take part."""
+    source: int = 0
+    """The id of the node from which the guest comes."""
 
 
 @dataclass(frozen=True, kw_only=True)

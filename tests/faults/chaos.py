@@ -10,11 +10,13 @@ import contextlib
 import fcntl
 import itertools
 import random
+import re
 import shutil
+import signal
+import subprocess
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,12 +28,9 @@ from tests.cluster.conftest import LabUnderTest
 from tests.waiting import PATIENCE
 
 from .conftest import HOME
-from .helpers import kill_one
-from .surviving import ROUNDS, Expected, Surviving
+from .helpers import FATAL, helpers, kill_one
+from .surviving import ROUNDS, Expected, Surviving, running
 
-OPTIONS = {"safe": ("-q", "-A", "5s"), "plain": ()}
-BLAME_S = 60.0
-"""Seconds after a fault in which a loss may be its consequence."""
 WORK = "/run/mig/work"
 
 
@@ -44,37 +43,43 @@ class Chaos:
         self.hosts = [n.name for n in lab.lab.nodes if n.name != HOME]
         self.story: list[str] = []
         self.seen: Counter[str] = Counter()
-        self._faults: list[tuple[float, str]] = []
-        self._no_locks = 0.0
+        self._hit = set[int]()
+        """Jobs, by their pids, whose host or one of whose helpers was killed."""
+        self._no_locks = set[int]()
+        self._got: dict[Surviving, tuple[int, float]] = {}
+        """How far each job is, and since when."""
+        self._unanswered: list[str] = []
         self._numbers = itertools.count()
-        self._began = time.monotonic()
         self._over = threading.Event()
         for host in self.hosts:
             self._small_disk(host)
-        kinds = itertools.cycle(itertools.product(OPTIONS, (False, True)))
+        # less often with many jobs, or checkpoints take all the CPU of a small machine
+        self._options = {"safe": ("-q", "-A", f"{max(5, 2 * jobs // 3)}s"), "plain": ()}
+        kinds = itertools.cycle(itertools.product(self._options, (False, True)))
         self.jobs = {self._start(kind, terminal): (kind, terminal) for kind, terminal in itertools.islice(kinds, jobs)}
 
     def _start(self, kind: str, terminal: bool) -> Surviving:
-        job = Surviving(self.lab, f"chaos-{self.seed}-{next(self._numbers)}", *OPTIONS[kind], terminal=terminal, patience=1800)
+        job = Surviving(self.lab, f"chaos-{self.seed}-{next(self._numbers)}", *self._options[kind], terminal=terminal, patience=1800)
         job.let_end()
         return job
 
     def go_on(self, seconds: float) -> None:
         """For so long, then until the last job has ended."""
         end = time.monotonic() + seconds
-        mover = threading.Thread(target=self._move_about, args=(random.Random(self.seed + 1),))
-        mover.start()
+        chances = [random.Random(self.seed + 1 + n) for n in range(max(1, len(self.jobs) // 10))]
+        movers = [threading.Thread(target=self._move_about, args=(chance,)) for chance in chances]
+        for mover in movers:
+            mover.start()
         try:
             while time.monotonic() < end:
                 self._fault()
                 self.look(again=True)
         finally:
             self._over.set()
-            mover.join()
-        end = time.monotonic() + PATIENCE
+            for mover in movers:
+                mover.join()
         while self.jobs:
             self.look(again=False)
-            assert time.monotonic() < end, self._tell(f"{[j.directory for j in self.jobs]} do not end")
         for host in self.hosts:
             self.lab.run(host, ["umount", WORK], check=True)
 
@@ -82,26 +87,37 @@ class Chaos:
 
     def look(self, *, again: bool) -> None:
         """No job runs twice or has lost its lock; those that have ended did it as they should, and others begin in their place."""
+        self._run_once()
+        assert not self._unanswered, self.tell(f"orders had no answer: {self._unanswered}")
         for job, (kind, terminal) in list(self.jobs.items()):
             if not job.over:
-                self._runs_once(job)
-                assert not self._lock_is_free(job), self._tell(f"the lock of {job.directory} is free")
+                self._gets_on(job)
+                assert not self._lock_is_free(job), self.tell(f"the lock of {job.directory} is free")
                 continue
             del self.jobs[job]
+            self._got.pop(job, None)
             self._judge(job, kind)
             if again:
                 self.jobs[self._start(kind, terminal)] = kind, terminal
 
-    def _runs_once(self, job: Surviving) -> None:
+    def _gets_on(self, job: Surviving) -> None:
+        rounds, now = self._rounds(job), time.monotonic()
+        if job not in self._got or self._got[job][0] != rounds:
+            self._got[job] = rounds, now
+        assert now < self._got[job][1] + PATIENCE, self.tell(f"{job.directory} ({job.first_pid}) hangs after {rounds} rounds")
+
+    def _run_once(self) -> None:
         """A frozen original does some steps, too, while a deputy is made of it; but not for long."""
+        twice = {job.directory for job in self.jobs}
         for _ in range(10):
-            if len(running := job.running()) <= 1:
+            now = running(self.lab)
+            if not (twice := {d for d in twice if len(now.get(d, ())) > 1}):
                 return
-        pytest.fail(self._tell(f"{job.directory} runs on {running}"))
+        pytest.fail(self.tell("; ".join(f"{d} runs on {now[d]}" for d in twice)))
 
     def _lock_is_free(self, job: Surviving) -> bool:
         """Whether somebody else at home gets it, though the job runs, or will be started again."""
-        if not self._rounds(job) or time.monotonic() < self._no_locks:
+        if not self._rounds(job) or job.first_pid in self._no_locks:
             return False
         with self.lab.path(HOME, f"{job.directory}/table").open() as f:
             try:
@@ -118,24 +134,41 @@ class Chaos:
 
     def _rounds(self, job: Surviving) -> int:
         log = self.lab.path(HOME, f"{job.directory}/log")
-        return log.read_text().count("\n") if log.exists() else 0
+        try:
+            return log.read_text().count("\n")
+        except FileNotFoundError:  # not yet, or it is just being undone
+            return 0
 
     def _judge(self, job: Surviving, kind: str) -> None:
         r = job.result
-        assert r is not None, self._tell(f"{job.directory} ({kind}) has not ended")
+        assert r is not None, self.tell(f"{job.directory} ({kind}) has not ended")
         self._keep(job, r.stdout)
         if r.returncode == 0:
             wrong = next((x for x in itertools.zip_longest(r.stdout.splitlines(), self.expected[0].splitlines()) if x[0] != x[1]), "")
-            assert r.stdout == self.expected[0], self._tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
-            assert job.files() == self.expected[1], self._tell(f"{job.directory} ({kind}) has left other files")
+            assert r.stdout == self.expected[0], self.tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
+            assert job.files() == self.expected[1], self.tell(f"{job.directory} ({kind}) has left other files")
             self.seen[f"{kind}: ended well"] += 1
-            self.lab.run(HOME, ["rm", "-r", job.directory])
-            return
-        lost = self.lab.events(HOME, kind="lost")[-1:]
-        safe = kind == "safe" and any(self.lab.events(HOME, kind="checkpoint", outcome="saved", pid=e["pid"]) for e in lost)
-        to_blame = [what for t, what in self._faults if time.monotonic() - t < BLAME_S]
-        assert to_blame and not safe, self._tell(f"{job.directory} ({kind}) ended with {r.returncode} {r.stderr}: {lost}")
-        self.seen[f"{kind}: lost"] += 1
+        else:
+            self._judge_loss(job, kind, r)
+        pid = job.first_pid  # which another job may get
+        self._hit.discard(pid)
+        self._no_locks.discard(pid)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copy(self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log"), self.logs)
+        self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* /run/mig/log/*-{pid}.log")
+
+    def _judge_loss(self, job: Surviving, kind: str, r: subprocess.CompletedProcess[str]) -> None:
+        """By its agent's log: events are forgotten with each omdiscd, and after a thousand others."""
+        pid = job.first_pid
+        file = self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log")
+        log = file.read_text() if file.exists() else ""
+        lost = re.findall("the guest is lost: .*", log)
+        what = f"{job.directory} ({kind}, {pid}) ended with {r.returncode} {r.stderr} {lost}"
+        assert lost and r.returncode == 128 + signal.SIGKILL, self.tell(f"{what}, not as one that is lost")
+        assert pid in self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
+        assert not re.search(r"checkpoint \d+ is whole", log), self.tell(f"{what}, though it had a checkpoint")
+        assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self.tell(f"{what}, and said something else before")
+        self.seen["plain: lost" if kind == "plain" else "safe: lost before its first checkpoint"] += 1
 
     def _keep(self, job: Surviving, said: str) -> None:
         """What it leaves, for a failing test."""
@@ -143,7 +176,7 @@ class Chaos:
         shutil.copytree(self.lab.path(HOME, job.directory), self.logs / "job", symlinks=True)
         (self.logs / "job" / "said").write_text(said)
 
-    def _tell(self, what: str) -> str:
+    def tell(self, what: str) -> str:
         """For a failing test: what has happened, and where all logs are."""
         for node in self.lab.lab.nodes:
             if power.is_on(self.lab.lab, node):
@@ -152,16 +185,18 @@ class Chaos:
                     shutil.copy(self.lab.path(node.name, "/run/moslab/omdiscd.log"), self.logs / node.name)
         with contextlib.suppress(MigError, OSError):
             (self.logs / "events").write_text("\n".join(map(str, self.lab.events(HOME))))
+        (self.logs / "story").write_text("\n".join(self.story))
         return f"{what}\nseed {self.seed}, logs in {self.logs}\n" + "\n".join(self.story[-40:])
 
     # -- moves -----------------------------------------------------------------------------------------------------------------
 
     def _move_about(self, chance: random.Random) -> None:
         while not self._over.wait(chance.uniform(0, 1)):
-            jobs = [j for j in list(self.jobs) if not j.over]
-            if not jobs or not (pid := (job := chance.choice(jobs)).pid):
+            jobs = [j for j in list(self.jobs) if not j.over and self._rounds(j)]
+            if not jobs or not (pid := (job := chance.choice(jobs)).first_pid):
                 continue
             to = chance.choice([*self.hosts, "home"])
+            asked = time.monotonic()
             try:
                 self.lab.ask(HOME, "migrate", wait=PATIENCE, pid=pid, to=to)
                 outcome = "arrived"
@@ -169,37 +204,38 @@ class Chaos:
                 outcome = str(e)
             except MigError as e:  # it is there, moves already, or has ended; its node is off
                 outcome = "; ".join([e.message, *e.reasons])
+            if time.monotonic() - asked >= PATIENCE:
+                self._unanswered.append(f"{pid} to {to}: {outcome}")
             self.seen["moves that arrived" if outcome == "arrived" else "moves that did not"] += 1
             self._note(f"{job.directory.rpartition('-')[2]} ({pid}) to {to}: {outcome}")
 
     # -- faults ----------------------------------------------------------------------------------------------------------------
 
     def _note(self, what: str) -> None:
-        self.story.append(f"{time.monotonic() - self._began:7.1f} {what}")
-
-    @contextlib.contextmanager
-    def _at(self, what: str) -> Iterator[None]:
-        """A fault that may cost a plain job."""
-        self._note(what)
-        self.seen[what.split()[0]] += 1
-        self._faults.append((float("inf"), what))
-        yield
-        self._faults[-1] = time.monotonic(), what
+        self.story.append(f"{time.strftime('%T')} {what}")
 
     def _fault(self) -> None:
         faults = {self._power: 2, self._cut: 2, self._daemon: 2, self._helper: 4, self._login: 2, self._full: 1, self._nothing: 3}
         self.random.choices(list(faults), list(faults.values()))[0]()
 
     def _nothing(self) -> None:
-        time.sleep(self.random.uniform(0, 5))
+        self._watch(self.random.uniform(0, 5))
 
     def _power(self) -> None:
         host = self.random.choice(self.hosts)
-        with self._at(f"power of {host}"):
-            self.lab.kill(host)
-            time.sleep(self.random.uniform(0, 12))
-            self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
-            self._small_disk(host)
+        self._note(f"power of {host}")
+        self.seen["power"] += 1
+        self._hit |= {h.guest for h in helpers(self.lab) if h.node == host}
+        self.lab.kill(host)
+        self._watch(self.random.uniform(0, 12))
+        self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
+        self._small_disk(host)
+
+    def _watch(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            self._run_once()
+            time.sleep(0.3)
 
     def _cut(self) -> None:
         """For shorter or longer than the pool believes in it; nothing is lost by that."""
@@ -207,10 +243,7 @@ class Chaos:
         self._note(f"cut {host} for {seconds} s")
         self.seen["cut"] += 1
         self.lab.cut(host)
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            for job in list(self.jobs):
-                self._runs_once(job)
+        self._watch(seconds)
         self.lab.heal(host)
 
     def _daemon(self) -> None:
@@ -222,11 +255,14 @@ class Chaos:
 
     def _helper(self) -> None:
         """But no agent, with which even a job with checkpoints ends."""
-        with self._at("helper"):
-            victim = kill_one(self.lab, self.random, spare={"mig.agent.main"})
-            if victim and victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
-                self._no_locks = time.monotonic() + BLAME_S
-            self._note(f"killed {victim}")
+        chance = random.Random(self.random.random())  # how much of it is used depends on who is there
+        victim = kill_one(self.lab, chance, spare={"mig.agent.main"})
+        self.seen["helper"] += 1
+        self._note(f"killed {victim}")
+        if victim and victim.kind in {*FATAL, "mig.cell.recovered"}:
+            self._hit.add(victim.guest)
+        if victim and victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
+            self._no_locks.add(victim.guest)
 
     def _login(self) -> None:
         host = self.random.choice(self.hosts)

@@ -16,25 +16,27 @@ from tests.cluster import logins
 from tests.cluster.conftest import LabUnderTest
 
 from .chaos import Chaos
-from .conftest import nothing_left
+from .conftest import HOME, nothing_left
 from .surviving import Expected, checkpoints, expected
 
 __all__ = ["expected"]  # a fixture
 
 
-@pytest.mark.timeout(7200)
+@pytest.mark.timeout(9000)
 @pytest.mark.parametrize(
-    ("nodes", "jobs", "seconds"), [pytest.param(3, 4, 40, marks=pytest.mark.thorough), pytest.param(5, 12, 3600, marks=pytest.mark.long)]
+    ("nodes", "jobs", "seconds"), [pytest.param(3, 4, 40, marks=pytest.mark.thorough), pytest.param(5, 30, 7200, marks=pytest.mark.long)]
 )
 def test_chaos(own_lab: Callable[..., LabUnderTest], expected: Expected, tmp_path: Path, nodes: int, jobs: int, seconds: int) -> None:
     """``SECONDS`` and ``JOBS`` in the environment make it longer or shorter."""
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
     print(f"\nchaos with seed {seed}")
-    lab = own_lab("--set", "leave_on=login", "--set", "rejoin_after=0s", "--set", "allow_root_guests=false", nodes=nodes)
+    cpus = ("--cpus", str(len(os.sched_getaffinity(0)))) if nodes > 3 else ()  # all jobs begin at home, for which its share is too little
+    lab = own_lab(*cpus, "--set", "leave_on=login", "--set", "rejoin_after=0s", "--set", "allow_root_guests=false", nodes=nodes)
     for node in lab.lab.nodes[1:]:
         logins.prepare(lab, node.name)
     chaos = Chaos(lab, expected, seed, int(os.environ.get("JOBS", jobs)), tmp_path)
     chaos.go_on(float(os.environ.get("SECONDS", seconds)))
     print(dict(chaos.seen))
+    chaos.tell("its logs are kept for what follows")
     nothing_left(lab)
-    assert not checkpoints(lab)
+    assert not checkpoints(lab), lab.run(HOME, ["find", "/var/lib/mig/checkpoints"]).stdout

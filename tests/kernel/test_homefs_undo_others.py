@@ -150,3 +150,29 @@ def test_a_killed_server_and_an_undoing_that_is_broken_off(first: int, count: in
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert os.path.isdir(REPO)
+
+
+@pytest.mark.parametrize(("file", "at"), [("data", 100), ("log", 24), ("log", 40)])
+def test_a_damaged_log_undoes_nothing(home: Home, host: Host, marked: str, log_directory: str, file: str, at: int) -> None:
+    """The disk has lost all of a file from some byte on."""
+    host.run('os.chdir("tree"); open("old", "r+").write("x" * 50000); open("new", "w").write("x")')
+    after, spoilt = picture(marked), Path(log_directory, "1", file)
+    with spoilt.open("r+b") as f:
+        f.seek(at)
+        f.write(bytes(spoilt.stat().st_size - at))
+    [why, *_] = home.ask("undo", to=1)["conflicts"]
+    assert "is damaged" in why and picture(marked) == after
+
+
+@pytest.mark.parametrize("between", ["pass", "os.pwrite(f, b'y' * 99, at + (3 << 20))", "os.ftruncate(f, at + (2 << 20) + 5)"])
+def test_what_is_copied_ahead_of_the_guest_is_as_it_was(home: Home, host: Host, log_directory: str, between: str) -> None:
+    home.run('os.mkdir("tree"); open("tree/large", "wb").write(os.urandom((20 << 20) + 77))')
+    before = picture(f"{home.here}/tree")
+    home.ask("mark", number=1, directory=log_directory)
+    host.run(f"""
+        f = os.open("tree/large", os.O_WRONLY)
+        for at in range(0, 18_000_000, 100_000):
+            os.pwrite(f, b"x" * 100_000, at)
+            if at in (1_200_000, 5_000_000): {between}
+    """)
+    assert home.ask("undo", to=1)["conflicts"] == [] and picture(f"{home.here}/tree") == before

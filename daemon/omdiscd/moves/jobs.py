@@ -20,6 +20,7 @@ from mig.kernel import cgroup, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import dataclass
+from mig.tasks import beat
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
 from omdiscd.guests.spawn import Spawner
@@ -27,10 +28,12 @@ from omdiscd.moves.mover import STARTING, Mover
 
 log = logging.getLogger(__name__)
 
+_UNSAVED_S = 2.0
+
 
 @dataclass()
 class Job(Mapped):
-    """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``: as in
+    """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``, ``keep``: as in
     :class:`mig.messages.control.Flags`; ``guarded``: as :class:`mig.guard.notes.Guarded`."""
 
     pid: int
@@ -45,6 +48,7 @@ class Job(Mapped):
     save_s: float = 0.0
     strict: bool = False
     guarded: dict[str, Any] = field(default_factory=dict)
+    keep: int = 0
 
 
 class Jobs:
@@ -55,11 +59,12 @@ class Jobs:
         self.table: dict[int, Job] = {}
         self._file = paths.RUN / "jobs.json"
         self._tasks: set[asyncio.Task[None]] = set()
+        self._held = set[int]()
         mover.checkpoints = self._checkpoints
 
-    def _checkpoints(self, pid: int) -> tuple[float, bool, dict[str, Any]]:
+    def _checkpoints(self, pid: int) -> dict[str, Any]:
         job = self.of(pid, self.mover.sampler.table.ancestors(pid))
-        return (job.save_s, job.strict, job.guarded) if job else (0.0, False, {})
+        return {name: getattr(job, name) or None for name in ("save_s", "strict", "keep", "guarded")} if job else {}
 
     @property
     def starting(self) -> int:
@@ -117,6 +122,25 @@ class Jobs:
             )
         return out
 
+    async def run(self) -> None:
+        """Until cancelled: jobs that want checkpoints, and whose start in a cell has failed, get into one here."""
+        waited: dict[int, int] = {}
+        while True:
+            await beat(_UNSAVED_S)
+            unsaved = [j for j in self.table.values() if j.save_s and runs(j.pid, j.start) and not self.mover.guests.agent(j.pid)]
+            waited = {j.pid: waited.get(j.pid, 0) + 1 for j in unsaved if j.pid not in self._held}
+            for pid, looks in waited.items():
+                if (looks in (2, 4, 8) or looks % 30 == 0) and pid not in self.mover.active:
+                    await self._into_cell(pid, tell=looks == 2)
+
+    async def _into_cell(self, pid: int, *, tell: bool) -> None:
+        try:
+            if (s := self.mover.subject(pid)).link is None:
+                await self.mover.move(s, self._me(), reason="for its checkpoints")
+        except MigError as e:
+            if tell:
+                self.events.add("checkpoint", pid=pid, home=self._me().name, outcome="failed", error=e.message, reason="; ".join(e.reasons))
+
     # -- starting elsewhere -------------------------------------------------------------------------------------------------------
 
     async def hold(self, job: Job, to: NodeInfo) -> None:
@@ -149,6 +173,7 @@ class Jobs:
         self, job: Job, to: NodeInfo, group: Cgroup, back: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         given = False
+        self._held.add(job.pid)
 
         def hand_over() -> None:
             # before, the holder lets the job go when we die; afterwards the agent's journal says what may be done with it
@@ -180,6 +205,7 @@ class Jobs:
                     os.kill(holder, signal.SIGKILL)
             await asyncio.to_thread(release, group, back.path)
         finally:
+            self._held.discard(job.pid)
             writer.close()
 
 

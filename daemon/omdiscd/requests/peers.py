@@ -18,12 +18,13 @@ from mig.cpu import alike
 from mig.errors import MigError
 from mig.messages import nodes
 from mig.messages.message import Message, read
-from mig.messages.moving import KeepersRequest, Prepare, Refused
+from mig.messages.moving import Failed, KeepersRequest, Prepare, Refused
 from mig.migration import journal
 from mig.model import NodeInfo, ProcessFacts
 from mig.trust import links, listening
 from mig.trust.store import Peer
 from mig.trust.strangers import Strangers
+from mig.unforeseen import failure
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
@@ -39,7 +40,7 @@ log = logging.getLogger(__name__)
 Order = Callable[[socket.socket, nodes.Order], Awaitable[None]]
 Steer = Callable[[socket.socket, nodes.Steer, Peer], Awaitable[None]]
 
-_QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskEvents)
+_QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskSettled, nodes.AskEvents)
 """Those with one answer, after which the next may come."""
 
 _IDLE = 30.0
@@ -153,8 +154,7 @@ class PeerServer:
             while True:
                 m = await asyncio.wait_for(wire.arecv(conn), _IDLE)
                 if m.get("op") == Prepare.op:
-                    await self.spawner.ready()
-                    await self._prepare(conn, Prepare.from_map(m), peer)
+                    await self._take_in(conn, Prepare.from_map(m), peer)
                     return
                 if m.get("op") == nodes.Order.op and self.order is not None:
                     await self.order(conn, nodes.Order.from_map(m))
@@ -187,6 +187,8 @@ class PeerServer:
             case nodes.Known(mid=mid):
                 journal.Journal(mid, "destination").forget()
                 return nodes.Forgotten(mid=mid)
+            case nodes.AskSettled(mids=mids):
+                return nodes.Settled(mids=[mid for mid in mids if not journal.Journal(str(mid), "source").path.exists()])
             case nodes.AskInfo(who=who):
                 info, k, mem = self.live(but=who)
                 return nodes.Info(node=info, reserved_k=k, reserved_mem=mem, now=time.time(), silent_for=self.silent_for(peer.id))
@@ -233,6 +235,13 @@ class PeerServer:
             reasons += alike.refusal(facts, home, info, others)
         return home, info, reasons
 
+    async def _take_in(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
+        try:
+            await self.spawner.ready()
+            await self._prepare(conn, asked, peer)
+        except OSError as e:
+            await wire.asend(conn, **Failed(error=failure("no keeper could be started", e).to_wire()).to_map())
+
     async def _prepare(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
         facts = asked.facts
         if not asked.home_decides:
@@ -257,7 +266,7 @@ class PeerServer:
         ours: dict[str, Any] = {
             "home": home, "kind": "home" if home.id == info.id and not asked.saves else "remote",  # only home shows its own file tree
             "root_allowed": self.config.allow_root_guests, "withhold": withheld(facts, home, info, self.config),
-            "patience": self._patience(peer.id, home.id),
+            "patience": self._patience(peer.id, home.id), "source": peer.id,
         }  # fmt: skip
         pid = self.spawner.keeper(conn, KeepersRequest(**vars(asked) | ours))
         what = f"process {facts.pid} ({facts.comm}) of {home.name}"
