@@ -91,6 +91,7 @@ class External(Mapped):
     termios: list[Any] = field(default_factory=list)  # tty: as termios.tcgetattr, control characters as ints or bytes
     winsize: bytes = b""  # tty: struct winsize
     type: int = 0  # socket: SOCK_STREAM, …
+    ended: bool = False  # pipe, in a checkpoint: all that was ever written into it is saved
     x11: bool = False  # socket: to an X server, made at home (mig.cell.mounts)
 
 

@@ -22,7 +22,7 @@ from mig.agent.revival import Revival
 from mig.agent.stand_in import StandIn
 from mig.agent.together import lacking
 from mig.agent.watchers import Reply
-from mig.checkpoints import disk
+from mig.checkpoints import CUT_OFF, disk
 from mig.checkpoints.disk import ENDED
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import notes
@@ -341,6 +341,8 @@ class Survival:
             a.finish()
             return
         await a.event("recover", "stored", reason=f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago")
+        if any(e.kind == "pipe" and e.dir == "r" and not e.ended for e in a.facts.externals):
+            await a.event("recover", "cut off", reason=CUT_OFF)
         await reply(orders.Moved(ok=True, result={"pid": a.pid, "to": a.node.name}))
 
     async def _revive(self, order: orders.Revive) -> float:

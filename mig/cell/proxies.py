@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 from mig.cell.guest import Guest
 from mig.cell.spec import Given
-from mig.channels.cell_pipe import CellPipe, cell_pipe
+from mig.channels.cell_pipe import CellInput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
 from mig.kernel import libc
@@ -141,6 +141,10 @@ class Proxies:
     def keys(self) -> dict[str, int]:
         """The pipes, sockets and terminals of the guest as /proc names them in the cell, with their ids."""
         return {k: i for i, k in self._keys.items() if k}
+
+    def ended(self) -> set[int]:
+        """Pipes of which all that the guest will ever read is here."""
+        return {i for i, p in self._live.items() if isinstance(p, CellInput) and p.ended}
 
     async def drain(self) -> dict[int, bytes]:
         """The guest stands still: its output to the agent; returns the input that it has not read."""

@@ -8,6 +8,7 @@ this node, for as long as CRIU's dump and that copy take, and follows with the i
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 from collections.abc import Coroutine
@@ -61,6 +62,8 @@ class Snapshot(HostSource):
                 if self.rounds:
                     self.facts = await self._look()  # that took a while
             case Step.DRAIN:
+                ended = self.proxies.ended()
+                self.facts.externals = [dataclasses.replace(e, ended=e.id in ended) for e in self.facts.externals]
                 self.rest = await self.proxies.drain()
                 self.house.sync()
             case Step.LOCKS:

@@ -167,6 +167,11 @@ class CellInput(CellPipe):
             await self._link.request(Kind.SYNC)
             self._unconfirmed = False
 
+    @property
+    def ended(self) -> bool:
+        """Whether all has come that ever will."""
+        return self._eof
+
     def rest(self) -> bytes:
         """As :meth:`CellPipe.rest`."""
         self._gate.forget()

@@ -63,6 +63,35 @@ def test_a_job_survives_the_restart_of_its_home(lab: LabUnderTest, expected: Exp
     lab.wait_for(lambda: not checkpoints(lab), "its checkpoints go")
 
 
+COUNTS = """
+import os, select, sys, time
+os.read(0, 99)
+open(sys.argv[1] + ".begun", "w").close()
+while not os.path.exists("/var/tmp/read-on"):
+    time.sleep(0.05)
+ended = select.select([0], [], [], float(sys.argv[2]))[0] and not os.read(0, 99)
+open(sys.argv[1], "w").write("all" if ended else "a part")
+"""
+
+
+@pytest.mark.thorough
+def test_a_part_of_its_input_is_not_taken_for_all_after_a_restart(lab: LabUnderTest) -> None:
+    lab.admit_as_real(True)
+    for name, feeds, waits in (("whole", "echo one", 600), ("cut", "echo one; sleep 1000", 3)):
+        job = f'cd /var/tmp; ({feeds}) | mosrun -q -A 5s python3 -S -c "$0" {name} {waits} >/dev/null 2>&1'
+        lab.spawn(HOME, ["sh", "-c", job, COUNTS], uid=1000)
+        lab.wait_for(lab.path(HOME, f"/var/tmp/{name}.begun").exists, "it has read")
+    for pid in {g["pid"] for g in lab.guests(HOME)}:
+        lab.wait_for(lambda pid=pid: lab.run(HOME, ["migrate", str(pid), "--checkpoint"]).returncode == 0, "it is saved")
+    restart_home(lab)
+    lab.path(HOME, "/var/tmp/read-on").touch()
+    lab.wait_for(lambda: len(lab.events(HOME, kind="end")) == 2, "both end")
+    assert [lab.path(HOME, f"/var/tmp/{name}").read_text() for name in ("whole", "cut")] == ["all", "a part"]
+    (told,) = lab.events(HOME, kind="recover", outcome="cut off")
+    assert "had not finished" in told["reason"]
+    lab.wait_for(lambda: not checkpoints(lab), "their checkpoints go")
+
+
 @pytest.mark.thorough
 def test_nothing_of_a_guest_outlives_a_power_failure(lab: LabUnderTest) -> None:
     """Its keeper has its output open, which is a file of home's, and waited for home for ever."""

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from mig.checkpoints import CUT_OFF
 from mig.errors import MigError
 from omtools.client import Client
 
@@ -42,6 +43,8 @@ def recover(name: str, *, force: bool = False) -> int:
             os.waitpid(pid, 0)
             raise
     print(f"{job['comm']} ({pid}) goes on", file=sys.stderr)
+    if any(n["kind"] == "pipe" and n["dir"] == "r" and not n.get("ended") for n in job["needs"]):
+        print(f"{job['comm']} ({pid}): {CUT_OFF}", file=sys.stderr)
     for fd in set(ends.values()) - {0, 1, 2}:
         os.close(fd)  # the job's deputy has them
     for pump in pumps:
@@ -94,6 +97,8 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.T
         r, w = os.pipe()
         if need["dir"] == "r":
             ends[int(need["id"])] = r
+            if not need.get("ended") and (own is None or os.path.samestat(os.fstat(own), os.stat(os.devnull))):
+                continue  # our end stays open: the job would take a part of its input for all of it
             source = os.dup(own) if own is not None else os.open(os.devnull, os.O_RDONLY)
             pumps.append(threading.Thread(target=_pump, args=(source, w), daemon=True))
         else:

@@ -36,7 +36,7 @@ def _of(fd: int, st: os.stat_result, *, shared: bool) -> str:
         case stat.S_IFSOCK:
             return "a socket: no checkpoint is taken until it has closed that; give it a file or a pipe"
         case stat.S_IFIFO if access != os.O_WRONLY:
-            return "a pipe: if this machine is restarted, the job finds that ended early; give it a file"
+            return "a pipe: if this machine is restarted, the rest of that is lost, and the job waits for it; give it a file"
         case stat.S_IFCHR | stat.S_IFBLK if not os.isatty(fd) and st.st_rdev not in _HARMLESS:
             return f"the device {path}: what it does with that is neither undone nor repeated"
         case stat.S_IFREG if shared and access != os.O_RDONLY:

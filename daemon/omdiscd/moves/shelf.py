@@ -27,7 +27,7 @@ ASKED = 3
 
 
 class Shelf:
-    """One guest at a time: each needs memory that the next then has not."""
+    """One guest at a time for each node: each needs memory that the next then has not."""
 
     def __init__(self, guests: Guests, mover: Mover, jobs: Jobs) -> None:
         self.guests, self.mover, self.jobs = guests, mover, jobs
@@ -49,9 +49,14 @@ class Shelf:
         self._failed = {p: nodes for p, nodes in self._failed.items() if p in here}
         self._wait = {p: w for p, w in self._wait.items() if p in here}
         self._not_before = {p: t for p, t in self._not_before.items() if p in here and t > now}
-        for s in sorted(rows, key=lambda s: s.since):
-            if s.pid not in self._not_before and s.pid not in self.mover.active and (to := await self._place(s)) is not None:
-                await self._bring(s, to)
+        under_way: dict[int, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as moves:
+            for s in sorted(rows, key=lambda s: s.since):
+                while s.pid not in self._not_before and s.pid not in self.mover.active and (to := await self._place(s)) is not None:
+                    if to.id not in under_way or under_way[to.id].done():
+                        under_way[to.id] = moves.create_task(self._bring(s, to))
+                        break
+                    await under_way[to.id]  # then it is known how much room is left there
 
     async def _place(self, s: GuestState) -> NodeInfo | None:
         """The node that takes it, where its place is reserved; None while there is none."""

@@ -209,5 +209,6 @@ def _known(call: Call, name: str) -> tuple[Kept, int, About]:
 
 def _needs(facts: ProcessFacts) -> list[dict[str, object]]:
     return [
-        {"id": e.id, "kind": e.kind, "dir": e.dir, "fds": sorted(fd for pid, fd in e.holders if pid == facts.pid)} for e in facts.externals
+        {"id": e.id, "kind": e.kind, "dir": e.dir, "fds": sorted(fd for pid, fd in e.holders if pid == facts.pid), "ended": e.ended}
+        for e in facts.externals
     ]
