@@ -9,6 +9,7 @@ import selectors
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -36,6 +37,13 @@ def argv_of(command: Command) -> list[str]:
     return ["bash", "-c", command] if isinstance(command, str) else list(command)
 
 
+def litter() -> list[Path]:
+    """What others have put into the machine's temporary directories, where tests make files of short names."""
+    ours = Path(tempfile.gettempdir()).resolve()
+    found = [p for directory in ("/tmp", "/var/tmp") for p in Path(directory).iterdir()]
+    return [p for p in found if not p.name.startswith(("pytest-of-", "mig-installed-")) and not ours.is_relative_to(p)]
+
+
 class LabUnderTest:
     """A lab with what tests do in it.  Nodes are named n1…nN; pids are those that the node sees."""
 
@@ -48,7 +56,7 @@ class LabUnderTest:
         self._start()
 
     def _start(self) -> None:
-        self.moslab("up", *self._up, check=True)
+        self.moslab("up", *self._up, *(f"--hide={path}" for path in litter()), check=True)
         self.lab = labs.load(self.name)
 
     # -- moslab itself

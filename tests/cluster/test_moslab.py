@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -328,6 +329,14 @@ def test_commands_that_cannot_start(bare_lab: Any) -> None:
     assert "no-such" in missing.stderr and "Permission denied" in forbidden.stderr
     assert bare_lab.moslab("spawn", "n1", "--", "no-such").returncode == 127
     assert bare_lab.moslab("run", "n1", "-u", "nobody-here", "--", "true").returncode == 2
+
+
+def test_what_lies_in_the_machine_s_tmp_is_in_no_test_s_way(own_lab: Any) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        Path(name, "file").touch()
+        lab = own_lab("--no-wait", "--hide", f"{name}/file", "--hide", "/no/such/file", nodes=1)
+        assert lab.run("n1", f"echo own > {name} && cat {name}", 1000).stdout == "own\n"
+        assert os.listdir(name) == ["file"]
 
 
 def test_standard_descriptors_are_passed_as_they_are(bare_lab: Any, tmp_path: Path) -> None:

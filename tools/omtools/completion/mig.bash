@@ -44,7 +44,7 @@ declare -gA _mig_options=(
     ['mosctl completion']='-h --help --json'
     [mosmon]='-h --help --version -w -v -V -a -l -L -s -m -r -u -d -t --view'
     [moslab]='-h --help --version --lab'
-    ['moslab up']='-h --help --link --speed --cpus --set --no-wait'
+    ['moslab up']='-h --help --link --speed --cpus --set --hide --no-wait'
     ['moslab run']='-h --help -u --user'
     ['moslab spawn']='-h --help -u --user'
     ['moslab start']='-h --help --no-wait'
@@ -63,7 +63,7 @@ declare -gA _mig_valued=(
     ['mosctl invite']='--minutes=none --uses=none'
     [mosmon]=--view=words:chart,processes,nodes,events
     [moslab]=--lab=none
-    ['moslab up']='--link=none --speed=none --cpus=none --set=none'
+    ['moslab up']='--link=none --speed=none --cpus=none --set=none --hide=none'
     ['moslab run']='-u=none --user=none'
     ['moslab spawn']='-u=none --user=none'
     [omdiscd]='-i=none -c=file'

@@ -385,6 +385,7 @@ _mig_moslab() {
                         '--speed[give a node this share of a node'\''s CPU time (0.01-1)]:NODE=X: ' \
                         '--cpus[CPUs that each node may use (default\: 0.9 x cores / N)]:X: ' \
                         '--set[setting of every omdiscd.toml]:KEY=VALUE: ' \
+                        '--hide[a file or directory of the machine that the nodes lack]:PATH: ' \
                         '--no-wait[return without waiting until the daemons see each other]' \
                         '1::N: ' ;;
                 run)

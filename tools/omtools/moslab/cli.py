@@ -60,6 +60,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--speed", action="append", default=[], metavar="NODE=X", help="give a node this share of a node's CPU time (0.01-1)")
     up.add_argument("--cpus", type=float, metavar="X", help="CPUs that each node may use (default: 0.9 x cores / N)")
     up.add_argument("--set", action="append", default=[], dest="settings", metavar="KEY=VALUE", help="setting of every omdiscd.toml")
+    up.add_argument("--hide", action="append", default=[], metavar="PATH", help="a file or directory of the machine that the nodes lack")
 
     for verb, text in (("run", "run a command in a node and wait for it"), ("spawn", "start a command in a node; print its PID there")):
         v = verbs.add_parser(verb, help=text, usage=f"moslab [--lab NAME] {verb} NODE [-u UID] -- CMD [ARG...]")
@@ -119,7 +120,9 @@ def _plan(args: argparse.Namespace) -> labs.Lab:
         except ValueError:
             raise BadInput(f"--speed {text}: {value!r} is not a number") from None
     settings = {name: toml_value(value) for name, value in (assignment("--set", s) for s in args.settings)}
-    return labs.plan(args.lab, args.count, speeds=speeds, link=rate(args.link), settings=settings, cpus=args.cpus)
+    lab = labs.plan(args.lab, args.count, speeds=speeds, link=rate(args.link), settings=settings, cpus=args.cpus)
+    lab.hidden = [os.path.abspath(path) for path in args.hide]
+    return lab
 
 
 def _command(args: argparse.Namespace) -> list[str]:

@@ -93,6 +93,8 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
             os._exit(0)
         os.setsid()
         socket.sethostname(node.name)
+        if disk is not None:
+            _hide(lab.hidden, directory / "upper")
         _make_tree(lab, node, directory)
         if limits.v1_cpu() is not None:
             Path(init.CPU_WORK, "cgroup.procs").write_text("0")
@@ -102,6 +104,20 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         os.write(report, f"{type(e).__name__}: {e}\n".encode())
     finally:
         os._exit(1)
+
+
+def _hide(paths: list[str], upper: Path) -> None:
+    """Put whiteouts into a new disk: to remove a directory in the node would take as long as it is large.  What the node needs stays."""
+    needed = {d for p in _own_places() for d in (p, *p.parents)}
+    hidden = {Path(p).parent.resolve() / Path(p).name for p in paths if os.path.lexists(p)} - needed
+    for path in (p for p in hidden if hidden.isdisjoint(p.parents)):
+        for directory in reversed(path.parents):
+            if not (copy := upper / directory.relative_to("/")).exists():
+                copy.mkdir()
+                st = directory.stat()
+                os.chown(copy, st.st_uid, st.st_gid)
+                copy.chmod(stat.S_IMODE(st.st_mode))
+        os.mknod(upper / path.relative_to("/"), stat.S_IFCHR, 0)
 
 
 def _make_tree(lab: Lab, node: Node, directory: Path) -> None:

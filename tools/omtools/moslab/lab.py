@@ -54,6 +54,7 @@ class Lab:
     nodes: list[Node] = field(default_factory=list)
     link: int = 0  # bit/s in each direction of each node; 0: as fast as it goes
     settings: dict[str, Any] = field(default_factory=dict)  # keys of omdiscd.toml that differ from the lab's own
+    hidden: list[str] = field(default_factory=list)  # paths of the machine that a new node does not have
 
     @property
     def directory(self) -> Path:
