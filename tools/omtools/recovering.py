@@ -67,6 +67,9 @@ def _child(again: Callable[[], object], wanted: int, ends: dict[int, int], termi
 
 
 def _stand(ends: dict[int, int], terminal: int) -> NoReturn:
+    for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, *ends.values()}:
+        with contextlib.suppress(OSError):  # that of the listing
+            os.close(fd)  # with our end of a pipe open here too, the job would never find it closed
     for fd in ends.values():
         os.set_inheritable(fd, True)
     if terminal >= 0:  # one of our own making: the job has it for itself
