@@ -6,6 +6,7 @@ name; inside the node the interface is eth0.  MAC addresses are fixed, so that p
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 from pathlib import Path
@@ -39,6 +40,9 @@ def make_switch(lab: Lab) -> None:
         try:
             libc.unshare(libc.CLONE_NEWNET)
             libc.mount("/proc/self/ns/net", lab.switch, None, libc.MS_BIND)
+            for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):  # a switch looks into no packet, which takes time
+                with contextlib.suppress(OSError):
+                    setting.write_text("0")
             status = 0
         finally:
             os._exit(status)
