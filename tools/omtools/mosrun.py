@@ -302,7 +302,8 @@ def _goes_along(o: Options) -> None:
         why = f"this is part of a job that was moved, and goes where that goes; {cmd} was not started"
         raise BadInput(why, hint="start it outside of that job, or without -N and -j")
     if (o.best or o.home or o.locked or o.anywhere or o.save_s) and not o.quiet:
-        _say(f"this is part of a job that was moved: {cmd} goes where that goes, whatever its options say")
+        unsaved = "; it is saved only if that job is" if o.save_s else ""
+        _say(f"this is part of a job that was moved: {cmd} goes where that goes, whatever its options say{unsaved}")
 
 
 def _become(program: bytes, command: list[str], environment: dict[bytes, bytes]) -> NoReturn:

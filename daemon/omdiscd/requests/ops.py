@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from mig import wire
 from mig.checkpoints import outlook
 from mig.config import Config
 from mig.cpu import masks
@@ -201,6 +202,8 @@ class Operations:
             try:
                 wish = WouldGuard(pid=s.pid, uid=s.uids[0], gid=procfs.status(s.pid).gids[0])
                 reasons = (await ask(guard, wish, Considered)).reasons
+            except wire.WireError as e:
+                reasons = [str(e)]
             except SILENT as e:
                 reasons = [f"{guard.name} does not answer: {str(e) or type(e).__name__}"]
         if reasons:
