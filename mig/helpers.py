@@ -16,7 +16,7 @@ SOURCES = {
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),
-    "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
+    "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": ("trust/relay.c", "trust/awake.c", "trust/lasting.c", "trust/records.c", "trust/tunnel.c", "trust/relay.h", "trust/tls.h"),
 }
 """Name in libexec -> files of the package ``mig``, of which the compiler gets those that end in ``.c``."""

@@ -1,6 +1,6 @@
-"""``pages.so``, the compiled part of :mod:`mig.memory` and :mod:`mig.trust.direct`, loaded when it is first needed.
+"""``pages.so``, the compiled part of :mod:`mig.memory`, :mod:`mig.trust.direct` and :mod:`mig.network.options`.
 
-A call of it lets the other threads of this process run.
+It is loaded when it is first needed.  A call of it lets the other threads of this process run.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ _DECLARED = {
     "compare": (None, c_void_p, c_uint16, c_uint64, c_void_p, c_uint32, c_void_p),
     "carry": (None, c_void_p, c_void_p, c_int, c_uint16, c_void_p, c_uint32, c_void_p, c_void_p, c_void_p),
     "keep": (c_int, c_void_p, c_void_p, c_void_p, c_uint32, c_int, c_void_p, c_uint64, c_void_p),
+    "unusual": (c_int, c_int, c_char_p, c_int, c_void_p),
     "direct_prepare": (c_void_p, c_char_p),
     "direct_begin": (c_void_p, c_void_p, c_int, c_int),
     "direct_shake": (c_int, c_void_p, c_double, c_void_p),

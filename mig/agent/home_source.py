@@ -83,6 +83,7 @@ class HomeSource(SourceBase):
             case Step.PRECOPY:
                 await self.precopy()
                 self.listening()  # to know its sockets takes 3 ms for 100 of them, and next to nothing once they are known
+                self.home.belongings.network.rehearse(self.inet.values())
             case Step.FREEZE:
                 self.home.belongings.network.gate(ports := self.listening())
                 await self.let_connect(ports)

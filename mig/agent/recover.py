@@ -36,6 +36,7 @@ from mig.migration.journal import (
 )
 from mig.migration.peer import Destination
 from mig.model import NodeInfo, ProcessId
+from mig.network import sockets
 
 log = logging.getLogger(__name__)
 
@@ -65,12 +66,12 @@ async def recover(mid: str) -> str:
         else:
             log.info("%d was not committed: it goes on at home", who.pid)
             outcome = "thawed"
-    sockets = [str(n) for n in records.get(NAMED, {}).get("names", [])]
+    named = [str(n) for n in records.get(NAMED, {}).get("names", [])]
     if outcome == "thawed":
-        names.put_back(sockets)
+        names.put_back(named)
     if group.exists():
         _undo(group, who.pid, records)
-    names.forget(sockets)
+    names.forget(named)
     if dest is not None:
         await dest.known(mid)
     journal.conclude(ROLLED_BACK)
@@ -81,6 +82,7 @@ async def recover(mid: str) -> str:
 def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
     """As the agent would have rolled back: locks, then the thaw with interrupted calls mended, then the old cgroups."""
     home_locks.take_again(home_locks.found_again(records.get(UNLOCKED, {}).get("flocks", [])))
+    sockets.end_repairs(group.procs())
     calls = [mend.Call(p, t, nr, tuple(args)) for p, t, nr, args in records.get(FROZEN, {}).get("calls", [])]
     mend.mend_running(calls, group.thaw)
     leave(group, {int(p): Path(g) for p, g in records.get(CAPTURED, {}).get("groups", [])}, pid)

@@ -80,6 +80,7 @@ class Survival:
         self._due = 0.0
         """When the next checkpoint is, by the monotonic clock; moves do not put it off."""
         self._again: asyncio.Task[object] | None = None
+        self._host_saves = True
 
     # -- saving -------------------------------------------------------------------------------------------------------------------
 
@@ -94,6 +95,11 @@ class Survival:
 
     async def save_order(self, order: orders.Save, reply: Reply) -> None:
         """Take a checkpoint now."""
+        a = self.agent
+        if not self._host_saves and a.row.where != a.node.name and a.row.state in RUNS:
+            why = f"no checkpoint can be taken of {a.facts.comm} ({a.pid}): {a.row.where} runs an older version; it runs on there"
+            await reply(orders.Saved(ok=False, error=CannotMove(why, hint="move it to another node first").to_wire()))
+            return
         self.checkpoints.wanted = True
         self.permitting.begin()
         try:
@@ -120,6 +126,7 @@ class Survival:
 
     async def arrived(self, saves: bool) -> None:
         """The guest has come to a place from which checkpoints can be taken, or to one from which they cannot."""
+        self._host_saves = saves
         if self._saving is not None:
             self._saving.cancel()
             self._saving = None

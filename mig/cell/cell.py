@@ -21,10 +21,10 @@ import select
 import signal
 import socket
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
-from typing import Self
+from typing import Any, Self
 
 from mig import patience, wire
-from mig.cell import init, opened_once, owners
+from mig.cell import connections, init, opened_once, owners
 from mig.cell.foster import MAX_PACKET, hear, say
 from mig.cell.mounts import TOOLBOX
 from mig.cell.spec import CellError, CellSpec
@@ -85,6 +85,7 @@ class Cell:
         ttys.warm_up()
         rehearsal.made()
         opened_once.warm_up()
+        connections.warm_up()
         top = Cgroup(spec.cgroup)
         own, guest = Cgroup(top.path / "own"), Cgroup(top.path / "guest")
         of_home = {os.fstat(g.fd).st_ino for g in spec.ends} if spec.mode == "home" else set()
@@ -154,6 +155,12 @@ class Cell:
                 names.append(name)
         say(self._control, c.Open(names=names))
         await self._reply(c.Opened)
+
+    async def connect(self, each: list[Any]) -> None:
+        """See :mod:`mig.cell.connections`.  Raises :class:`CellError`."""
+        self._listen()
+        say(self._control, c.Connect(each=each))
+        await self._reply(c.Connected)
 
     async def restore(
         self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False

@@ -17,13 +17,29 @@ from typing import NoReturn
 
 from mig import wire
 from mig.cell import shared, terminal
+from mig.cell.connections import Connections
 from mig.cell.opened_once import OpenedOnce
 from mig.cell.ptys import Terminals
 from mig.cell.spec import CellError, CellSpec
 from mig.criu import options, rehearsal, ttys, unix_ends
 from mig.criu.session import Worker
 from mig.errors import MigError
-from mig.messages.cell import Barrier, Continued, Done, Exited, Failed, Foreground, Go, Open, Opened, Restore, Restored, Stopped
+from mig.messages.cell import (
+    Barrier,
+    Connect,
+    Connected,
+    Continued,
+    Done,
+    Exited,
+    Failed,
+    Foreground,
+    Go,
+    Open,
+    Opened,
+    Restore,
+    Restored,
+    Stopped,
+)
 from mig.messages.message import M, Message, read
 
 MAX_PACKET = 1 << 16
@@ -66,12 +82,15 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     Nothing here has to run while the keeper holds the guest's cgroup frozen, in which CRIU and the guest are.
     """
     files: list[int] = []
-    once = OpenedOnce()
-    while isinstance(word := wait(control, desk, Open, Restore, fds=files), Open):
-        once.ahead(word.names)
-        _rehearse(spec.img_fd, once)
-        say(control, Opened())
-    assert isinstance(word, Restore)
+    once, connections = OpenedOnce(), Connections()
+    while not isinstance(word := wait(control, desk, Open, Connect, Restore, fds=files), Restore):
+        if isinstance(word, Open):
+            once.ahead(word.names)
+            _rehearse(spec.img_fd, once)
+            say(control, Opened())
+        elif isinstance(word, Connect):
+            connections.make(word.each)
+            say(control, Connected())
     req = options.restore(spec.img_fd, lazy=word.lazy)
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
@@ -80,12 +99,14 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     shared.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
     if spec.mode == "remote":  # at home opening a file asks nobody
         once.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(word.same_mapped))
+    connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
         terminals.make()
 
         def notify(name: str, _pid: int) -> bool:
             if name == "pre-resume":  # CRIU and the guest stand still until we answer
                 terminals.finish()
+                connections.finish()
                 for fd in files:
                     os.close(fd)
                 say(control, Barrier())

@@ -57,7 +57,7 @@ from mig.kernel.cgroup import leave_unit
 from mig.messages import home, keeper_orders, pager
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
-from mig.messages.moving import Ahead, Failed, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready
+from mig.messages.moving import Ahead, Connections, Failed, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready
 from mig.messages.watching import Costs, Look, Looked
 from mig.migration import workdir
 from mig.migration.journal import ABORTED, RUNNING
@@ -96,6 +96,7 @@ class Keeper(KeeperBase):
         self._network: CellNetwork | None = None
         self.settings = Settings()
         self._no_network = ""
+        self._connects = False
         self._stay: Stay | None = None
         self._moving: Runner | None = None
         self._source: HostSource | None = None  # of the present move, or the last one
@@ -186,17 +187,19 @@ class Keeper(KeeperBase):
         """Say prepared, and restore the guest up to the barrier; it runs on when the source says so."""
         cell = self.house.cell
         self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
+        shim = not layout.shim_problem()
+        # only in a network of the cell's own, of which home lets out nothing but what is the guest's, may a source name any connection
+        self._connects = shim and self.network.is_homes
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
-            rings=rings.places(),
-            shares=not layout.shim_problem(), looks_up=self.mode == "remote",
+            rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects,
         )  # fmt: skip
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)
         img = str(self.work / "img")
         self._rehearse(img)
         helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
-        head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root"), Images)
+        head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
         t0 = time.monotonic()
         priority.group_high(in_cell)
         await receive_images(self.conn, head.files, img)
@@ -259,10 +262,10 @@ class Keeper(KeeperBase):
             objections(img, self.agreed)
             Settings.from_wire([{"tid": rehearsal.PID}]).starts()
 
-    async def _before_images(self, root: str) -> wire.Map:
+    async def _before_images(self, root: str, in_cell: list[int]) -> wire.Map:
         """What comes while the process still runs at its source, or has just been frozen; returns the first word that is something else."""
         while True:
-            match read(word := await wire.arecv(self.conn), Ahead, LookUp):
+            match read(word := await wire.arecv(self.conn), Ahead, LookUp, Connections):
                 case Ahead() as part:
                     await self.shared.take(self.conn, part, root)
                 case LookUp(names=names, mapped=mapped):
@@ -270,6 +273,9 @@ class Keeper(KeeperBase):
                     if self.mode == "remote" and self.request.opens_ahead:
                         await self.house.cell.open(mapped)
                     await self._say(LookedUp())
+                case Connections(each=each) if self._connects:
+                    priority.group_high(in_cell)
+                    await self.house.cell.connect(each)
                 case _:
                     return word
 

@@ -24,6 +24,7 @@ from mig import kernel_files
 from mig.criu import images, layout, rehearsal
 from mig.inspect import rights
 from mig.model import ProcessFacts, Rights
+from mig.network.options import MOST_PRIORITY
 from mig.records import dataclass
 
 MAX_ENTRIES = 1 << 20
@@ -37,8 +38,6 @@ _KINDS = re.compile(
 _FILES = frozenset({"REG", "PIPE", "FIFO", "UNIXSK", "EVENTFD", "EVENTPOLL", "SIGNALFD", "TIMERFD", "TTY", "MEMFD", "PIDFD", "INETSK"})
 """Kinds of open files that may come: what else there is belongs to a node's kernel or network."""
 _INET = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
-_MOST_PRIORITY = 6
-"""Of a socket's packets, that anybody may give them."""
 _DEVICES = frozenset({"/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx", "/dev/pts/ptmx"})
 _DIRECTORIES = frozenset({"/dev", "/dev/pts", "/dev/shm", "/proc"})
 _DEAD = (2, 6)
@@ -217,7 +216,7 @@ class _Look:
             return "neither TCP nor UDP"
         if isk.ifname or isk.opts.so_bound_dev:
             return "bound to a network card"
-        marked = isk.opts.so_mark or isk.opts.so_priority > _MOST_PRIORITY
+        marked = isk.opts.so_mark or isk.opts.so_priority > MOST_PRIORITY
         return "a mark or a priority that only root can give" if marked and not self.agreed.root_allowed else ""
 
     def _owner(self, fown: Any) -> None:

@@ -28,8 +28,8 @@ _OPTIONAL = "time_for_children"  # since Linux 5.6
 _CLOCKS = "timens-0.img"
 CONNECTED = "tcp"
 """Beside the images, for CRIU's shim: connections are to be dumped."""
-SHARED = "sh"
-"""The same: which shared memory is to be left out."""
+SHARED, PLAIN = "sh", "pl"
+"""The same: which shared memory, and which connections, are to be left out."""
 
 
 def _enter(cell_init: int) -> None:
@@ -145,8 +145,9 @@ def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links, bes
         list_leftovers(targets, img_fd)
         if m.connected:
             os.close(os.open(CONNECTED, os.O_CREAT | os.O_WRONLY, 0o600, dir_fd=img_fd))
-        if m.shared:
-            hide.write_shared(m.shared, SHARED, img_fd)
+        for name, left_out in ((SHARED, m.shared), (PLAIN, m.plain)):
+            if left_out:
+                hide.write_left_out(left_out, name, img_fd)
         starts = beside.submit(_starts, tree)  # while we wait for CRIU
         worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
         links.make()

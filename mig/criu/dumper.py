@@ -70,19 +70,19 @@ class Dumper:
 
     async def dump(
         self, pid: int, freeze_cgroup: str, *, memory: Memory | None = None, external: Collection[str] = (), connected: bool = False,
-        shared: Collection[tuple[int, int]] = (),
+        shared: Collection[tuple[int, int]] = (), plain: Collection[tuple[int, int]] = (),
     ) -> Dumped:  # fmt: skip
         """Dump the tree under ``pid``, which is frozen in the cgroup-v2 directory ``freeze_cgroup`` and stays so.
 
         In a cell both are as seen there (the cell has its guest's cgroup at ``/.cell/cg``).  Without ``memory``
         the images hold all of it.  ``external``: CRIU's names of what the restore will be given.  ``connected``: whether it has sockets of
-        TCP or UDP.  ``shared``: device and inode of shared memory that they lack.
+        TCP or UDP.  ``shared``, ``plain``: device and inode of shared memory, and of connections, that they lack.
 
         Raises :class:`CriuError`; then the tree may have run for a moment.
         """
         order = Dump(
             pid=pid, freeze_cgroup=freeze_cgroup, memory=memory or Memory(), external=list(external), connected=connected,
-            shared=list(shared),
+            shared=list(shared), plain=sorted(plain),
         )  # fmt: skip
         await wire.asend(self._sock, **order.to_map())
         return await self._answer(Dumped)

@@ -153,10 +153,10 @@ def first_code(mappings: Iterable[Mapping]) -> set[int]:
     return found
 
 
-def write_shared(areas: Iterable[tuple[int, int]], name: str, directory: int) -> None:
-    """Tell the shim of shared memory, by device and inode, in which CRIU is to find no page."""
+def write_left_out(files: Iterable[tuple[int, int]], name: str, directory: int) -> None:
+    """Tell the shim of shared memory or connections, by device and inode, that are not CRIU's to dump."""
     with _new(name, directory) as f:
-        f.write(b"".join(struct.pack("=QQ", *a) for a in areas))
+        f.write(b"".join(struct.pack("=QQ", *file) for file in files))
 
 
 def _new(name: str, directory: int) -> BinaryIO:

@@ -30,6 +30,9 @@
  *    then makes that.  Where IMAGE.ours is there instead (mig.cell.shared), the file that it tells of takes the place of CRIU's.
  *
  * 8. For a dump of a program with an io_uring (mig.criu.rings): CRIU does not find such descriptors, which the kernel does not let it have.
+ *
+ * 9. Connections that travel beside the images (mig.network.plain).  The file "pl" in the directory MIG_FAKE lists them by device and inode,
+ *    in ascending order: CRIU finds neither their descriptors nor that an epoll descriptor watches them.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -50,6 +53,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/sysmacros.h>
 #include <unistd.h>
 
 /* which source this was compiled from: mig.criu.layout compares, because an older shim hides nothing and says nothing */
@@ -176,44 +180,107 @@ static int is_listed(int list, int own, int fd)
 	return found;
 }
 
-/* what fdinfo says of a descriptor of our own that is listed in "ep", but for what it watches; -1 for all others */
+/* the connections in "pl", read once: this process makes one dump */
+static struct { ssize_t n; unsigned long (*place)[2]; } plain = {-1, NULL};
+
+static int any_plain(void)
+{
+	if (plain.n < 0) {
+		int list = (int)raw_syscall(SYS_openat, atoi(getenv("MIG_FAKE")), (long)"pl", O_RDONLY | O_CLOEXEC, 0, 0, 0);
+		if (list < 0)
+			return 0; /* none, or not yet */
+		off_t size = lseek(list, 0, SEEK_END);
+		plain.place = malloc((size_t)size);
+		plain.n = plain.place && pread(list, plain.place, (size_t)size, 0) == size ? size / (ssize_t)sizeof *plain.place : 0;
+		close(list);
+	}
+	return plain.n > 0; /* else CRIU dumps them too, and the restore fails: one connection cannot be there twice */
+}
+
+static int by_inode(const void *ino, const void *place)
+{
+	unsigned long a = *(const unsigned long *)ino, b = ((const unsigned long *)place)[1];
+	return (a > b) - (a < b);
+}
+
+static int is_plain(unsigned long ino)
+{
+	return any_plain() && bsearch(&ino, plain.place, (size_t)plain.n, sizeof *plain.place, by_inode);
+}
+
+/* "tfd:        5 events:       19 data:                5  pos:0 ino:4f2a sdev:9", where the device is as the kernel numbers it */
+static int watches_plain(const char *line)
+{
+	const char *at = strstr(line, " ino:");
+	unsigned long ino, dev;
+
+	return at && sscanf(at, " ino:%lx sdev:%lx", &ino, &dev) == 2 && is_plain(ino) && makedev(dev >> 20, dev & 0xfffff) == plain.place[0][0];
+}
+
+static int is_epoll(int fd)
+{
+	char path[32];
+
+	return path_of(fd, path, sizeof path) && !strcmp(path, "anon_inode:[eventpoll]");
+}
+
+/* what fdinfo says of an epoll descriptor of our own, but for what it watches in vain ("ep") or unseen ("pl"); -1 for all others */
 static int open_without_targets(int dirfd, const char *name)
 {
 	const char *fakes = getenv("MIG_FAKE");
 	char line[256];
-	int fd, own = getpid(), end = 0;
+	int fd, end = 0;
 
-	if (!fakes || sscanf(name, "fdinfo/%d%n", &fd, &end) != 1 || name[end] || pid_of(dirfd) != own)
+	if (!fakes || sscanf(name, "fdinfo/%d%n", &fd, &end) != 1 || name[end] || pid_of(dirfd) != getpid() || !is_epoll(fd))
 		return -1;
 	int list = (int)raw_syscall(SYS_openat, atoi(fakes), (long)"ep", O_RDONLY | O_CLOEXEC, 0, 0, 0);
-	if (list < 0 || !is_listed(list, own, fd))
+	int in_vain = list >= 0 && is_listed(list, getpid(), fd);
+	if (!in_vain && !any_plain())
 		return -1;
 	int copy = memfd_create("fdinfo", MFD_CLOEXEC);
 	FILE *f = fdopen((int)raw_syscall(SYS_openat, dirfd, (long)name, O_RDONLY | O_CLOEXEC, 0, 0, 0), "r");
-	while (f && fgets(line, sizeof line, f))
-		if (strncmp(line, "tfd:", 4) && write(copy, line, strlen(line)) < 0)
-			break;
+	int whole = f != NULL;
+	while (whole && fgets(line, sizeof line, f))
+		if (strncmp(line, "tfd:", 4) || !(in_vain || watches_plain(line)))
+			whole = write(copy, line, strlen(line)) == (ssize_t)strlen(line);
 	if (f)
 		fclose(f);
-	lseek(copy, 0, SEEK_SET);
+	if (!whole || lseek(copy, 0, SEEK_SET)) {
+		close(copy);
+		return -1; /* CRIU will miss what is watched, and give up */
+	}
 	return copy;
 }
 
-/* the names in a directory, but for the rings of io_uring in /proc/PID/fd */
+/* whether an entry of /proc/PID/fd is the ring of an io_uring, or a plain connection */
+static int is_unseen(int directory, const char *name)
+{
+	static const char socket_[] = "socket:[";
+	char target[32] = "";
+
+	if (readlinkat(directory, name, target, sizeof target - 1) <= 0)
+		return 0;
+	if (!strncmp(target, socket_, sizeof socket_ - 1))
+		return is_plain(strtoul(target + sizeof socket_ - 1, NULL, 10));
+	return !strcmp(target, "anon_inode:[io_uring]");
+}
+
+/* the names in a directory, but for those */
 struct dirent64 *readdir64(DIR *dir)
 {
 	static struct dirent64 *(*next)(DIR *);
-	static const char ring[] = "anon_inode:[io_uring]";
-	char target[sizeof ring];
 	struct dirent64 *entry;
 
 	if (!next)
 		next = (struct dirent64 *(*)(DIR *))dlsym(RTLD_NEXT, "readdir64");
-	do
-		entry = next(dir);
-	while (entry && entry->d_type == DT_LNK && getenv("MIG_FAKE") &&
-	       readlinkat(dirfd(dir), entry->d_name, target, sizeof target) == sizeof ring - 1 && !memcmp(target, ring, sizeof ring - 1));
-	return entry;
+	for (;;) {
+		if (!(entry = next(dir)) || entry->d_type != DT_LNK || !getenv("MIG_FAKE"))
+			return entry;
+		int saved = errno, unseen = is_unseen(dirfd(dir), entry->d_name);
+		errno = saved;
+		if (!unseen)
+			return entry;
+	}
 }
 
 /* a copy of another process's descriptor; -1 with errno */

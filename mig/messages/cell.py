@@ -7,6 +7,7 @@ leads the guest's session obeys about its terminal.
 from __future__ import annotations
 
 from dataclasses import field
+from typing import Any
 
 from mig.messages.message import Message
 from mig.records import dataclass
@@ -68,6 +69,19 @@ class Open(Message, op="open", by="the keeper", answered=(Opened, Failed)):
     """The guest will be frozen next, and has these files of home's mapped."""
 
     names: list[str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Connected(Message, op="connected", by="the cell"):
+    """They are made."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Connect(Message, op="connect", by="the keeper", answered=(Connected, Failed)):
+    """Make these connections of the guest anew."""
+
+    each: list[Any]
+    """``mig.network.plain.Saved``"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,4 +161,4 @@ class Foreground(Message, by="the keeper", answered=(Done, Failed)):
     """The guest's side, or nobody there."""
 
 
-NEWS = (Init, Terminal, Worker, Pivoted, Opened, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)
+NEWS = (Init, Terminal, Worker, Pivoted, Opened, Connected, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)

@@ -108,6 +108,8 @@ class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
     """Whether it has sockets of TCP or UDP."""
     shared: list[tuple[int, int]] = field(default_factory=list)
     """Device and inode of each area of shared memory that the images are to lack."""
+    plain: list[tuple[int, int]] = field(default_factory=list)
+    """The same of each connection, in ascending order."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -53,6 +53,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Where its kernel has the counters of an io_uring; empty: not everybody may make one, or an older version runs there."""
     looks_up: bool = False
     """Whether it knows ``look up``."""
+    connects: bool = False
+    """Whether it takes ``connections``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,6 +210,14 @@ class Ahead(Message, op="ahead", by="the source"):
     """First byte and end of each that follows."""
     zeros: list[tuple[int, int]] = field(default_factory=list)
     """The same of what holds nothing any more."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Connections(Message, op="connections", by="the source"):
+    """Some connections of the frozen process that the images will lack."""
+
+    each: list[Any]
+    """``mig.network.plain.Saved``"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -39,7 +39,7 @@ until then.  Those of versions that do not say it can less."""
 NEARBY = 3
 """From here on: connections to an X server (:mod:`mig.cell.mounts`), and sockets at ``::1``."""
 SERVICES = 2
-"""From here on: connections to services at home (:mod:`mig.channels.sockets`)."""
+"""From here on: connections to services at home (:mod:`mig.channels.sockets`), and checkpoints of guests."""
 
 
 class Contents(Protocol):
@@ -66,9 +66,13 @@ class Destination:
         self.rings: list[int] = []
         """What it says of its io_uring: :func:`mig.criu.rings.places`."""
         self.looks_up = False
+        self._saves = False
+        self.connects = False
+        """Whether plain connections may go there before the images, which then lack them."""
 
     async def ask_for_cell(self, request: dict[str, Any]) -> None:
         """Connect, and send the prepare message; raises :class:`MoveFailed` when the node cannot be reached."""
+        self._saves = bool(request.get("saves"))
         try:
             self.sock = await self._connect()
         except (OSError, TimeoutError) as e:
@@ -85,6 +89,9 @@ class Destination:
         """Wait for the cell.  Raises :class:`CannotMove` with the destination's reasons, or :class:`PeerError` when preparing failed."""
         m = await self._expect(Prepared)
         self.restores, self.shares, self.rings, self.looks_up = m.restores, m.shares, m.rings, m.looks_up
+        self.connects = m.connects
+        if self._saves and m.restores < SERVICES:  # there the job would die with the node
+            raise CannotMove(f"{self.node.name} runs an older version, which takes no checkpoints", hint="update it, or take another node")
         return m
 
     async def look_up(self, names: list[str], mapped: list[str]) -> None:

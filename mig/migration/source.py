@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import logging
 import os
 import random
@@ -34,7 +35,7 @@ from mig.memory.ladder import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
-from mig.messages.moving import SourcesPart
+from mig.messages.moving import Connections, SourcesPart
 from mig.migration import home_locks, workdir
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
@@ -42,11 +43,14 @@ from mig.migration.peer import NEARBY, SERVICES, Destination
 from mig.migration.same_files import SameFiles
 from mig.migration.shared_ahead import SharedAhead
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.network import carried
+from mig.network import carried, plain
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
+
+_CONNECTIONS = 32
+"""In one message, which has to fit into a packet to the cell."""
 
 
 class Changed(MoveFailed):
@@ -91,6 +95,9 @@ class SourceBase:
         self.flocks: list[home_locks.Flock] = []
         self.inet: dict[int, inet.Inet] = {}
         """Its sockets of TCP and UDP, as they were seen last."""
+        self._plain: dict[int, list[plain.Watch]] = {}
+        """Those of them that are not CRIU's."""
+        self._shim = False
         self.lent = False
         """Whether home's end of its network has taken them over."""
         self.rests: list[tuple[inet.Inet, carried.Rest]] = []
@@ -181,7 +188,8 @@ class SourceBase:
         assert self.dumper is not None
         moved = await self.carrier.precopy()
         self.bytes, self.rounds = self.bytes + moved.bytes, moved.rounds
-        if self.dest.shares and self.dest.sock is not None and not (native.problem() or layout.shim_problem()):
+        self._shim = not layout.shim_problem()
+        if self.dest.shares and self.dest.sock is not None and self._shim and not native.problem():
             await self.shared.send(self.dest.sock, self.group.procs(), self.wanted[1])
             self.bytes += self.shared.bytes
         self._takes_calls = faulted.takes_calls(self.group.procs())
@@ -208,6 +216,8 @@ class SourceBase:
             images.pending_signals(img, rehearsal.PID)
             mend.interrupted(mend.calls([(self.pid, self.pid)]))
             faulted.first([self.pid])
+            if self.facts.connected and not native.problem():
+                native.library()
             self.group.is_frozen()
             with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
                 diag.unaccepted()
@@ -221,20 +231,16 @@ class SourceBase:
         if self.at_home:
             self._files = SameFiles([*ahead.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
+        self._plain = plain.choose(self.inet, self.targets) if self.dest.connects and self._shim else {}
+        device = plain.device(self.inet) if self._plain else 0
+        dumping = self.dumper.dump(
+            pid, freezer, memory=self.carrier.dump_options(), external=unix_ends.external(e.key for e in self.facts.externals),
+            connected=bool(self.inet), shared=shared, plain=[(device, ino) for ino in self._plain],
+        )  # fmt: skip
+        beside = asyncio.ensure_future(all_of(dumping, self.meanwhile(), self._forgotten()))
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, _, found = await all_of(
-                self.dumper.dump(
-                    pid,
-                    freezer,
-                    memory=self.carrier.dump_options(),
-                    external=unix_ends.external(e.key for e in self.facts.externals),
-                    connected=bool(self.inet),
-                    shared=shared,
-                ),
-                self.meanwhile(),
-                self._forgotten(),
-            )
+            result, _, found = await beside
             await rest
         finally:
             if not rest.done():
@@ -256,14 +262,23 @@ class SourceBase:
         """Read what CRIU forgets."""
 
         def read() -> list[Setting]:
-            self.rests = carried.read(self.inet.values())  # to be given back even if the dump fails
+            others = [s for ino, s in self.inet.items() if ino not in self._plain]
+            self.rests = carried.read(others)  # to be given back even if the dump fails
             return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
 
         return await asyncio.to_thread(read)
 
     async def _send_rest(self) -> None:
-        """What has changed of shared memory that went ahead."""
+        """Plain connections, and what has changed of shared memory that went ahead."""
         if self.dest.sock is not None:
+            await asyncio.sleep(0)  # CRIU is told first
+            saved = plain.save((self.inet[ino], watches) for ino, watches in self._plain.items())
+            try:
+                while some := list(itertools.islice(saved, _CONNECTIONS)):  # in no thread, which could outlast a thaw
+                    await self.dest.tell(Connections(each=some))
+                    await asyncio.sleep(0)
+            except plain.NotPlain as e:
+                raise Changed(str(e), hint="try again") from e
             before = self.shared.bytes
             await self.shared.rest(self.dest.sock)
             self.bytes += self.shared.bytes - before
@@ -428,7 +443,8 @@ class SourceBase:
     async def settled(self, outcome: Outcome) -> None:
         """The outcome is known here, and all that had to be done about it is done: the journal has served."""
         if self._dumped is not None:
-            log.info("dump: %s ms, %d bytes of memory in the images", self._dumped.ms, self._dumped.pages_bytes)
+            said = "dump: %s ms, %d bytes of memory in the images, %d connections beside them"
+            log.info(said, self._dumped.ms, self._dumped.pages_bytes, len(self._plain))
         if outcome is Outcome.ARRIVED:
             self.journal.conclude(ARRIVED)
             await self.dest.known(self.mid)

@@ -11,24 +11,13 @@ from dataclasses import dataclass, field
 
 from mig.kernel import libc, netlink, procfs
 from mig.model import Mapped
+from mig.network import options
+from mig.network.options import Option
 from mig.network.rules import CRIU
 from mig.network.sockets import Inet
 
 log = logging.getLogger(__name__)
 
-_OPTIONS: dict[int, tuple[int, ...]] = {
-    # time stamps of three kinds, lost packets, busy polling, rate, zero copies, other ways for what is sent again
-    socket.SOL_SOCKET: (29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74),
-    # tries to connect, the end, waiting for data, window, thin streams, congestion, time limit, fast open, what is unsent
-    socket.IPPROTO_TCP: (7, 8, 9, 10, 13, 16, 18, 23, 25, 27, 30, 36, 37),
-    # what is told of each packet, errors, path, multicast, ports
-    socket.IPPROTO_IP: (6, 7, 10, 11, 12, 13, 20, 21, 24, 33, 34, 49, 50, 51),
-    socket.IPPROTO_IPV6: (16, 18, 19, 23, 25, 33, 49, 51, 66, 67, 72),
-    socket.IPPROTO_UDP: (101, 102, 103, 104),
-}
-"""By level, as setsockopt(2) numbers them."""
-_MULTICAST = {(0, 33), (0, 34), (0, 49), (41, 18), (41, 19)}
-"""Of these, what TCP has no use for.  The kernel notes other things there."""
 _MOST_DATA = 1 << 16
 _MOST_DATAGRAMS = 1000
 
@@ -39,61 +28,26 @@ class Rest(Mapped):
 
     pid: int
     fd: int
-    options: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """Level, name and value."""
+    options: list[Option] = field(default_factory=list)
     unread: list[tuple[tuple[str, int], bytes]] = field(default_factory=list)
     """Datagrams: who sent each, and what."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
     """What is to be sent along with the images of a guest that stands still with these sockets; nothing of most."""
-    ordinary: dict[tuple[int, int], dict[tuple[int, int], bytes]] = {}
+    unusual = options.Unusual(options.FORGOTTEN)
     numbers: dict[int, int] = {}
     found = []
     for s in its:
-        kind = s.sock.family, s.sock.type
-        if kind not in ordinary:
-            with socket.socket(*kind) as fresh:
-                ordinary[kind] = _options(fresh)
         if s.pid not in numbers:
             with contextlib.suppress(ProcessLookupError):
                 numbers[s.pid] = procfs.status(s.pid).nspid[-1]
-        rest = Rest(numbers.get(s.pid, 0), s.fd)
-        rest.options = [option for option in _unusual(s.sock, ordinary[kind]) if not _kernels(s, *option)]
+        rest = Rest(numbers.get(s.pid, 0), s.fd, unusual.of(s))
         if s.protocol == "udp":
             rest.unread = _unread(s.sock)
         if rest.options or rest.unread:
             found.append((s, rest))
     return found
-
-
-def _unusual(s: socket.socket, ordinary: dict[tuple[int, int], bytes]) -> list[tuple[int, int, bytes]]:
-    """Its options that are not as ``ordinary``, which has all that this kernel knows.  In the pause, for each of maybe 1000 sockets."""
-    read = s.getsockopt
-    try:
-        return [(level, name, value) for (level, name), usual in ordinary.items() if (value := read(level, name, 16)) != usual]
-    except OSError:  # some cannot be read in each state
-        return [(*k, v) for k, v in _options(s).items() if v != ordinary.get(k)]
-
-
-def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
-    """Whether it is the limit of the window that the kernel gives every connection by the size of its buffer, as the next one will."""
-    if (level, name) != (socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) or not s.remote[1]:
-        return False
-    room = s.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
-    return 0.45 * room <= int.from_bytes(value, "little") <= room
-
-
-def _options(s: socket.socket) -> dict[tuple[int, int], bytes]:
-    levels = [socket.SOL_SOCKET, socket.IPPROTO_TCP if s.type == socket.SOCK_STREAM else socket.IPPROTO_UDP, socket.IPPROTO_IP]
-    if s.family == socket.AF_INET6:
-        levels.append(socket.IPPROTO_IPV6)
-    found = {}
-    for level in levels:
-        for name in _OPTIONS[level]:
-            with contextlib.suppress(OSError):  # an older kernel
-                found[level, name] = s.getsockopt(level, name, 16)
-    return {k: v for k, v in found.items() if k not in _MULTICAST} if s.type == socket.SOCK_STREAM else found
 
 
 def _unread(s: socket.socket) -> list[tuple[tuple[str, int], bytes]]:
@@ -119,10 +73,7 @@ def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
             continue
         try:
             with socket.socket(fileno=libc.pidfd_getfd(pids[r.pid], r.fd)) as s:
-                for level, name, value in r.options:
-                    if name in _OPTIONS.get(level, ()):
-                        with contextlib.suppress(OSError):  # an older kernel, or one with other ways
-                            s.setsockopt(level, name, value)
+                options.put(s, r.options, options.FORGOTTEN)
                 _deliver(s, r.unread, pids[r.pid])
         except OSError as e:
             log.warning("socket %d of process %d does not have all that it had: %s", r.fd, r.pid, e)

@@ -187,6 +187,12 @@ class HomeNetwork:
         if self._wires is not None:
             self._wires.change(*self._wires.table.add("gate", [of_port("tcp", p) for p in ports]))
 
+    def rehearse(self, its: Iterable[sockets.Inet]) -> None:
+        """The guest will stand still with these sockets, more or less: what :meth:`hold_here` will say of them is put together now."""
+        if self._wires is not None:
+            self._connections(c for s in its if (c := s.connection) is not None)
+            rules.still(self._wires.table)
+
     def hold_here(self, its: dict[int, sockets.Inet]) -> None:
         """The guest stands still at home, where these sockets are its own: from now on nothing reaches them, but waits.  We close them."""
         self.open()

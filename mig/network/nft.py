@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from mig.kernel.netlink import ACK, CREATE, NESTED, REQUEST, Message, Netlink, attribute, number, text
 
@@ -29,6 +30,8 @@ PREROUTING, INPUT, OUTPUT, INGRESS = 0, 1, 3, 5
 _MAP, _FORGETS, _BY_RULES, _VERDICTS = 0x8, 0x10, 0x20, 0xFFFFFF00
 _MOST_ELEMENTS = 500
 """In one message, whose attributes count their bytes in 16 bits."""
+REMEMBERED = 1 << 14
+"""Keys that are not put together anew each time, because a guest stands still while those of its connections are set."""
 
 
 def _expression(name: str, *fields: bytes) -> bytes:
@@ -95,6 +98,11 @@ def whose(name: str, register: int = R) -> bytes:
 def _verdict(kind: int, code: int, chain: str) -> bytes:
     what = [number(1, code), *([text(2, chain)] if chain else [])]
     return attribute(kind | NESTED, attribute(2 | NESTED, *what))
+
+
+@lru_cache(REMEMBERED)
+def _element(key: bytes, to: bytes) -> bytes:
+    return attribute(1 | NESTED, _value(1, key), to)
 
 
 def verdict(code: int, chain: str = "") -> bytes:
@@ -181,7 +189,7 @@ class Table:
     def _elements(self, kind: int, name: str, keys: Sequence[bytes], chain: str = "") -> list[Message]:
         out, to = [], _verdict(2, GOTO, chain) if chain else b""
         for i in range(0, len(keys), _MOST_ELEMENTS):
-            listed = (attribute(1 | NESTED, _value(1, k), to) for k in keys[i : i + _MOST_ELEMENTS])
+            listed = [_element(k, to) for k in keys[i : i + _MOST_ELEMENTS]]
             out.append(self._message(kind, text(2, name), attribute(3 | NESTED, *listed), create=kind == _NEW_ELEMENT))
         return out
 

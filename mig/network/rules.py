@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import socket
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 from mig.kernel.netlink import Message
@@ -36,6 +37,7 @@ from mig.network.nft import (
     NETWORK,
     NFPROTO,
     OUTPUT,
+    REMEMBERED,
     SOCKET_MARK,
     TRANSPARENT,
     TRANSPORT,
@@ -117,6 +119,7 @@ def late(f: Family) -> str:
     return f"late{f.name}"
 
 
+@lru_cache(REMEMBERED)
 def of_connection(c: Connection) -> bytes:
     """Its key in that set."""
     protocol = bytes([PROTOCOLS[c.protocol]])
@@ -159,6 +162,7 @@ def all_of(t: Table, n: Numbers) -> list[Message]:
     return made + _arriving(t, n) + _leaving(t, n)
 
 
+@lru_cache(1)
 def still(t: Table) -> list[Message]:
     """Home's own sockets say nothing on the guest's connections, until the chain is cleared."""
     drop = verdict(DROP)

@@ -12,7 +12,8 @@ from mig.kernel import libc, netlink, procfs
 from mig.network.rules import Connection
 
 ESTABLISHED, SYN_SENT, SYN_RECV, CLOSE, LISTEN = 1, 2, 3, 7, 10
-_TCP_REPAIR, _REPAIR_OFF = 19, -1
+REPAIR, REPAIR_OFF = 19, -1
+"""The option of TCP by which a connection is taken out and put in, and how that ends without a packet."""
 _SO_DOMAIN, _SO_PROTOCOL = 39, 38
 _MAPPED = "::ffff:"
 _BY_FAMILY, _DESTROY = 20, 21
@@ -29,35 +30,33 @@ _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 class Inet:
     """One socket, of which we have a descriptor of our own."""
 
-    remote = ("", 0)
+    local = remote = ("", 0)
+    state = CLOSE
+    """As the kernel numbers them; all of these as it was seen last."""
+    connection: Connection | None = None
+    """None if it has none, or one of UDP, which is found by its port."""
+    _was: object = None
 
     def __init__(self, sock: socket.socket, protocol: str, pid: int, fd: int) -> None:
-        self.sock, self.protocol = sock, protocol
+        self.sock, self.protocol, self.kind = sock, protocol, (sock.family, sock.type)
         self.seen(pid, fd)
 
     def seen(self, pid: int, fd: int) -> None:
         """``pid``, ``fd``: one of the processes that have it now, as we number them, and its descriptor there.  It may have been bound or
         connected since it was seen last."""
         self.pid, self.fd = pid, fd
-        self.local = _address(self.sock.getsockname())
+        state = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] if self.protocol == "tcp" else CLOSE
         try:
-            self.remote = _address(self.sock.getpeername())
+            other = self.sock.getpeername()
         except OSError:
-            pass  # it has no other end, or none any more
-
-    @property
-    def state(self) -> int:
-        """As the kernel numbers them."""
-        return self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] if self.protocol == "tcp" else CLOSE
-
-    @property
-    def connection(self) -> Connection | None:
-        """None if it has none, or one of UDP, which is found by its port."""
-        if self.protocol != "tcp" or self.state in (CLOSE, LISTEN):
-            return None
-        if not self.remote[1]:  # the other end has closed it: the kernel tells its name no more
-            return None
-        return Connection(self.protocol, self.local, self.remote)
+            other = None  # it has no other end, or none any more
+        if (now := (state, self.sock.getsockname(), other)) == self._was:
+            return
+        self._was, self.state, self.local = now, state, _address(now[1])
+        if other is not None:
+            self.remote = _address(other)
+        # without a remote port the other end has closed it: the kernel tells its name no more
+        self.connection = Connection(self.protocol, self.local, self.remote) if state not in (CLOSE, LISTEN) and self.remote[1] else None
 
     def unaccepted(self) -> int:
         """Connections that a listening socket has and its program has not taken."""
@@ -66,9 +65,9 @@ class Inet:
     def silence(self) -> None:
         """End the connection here without a word to the other end: it lives on elsewhere."""
         with contextlib.suppress(OSError):  # it has ended by itself
-            self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
+            self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, 1)
             libc.disconnect(self.sock.fileno())
-            self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, _REPAIR_OFF)
+            self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
 
 
 def _address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, int]:
@@ -104,7 +103,7 @@ def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
 
 def listening(its: Iterable[Inet]) -> list[int]:
     """The ports at which these take connections."""
-    return sorted({s.local[1] for s in its if s.protocol == "tcp" and s.state == LISTEN})
+    return sorted({s.local[1] for s in its if s.state == LISTEN})
 
 
 def _copy(pid: int, fd: int) -> Inet | None:
@@ -118,6 +117,15 @@ def _copy(pid: int, fd: int) -> Inet | None:
         return Inet(sock, name, pid, fd)
     sock.close()
     return None
+
+
+def end_repairs(pids: Iterable[int]) -> None:
+    """Who read their connections has died: what they write into one that was left in repair would never be sent."""
+    its = of_tree(pids).values()
+    for s in its:
+        if s.protocol == "tcp" and s.sock.getsockopt(socket.IPPROTO_TCP, REPAIR):
+            s.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
+    close(its)
 
 
 def close(sockets: Iterable[Inet]) -> None:
@@ -141,12 +149,10 @@ def descriptors(pid: int) -> list[int]:
 def not_now(its: Iterable[Inet]) -> str:
     """What of these CRIU cannot take, as the end of "it has …"; "" for nothing.  Their program stands still."""
     for s in its:
-        if s.protocol == "tcp":
-            state = s.state
-            if state == LISTEN and s.unaccepted():
-                return f"a connection to port {s.local[1]} that it has not accepted yet"
-            if state == SYN_SENT:
-                return "been connecting to a machine that does not answer"
+        if s.state == LISTEN and s.unaccepted():
+            return f"a connection to port {s.local[1]} that it has not accepted yet"
+        if s.state == SYN_SENT:
+            return "been connecting to a machine that does not answer"
     return ""
 
 
