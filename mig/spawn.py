@@ -15,7 +15,6 @@ import gc
 import importlib
 import logging
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from collections.abc import Iterable
 from typing import NoReturn, Protocol
 
 from mig.kernel import libc
+from mig.kernel.ready import readable
 
 prepared = False
 """Whether this process was forked from one that has imported everything: then it may fork its helpers."""
@@ -78,7 +78,7 @@ class Forked:
         if timeout is not None and self.returncode is None:
             fd = os.pidfd_open(self.pid)  # ours, not reaped: it exists
             try:
-                if not select.select([fd], [], [], timeout)[0]:
+                if not readable(fd, seconds=timeout):
                     raise subprocess.TimeoutExpired(str(self.pid), timeout)
             finally:
                 os.close(fd)

@@ -410,7 +410,12 @@ class Agent:
                 m = await k.receive()
                 if self.links.get(k.epoch) is not k:
                     break  # it was given up while this was on its way
-                await self._keeper_says(k, m)
+                try:
+                    await self._keeper_says(k, m)
+                except (EOFError, OSError):
+                    raise
+                except Exception:  # who stopped listening would hear of no move and no end of the guest any more
+                    log.exception("what the keeper says (%s) could not be done", m.get("op"))
         except (EOFError, OSError):
             pass
         k.close()

@@ -7,6 +7,7 @@ import itertools
 import logging
 import os
 import socket
+from collections import deque
 from collections.abc import Callable
 
 from mig import patience
@@ -27,6 +28,10 @@ class DeputyLink:
         self.gone = asyncio.Event()
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
+        self._unsent: deque[bytes] = deque()
+        """The link holds some hundred packets, and a server has thousands of descriptors to close."""
+        self._all_sent = asyncio.Event()
+        self._all_sent.set()
         self._sock: socket.socket = deputy.sock
         self._sock.setblocking(False)
         self._loop = asyncio.get_running_loop()
@@ -72,10 +77,25 @@ class DeputyLink:
             self.on_death()
 
     def _send(self, packet: bytes) -> None:
+        self._unsent.append(packet)
+        if self._all_sent.is_set():
+            self._flush()
+
+    def _flush(self) -> None:
         try:
-            self._sock.send(packet)
+            while self._unsent:
+                self._sock.send(self._unsent[0])
+                self._unsent.popleft()
+        except BlockingIOError:
+            self._all_sent.clear()
+            self._loop.add_writer(self._sock, self._flush)
+            return
         except OSError as e:
             log.info("the deputy %d does not listen: %s", self.deputy.pid, e)
+            self._unsent.clear()
+        if not self._all_sent.is_set():
+            self._loop.remove_writer(self._sock)
+            self._all_sent.set()
 
     def end(self, status: int) -> None:
         """Let the deputy end as the guest ended; ``status`` as from wait()."""
@@ -97,10 +117,12 @@ class DeputyLink:
         answer: asyncio.Future[socket.socket] = self._loop.create_future()
         self._reached[number] = answer
         try:
+            while not self._all_sent.is_set():
+                await asyncio.wait_for(self._all_sent.wait(), patience.DEPUTY_REACHES())
             if isinstance(to, bytes):
                 self._sock.send(link.abstract_packet(kind, number, to))
             else:
-                self._send(link.connect_packet(kind, number))
+                self._sock.send(link.connect_packet(kind, number))
                 socket.send_fds(self._sock, [b"U"], [to])
             return await asyncio.wait_for(answer, patience.DEPUTY_REACHES())
         finally:
@@ -115,5 +137,7 @@ class DeputyLink:
         for f in (self._sock.fileno(), self._pidfd):
             if f >= 0:
                 self._loop.remove_reader(f)
+                self._loop.remove_writer(f)
+        self._all_sent.set()
         self._sock.close()
         os.close(self._pidfd)

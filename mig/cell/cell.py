@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import socket
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
@@ -31,6 +30,7 @@ from mig.cell.spec import CellError, CellSpec
 from mig.criu import layout, rehearsal, ttys
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.ready import readable
 from mig.messages import cell as c
 from mig.messages.cell import Continued, Exited, Stopped
 from mig.messages.message import M, Message, read
@@ -242,7 +242,7 @@ class Cell:
         if self._middle:
             self.cgroup.kill()
             pidfd = os.pidfd_open(self._middle)
-            if not select.select([pidfd], [], [], patience.CELL_REAPED())[0]:  # pid 1 was not in the cgroup yet: it dies with its parent
+            if not readable(pidfd, seconds=patience.CELL_REAPED()):  # pid 1 was not in the cgroup yet: it dies with its parent
                 os.kill(self._middle, signal.SIGKILL)
             os.close(pidfd)
             os.waitpid(self._middle, 0)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
-import select
 import signal
 import socket
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from mig.cell.spec import CellError, CellSpec
 from mig.criu import options, rehearsal, ttys, unix_ends
 from mig.criu.session import Worker
 from mig.errors import MigError
+from mig.kernel.ready import readable
 from mig.messages.cell import (
     Barrier,
     Connect,
@@ -151,7 +151,7 @@ class Desk:
 def wait(control: socket.socket, desk: Desk | None, *due: type[M], fds: list[int] | None = None) -> M:
     """The keeper's next word on ``control``, obeying orders for the terminal meanwhile.  ``fds``: as for :func:`hear`."""
     while desk is not None:
-        ready, _, _ = select.select([control, desk.sock], [], [])
+        ready = readable(control, desk.sock)
         if control in ready:
             break
         desk.serve_one()
@@ -170,7 +170,7 @@ def attend(guest: int, control: socket.socket, desk: Desk | None, *, leader: int
     while True:
         _reap(guest, control, leader)
         sources: list[int | socket.socket] = [bell, *([desk.sock] if desk is not None else [])]
-        ready, _, _ = select.select(sources, [], [])
+        ready = readable(*sources)
         if bell in ready:
             os.read(bell, 4096)
         if desk is not None and desk.sock in ready:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import socket
 import termios
 from collections.abc import Callable, Iterable
@@ -33,6 +32,7 @@ from mig.cell.worker import Launch
 from mig.criu.session import Worker
 from mig.kernel import libc
 from mig.kernel.cgroup import Cgroup
+from mig.kernel.ready import readable
 from mig.messages import cell as messages
 
 INIT = 1
@@ -73,7 +73,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             os._exit(0)
         libc.pdeathsig()
         os.close(never)
-        if select.select([alive], [], [], 0)[0]:
+        if readable(alive, seconds=0):
             os._exit(1)  # the middle, whose parent's pid says nothing in here, is gone already
         os.close(alive)
         own.add(0)  # ourselves; not the middle, which survives a kill of the cell by the moment that it takes to reap us

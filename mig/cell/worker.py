@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from mig.cell.ptys import LEADERS
 from mig.criu import layout
 from mig.criu.session import Worker
 from mig.kernel import libc
+from mig.kernel.ready import readable
 
 CLONE_PARENT = 0x8000
 _NR_CLONE = 56  # x86-64
@@ -103,7 +103,7 @@ class _Process:
         if self.returncode is None and timeout is not None:
             pidfd = os.pidfd_open(self.pid)
             try:
-                if not select.select([pidfd], [], [], timeout)[0]:
+                if not readable(pidfd, seconds=timeout):
                     raise subprocess.TimeoutExpired("criu", timeout)
             finally:
                 os.close(pidfd)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import select
 import signal
 import socket
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs import pump
 from mig.kernel import libc
+from mig.kernel.ready import readable
 from mig.trust import links
 
 FUSE_DEV_IOC_CLONE = 0x8004E500
@@ -138,14 +138,14 @@ class FuseMount:
                 self._devices.append(libc.pidfd_getfd(self.pids[0], number))
         except OSError as e:
             raise MountError(f"the connection to home's files has ended: {e.strerror}") from e
-        if select.select([self.down], [], [], 0)[0]:
+        if readable(self.down, seconds=0):
             raise MountError("the connection to home's files has ended")
 
     def wait_down(self) -> None:
         """Returns when the mount can no longer be served, or was aborted."""
         down = os.dup(self.down)  # that number may soon be another's
         try:
-            select.select([down], [], [])
+            readable(down)
         finally:
             os.close(down)
 

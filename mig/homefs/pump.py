@@ -16,6 +16,7 @@ from collections.abc import Iterable
 
 from mig.homefs import protocol as p
 from mig.kernel import libc
+from mig.kernel.ready import readable
 
 _GONE = (errno.ENODEV, errno.ECONNABORTED)
 """read(2) of /dev/fuse: unmounted; connection aborted."""
@@ -193,7 +194,7 @@ class _Parent:
 
     def is_over(self, seconds: float) -> bool:
         """Waits so long for its end."""
-        return bool(select.select([self.end], [], [], seconds)[0]) or self._is_dead()
+        return bool(readable(self.end, seconds=seconds)) or self._is_dead()
 
     def _is_dead(self) -> bool:
         try:
@@ -212,10 +213,10 @@ def _carry_notifications(fuse: int, sock: socket.socket, down: int, parent: _Par
     poll.register(parent.end, select.POLLIN)
     while not poll.poll(_LOOK_S * 1000) and not parent.is_over(0):
         pass
-    if select.select([held], [], [], 0)[0]:
+    if readable(held, seconds=0):
         while not parent.is_over(_LOOK_S):
             pass
-        select.select([parent.end], [], [], _GRACE_S)
+        readable(parent.end, seconds=_GRACE_S)
     abort(where)
 
 

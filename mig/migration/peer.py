@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import mmap
 import os
-import select
 import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol, TypeVar
@@ -15,6 +14,7 @@ from mig import patience, wire
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
+from mig.kernel.ready import readable
 from mig.messages import nodes
 from mig.messages.message import Message
 from mig.messages.moving import Abort, Aborted, Failed, Fill, Filled, Go, Images, Known, LookedUp, LookUp, Prepared, Ready, Refused, Running
@@ -178,7 +178,7 @@ class Destination:
     def verify(self) -> None:
         """Raises :class:`PeerError` when the destination has already closed the connection."""
         assert self.sock is not None
-        if select.select([self.sock], [], [], 0)[0]:
+        if readable(self.sock, seconds=0):
             # nothing is due before GO: readable means closed, or a last word
             raise PeerError(f"{self.node.name} is gone")
 

@@ -19,7 +19,6 @@ import asyncio
 import contextlib
 import errno
 import os
-import select
 import socket
 import struct
 import subprocess
@@ -27,6 +26,7 @@ import threading
 import time
 
 from mig import paths, patience, wire
+from mig.kernel.ready import readable
 from mig.records import dataclass
 from mig.trust import store
 from mig.trust.addresses import Addresses
@@ -222,7 +222,7 @@ def pause(number: int, on: bool) -> None:
             if _relay is None or not _relay.alive():
                 return
             socket.send_fds(_relay.control, [_ORDER.pack(number, _PAUSE if on else _RESUME)], [bell])
-        if select.select([bell], [], [], patience.PROOF())[0]:
+        if readable(bell, seconds=patience.PROOF()):
             return
         raise TimeoutError("the relay does not answer")
     finally:

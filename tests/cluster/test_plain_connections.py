@@ -89,3 +89,19 @@ def test_they_are_as_they_were(lab: Any, both: tuple[Servant, Servant], address:
         lab.wait_for(lambda: not any(server.ask("[fcntl.ioctl(s, 0x5411, bytes(4)) != bytes(4) for s in its]")), "all is acknowledged")
     assert server.end() == 0
     assert clients.ask("{s.recv(9) for s in its}") == {b""}
+
+
+def test_more_than_select_can_count(lab: Any, both: tuple[Servant, Servant]) -> None:
+    """Agent and keeper have a descriptor for each, and the deputy is told to close each."""
+    server, clients = both
+    count, port = 1100, server.ask("listener.getsockname()[1]")
+    for s in both:
+        s.do("import resource, socket; resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)); its = []")
+    for _ in range(count // 100):
+        clients.do(f"its += [socket.create_connection(('127.0.0.1', {port}), 170) for _ in range(100)]")
+        server.do("its += [listener.accept()[0] for _ in range(100)]")
+    for to in ("n2", "n3", "home"):
+        server.move(to)
+        server.do("for s in its[::50]: s.sendall(b'ok')")
+        assert clients.ask("{s.recv(9) for s in its[::50]}") == {b"ok"}
+    lab.wait_for(lambda: len(list(lab.path("n1", f"/proc/{server.pid}/fd").iterdir())) < 20, "the deputy has closed them")

@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import logging
 import os
-import select
 import socket
 import time
 from collections.abc import Iterable, Iterator, Set
@@ -23,6 +22,7 @@ from mig.guard.files.tree_then import Log, tree_then
 from mig.homefs import using
 from mig.homefs.undo.past import Past
 from mig.homefs.undo.records import Found
+from mig.kernel import ready
 from mig.messages import copies
 from mig.messages.message import M, read
 
@@ -264,7 +264,7 @@ class _Sending:
             its = contents.digest(block)
             if its != there[number * DIGEST : (number + 1) * DIGEST]:
                 self._sent.bytes += contents.send(self._conn, key, number, block, its)
-        if select.select([self._conn], [], [], 0)[0]:
+        if ready.readable(self._conn, seconds=0):
             self._answer(copies.Arrived)  # it says why it takes no more
             raise MigError("the guard says that it has all before it has")
 

@@ -16,13 +16,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import select
 import signal
 import time
 from pathlib import Path
 
 from mig import patience
 from mig.kernel import libc
+from mig.kernel.ready import readable
 
 _NR_CLONE = 56  # x86-64
 _CLONE_FILES = 0x400
@@ -58,7 +58,7 @@ def guard(keeper: int, cell: Path) -> None:
     except ProcessLookupError:
         end(cell)
         return
-    select.select([watched], [], [])
+    readable(watched)
     end(cell)
 
 
