@@ -34,7 +34,7 @@ TRACKED_QUICK = (16, 1)
 FILES = (64, 7)
 """MiB of a file, rounds."""
 FILES_QUICK = (4, 1)
-CONNECTIONS = (512, 7)
+CONNECTIONS = (256, 15)
 """MiB of a stream, rounds."""
 CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 3}
