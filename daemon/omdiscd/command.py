@@ -83,6 +83,7 @@ def _escaped(e: UnicodeError) -> tuple[str, int]:
 def _run(args: argparse.Namespace) -> int:
     import asyncio
     import logging
+    import resource
 
     from mig import logs
     from mig.config import load
@@ -94,6 +95,8 @@ def _run(args: argparse.Namespace) -> int:
     config = load(args.config)
     if os.geteuid() != 0:
         raise MigError("omdiscd must run as root: it freezes, dumps and restores processes of all users")
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # helpers have a descriptor for each connection of a guest
     nursery.conceive()
     daemon = Daemon(config, args.interfaces, args.config)
     asyncio.run(daemon.run())

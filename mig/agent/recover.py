@@ -8,6 +8,7 @@ without a home agent has no terminal, files or exit status), so the frozen origi
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -82,7 +83,8 @@ async def recover(mid: str) -> str:
 def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
     """As the agent would have rolled back: locks, then the thaw with interrupted calls mended, then the old cgroups."""
     home_locks.take_again(home_locks.found_again(records.get(UNLOCKED, {}).get("flocks", [])))
-    sockets.end_repairs(group.procs())
+    with contextlib.suppress(OSError):  # it must be thawed all the same
+        sockets.end_repairs(group.procs())
     calls = [mend.Call(p, t, nr, tuple(args)) for p, t, nr, args in records.get(FROZEN, {}).get("calls", [])]
     mend.mend_running(calls, group.thaw)
     leave(group, {int(p): Path(g) for p, g in records.get(CAPTURED, {}).get("groups", [])}, pid)

@@ -367,11 +367,13 @@ class Keeper(KeeperBase):
         return (await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)).busy
 
     def _end_copy(self) -> None:
-        if self.mode == "home" and self._guest is not None:  # its connections go on elsewhere
-            for s in sockets.of_tree(self._guest.pids()).values():
-                s.silence()
-        if self._house is not None:
-            self._house.end()
+        try:
+            if self.mode == "home" and self._guest is not None:  # its connections go on elsewhere
+                for s in sockets.of_tree(self._guest.pids()).values():
+                    s.silence()
+        finally:
+            if self._house is not None:
+                self._house.end()
 
     # -- the guest's life ------------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable, Iterator
 
 from mig.kernel import libc, netlink, procfs
 from mig.network.rules import Connection
+from mig.unforeseen import shortage
 
 ESTABLISHED, SYN_SENT, SYN_RECV, CLOSE, LISTEN = 1, 2, 3, 7, 10
 REPAIR, REPAIR_OFF = 19, -1
@@ -81,7 +82,10 @@ def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
 
 
 def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
-    """The same of these descriptors.  Those that are ``known`` are not copied again, or closed when they are gone."""
+    """The same of these descriptors.  Those that are ``known`` are not copied again, or closed when they are gone.
+
+    Raises ``OSError`` where we lack descriptors: a connection that we did not know would go on while it is dumped.
+    """
     found: dict[int, Inet] = {}
     others = set[int]()
     for pid, its in targets.items():
@@ -92,11 +96,15 @@ def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
                 one.seen(pid, fd)
                 found[ino] = one
                 continue
-            with contextlib.suppress(OSError):  # closed meanwhile
+            try:
                 if one := _copy(pid, fd):
                     found[os.fstat(one.sock.fileno()).st_ino] = one  # the number may be another socket's by now
                 else:
                     others.add(ino)
+            except OSError as e:
+                if shortage(e):  # else it was closed meanwhile
+                    close(s for ino, s in found.items() if ino not in known)
+                    raise
     close(s for ino, s in known.items() if ino not in found)
     return found
 

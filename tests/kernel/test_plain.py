@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import resource
 import select
 import socket
 import struct
@@ -92,3 +93,14 @@ def test_one_that_was_left_in_repair_speaks_again(pairs: list[Pair]) -> None:
     sockets.end_repairs([os.getpid()])
     s.sendall(b"y")
     assert other.recv(9) == b"y"
+
+
+def test_none_is_overlooked_for_lack_of_descriptors(pairs: list[Pair]) -> None:
+    targets, limits = procfs.targets([os.getpid()]), resource.getrlimit(resource.RLIMIT_NOFILE)
+    free = sorted(set(range(max(targets[os.getpid()]) + len(pairs))) - targets[os.getpid()].keys())
+    resource.setrlimit(resource.RLIMIT_NOFILE, (free[3], limits[1]))
+    try:
+        with pytest.raises(OSError, match="Too many open files"):
+            sockets.among(targets, {})
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
