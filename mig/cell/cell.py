@@ -58,6 +58,8 @@ class Cell:
         self.freezer = f"{TOOLBOX}/cg" if spec.mode == "remote" else str(guest.path)
         self.init_pid = 0
         self.guest_pid = 0
+        self.connections = 0
+        """How many :meth:`connect` has made."""
         self.tty_masters: dict[int, int] = {}
         self._control = control
         self._desk = desk
@@ -161,6 +163,7 @@ class Cell:
         self._listen()
         say(self._control, c.Connect(each=each))
         await self._reply(c.Connected)
+        self.connections += len(each)
 
     async def restore(
         self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False

@@ -106,10 +106,10 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
         def notify(name: str, _pid: int) -> bool:
             if name == "pre-resume":  # CRIU and the guest stand still until we answer
                 terminals.finish()
-                connections.finish()
                 for fd in files:
                     os.close(fd)
                 say(control, Barrier())
+                connections.finish()
                 wait(control, desk, Go)
             return True
 

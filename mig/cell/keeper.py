@@ -200,6 +200,8 @@ class Keeper(KeeperBase):
         self._rehearse(img)
         helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
         head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
+        if head.connections != cell.connections:
+            raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
         t0 = time.monotonic()
         priority.group_high(in_cell)
         await receive_images(self.conn, head.files, img)

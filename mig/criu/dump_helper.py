@@ -20,7 +20,7 @@ from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel import libc, pagemap, procfs, uring
-from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forgotten, Look, Looked, Started
+from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forgotten, Look, Looked, Plain, Started
 from mig.messages.message import Message, read
 
 _NAMESPACES = ("ipc", "uts", "pid", "time_for_children", "net", "mnt")
@@ -130,7 +130,7 @@ def _look(m: Look, img_fd: int, hider: _Hider, beside: ThreadPoolExecutor) -> Lo
     return Looked(bytes=hider.look(m.pids, tree), mapped=hider.mapped())
 
 
-def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links, beside: ThreadPoolExecutor) -> Dumped:
+def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hider, links: Links, beside: ThreadPoolExecutor) -> Dumped:
     if m.memory.mode not in ("full", "hidden"):
         raise CriuError(f"this node cannot leave memory out of a dump (asked for {m.memory.mode!r})")
     began = time.perf_counter()
@@ -141,11 +141,12 @@ def _dump(worker: Worker, img_fd: int, m: Dump, hider: _Hider, links: Links, bes
     ready = time.perf_counter()
     terminals = Terminals(m.pid, targets := procfs.targets(tree))
     try:
-        terminals.take_unread()
         list_leftovers(targets, img_fd)
+        plain = Plain.from_map(wire.recv(sock)).each if m.plain else []
+        terminals.take_unread()
         if m.connected:
             os.close(os.open(CONNECTED, os.O_CREAT | os.O_WRONLY, 0o600, dir_fd=img_fd))
-        for name, left_out in ((SHARED, m.shared), (PLAIN, m.plain)):
+        for name, left_out in ((SHARED, m.shared), (PLAIN, plain)):
             if left_out:
                 hide.write_left_out(left_out, name, img_fd)
         starts = beside.submit(_starts, tree)  # while we wait for CRIU
@@ -198,7 +199,7 @@ def _serve(task: Begin, sock: socket.socket) -> None:
     try:
         while look := read(m := wire.recv(sock), Look):
             _say(sock, _look(look, img_fd, hider, beside))
-        _say(sock, _dump(worker, img_fd, Dump.from_map(m), hider, links, beside))
+        _say(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, beside))
         wire.recv(sock)  # the caller lets us go, or gives the move up
         links.remove()
         _say(sock, Forgotten())

@@ -11,12 +11,12 @@ import json
 import logging
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from typing import Self
 
 from mig import patience, spawn, wire
 from mig.criu.log import CriuError
-from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Started
+from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Plain, Started
 from mig.messages.message import M, read
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class Dumper:
 
     async def dump(
         self, pid: int, freeze_cgroup: str, *, memory: Memory | None = None, external: Collection[str] = (), connected: bool = False,
-        shared: Collection[tuple[int, int]] = (), plain: Collection[tuple[int, int]] = (),
+        shared: Collection[tuple[int, int]] = (), plain: Awaitable[Collection[tuple[int, int]]] | None = None,
     ) -> Dumped:  # fmt: skip
         """Dump the tree under ``pid``, which is frozen in the cgroup-v2 directory ``freeze_cgroup`` and stays so.
 
@@ -82,9 +82,11 @@ class Dumper:
         """
         order = Dump(
             pid=pid, freeze_cgroup=freeze_cgroup, memory=memory or Memory(), external=list(external), connected=connected,
-            shared=list(shared), plain=sorted(plain),
+            shared=list(shared), plain=plain is not None,
         )  # fmt: skip
         await wire.asend(self._sock, **order.to_map())
+        if plain is not None:
+            await wire.asend(self._sock, **Plain(each=sorted(await plain)).to_map())
         return await self._answer(Dumped)
 
     async def forget(self) -> None:

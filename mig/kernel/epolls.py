@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 from collections import Counter
 from collections.abc import Collection
 
@@ -12,6 +13,7 @@ from mig.kernel import libc, procfs
 
 KCMP_EPOLL_TFD = 7
 EVENTPOLL = "anon_inode:[eventpoll]"
+_TARGET = re.compile(rb"^tfd: *(\d+)", re.M)
 
 
 class _Slot(ctypes.Structure):
@@ -25,11 +27,11 @@ def is_leftover(pid: int, fd: int, tree: Collection[int]) -> bool:
     ``tree`` has ``pid`` in it.
     """
     try:
-        targets = [int(line.split()[0]) for line in procfs.descriptor(pid, fd).extra.get("tfd", [])]
-    except ProcessLookupError:
+        targets = _TARGET.findall(procfs.read(f"/proc/{pid}/fdinfo/{fd}"))
+    except (FileNotFoundError, ProcessLookupError):
         return False  # closed meanwhile
     seen = Counter[int]()
-    for target in targets:
+    for target in map(int, targets):
         if _is_open(pid, _Slot(fd, target, seen[target]), tree):
             return False
         seen[target] += 1

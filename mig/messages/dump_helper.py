@@ -108,8 +108,16 @@ class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
     """Whether it has sockets of TCP or UDP."""
     shared: list[tuple[int, int]] = field(default_factory=list)
     """Device and inode of each area of shared memory that the images are to lack."""
-    plain: list[tuple[int, int]] = field(default_factory=list)
-    """The same of each connection, in ascending order."""
+    plain: bool = False
+    """Whether ``plain`` follows."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plain(Message, op="plain", by="the source"):
+    """The connections that the images are to lack.  They are chosen while the helper gets ready."""
+
+    each: list[tuple[int, int]]
+    """Device and inode, in ascending order."""
 
 
 @dataclass(frozen=True, kw_only=True)

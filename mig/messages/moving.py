@@ -246,6 +246,8 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """What CRIU does not carry (``mig.criu.settings``)."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
     """What CRIU forgets of sockets of TCP and UDP (``mig.network.carried``)."""
+    connections: int = 0
+    """How many they lack, because ``connections`` has brought them."""
     uses: dict[int, str] = field(default_factory=dict)
     """What each process may use of a CPU."""
     lacking: list[Any] | None = field(default=None, metadata={"key": "memory"})

@@ -231,16 +231,16 @@ class SourceBase:
         if self.at_home:
             self._files = SameFiles([*ahead.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
-        self._plain = plain.choose(self.inet, self.targets) if self.dest.connects and self._shim else {}
-        device = plain.device(self.inet) if self._plain else 0
+        chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         dumping = self.dumper.dump(
             pid, freezer, memory=self.carrier.dump_options(), external=unix_ends.external(e.key for e in self.facts.externals),
-            connected=bool(self.inet), shared=shared, plain=[(device, ino) for ino in self._plain],
+            connected=bool(self.inet), shared=shared, plain=chosen if self.inet else None,
         )  # fmt: skip
-        beside = asyncio.ensure_future(all_of(dumping, self.meanwhile(), self._forgotten()))
+        dumped = asyncio.ensure_future(dumping)
+        asyncio.get_running_loop().call_soon(self._choose_plain, chosen)  # when the helper has its order, and before all that follows
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, _, found = await beside
+            result, _, found = await all_of(dumped, self.meanwhile(), self._forgotten())
             await rest
         finally:
             if not rest.done():
@@ -251,6 +251,17 @@ class SourceBase:
         self._links, self._dumped = result.links, result
         await all_of(self.carrier.dumped(result), self._carry_files())
         return result
+
+    def _choose_plain(self, chosen: asyncio.Future[list[tuple[int, int]]]) -> None:
+        places = []
+        try:
+            if self.dest.connects and self._shim and (found := plain.choose(self.inet, self.targets)):
+                device = plain.device(self.inet)
+                self._plain, places = found, [(device, ino) for ino in found]
+        except OSError as e:
+            log.warning("all connections are left to CRIU: %s", e)
+        finally:
+            chosen.set_result(places)
 
     async def _carry_files(self) -> None:
         self.names = images.carry_files(self.img, self._builds)
@@ -386,6 +397,7 @@ class SourceBase:
             rest=rest,
             settings=[s.to_map() for s in self.forgotten],
             uses=self.used,
+            connections=len(self._plain),
             sockets=[vars(r) for _, r in self.rests],
             lacking=self.carrier.lacking(),
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
