@@ -170,7 +170,7 @@ class HostSource(SourceBase):
             case Step.FREEZE:
                 self.keeper.held = True
                 await self.freeze()
-                self.started = self.house.withdraw_start_times()
+                self.started = self.house.withdraw_start_times(self.targets)
                 if (why := self.unfit()) and not self.store:
                     raise MoveFailed(why, hint="try again")
                 if self.inet and not self.facts.connected:

@@ -14,7 +14,7 @@ from mig.cell.proxies import Proxies
 from mig.cell.spec import CellSpec
 from mig.cell.start_times import StartTimes, proc_of
 from mig.homefs import ahead, mount
-from mig.kernel import cgroup, libc, netlink
+from mig.kernel import cgroup, libc, netlink, procfs
 from mig.model import ProcessFacts
 
 LOOK_UP = 4
@@ -107,16 +107,19 @@ class House:
         for i in range(min(LOOK_UP, len(names))):
             threading.Thread(target=ahead.look_up, args=(self.root, names[i::LOOK_UP]), name="names", daemon=True).start()
 
-    def withdraw_start_times(self) -> dict[int, int]:
-        """See :meth:`StartTimes.withdraw`."""
+    def withdraw_start_times(self, targets: procfs.Targets) -> dict[int, int]:
+        """What the guest, which stands still with these descriptors, was told; see :meth:`StartTimes.withdraw`."""
         if self.start_times is None:
             return {}
-        times, self.start_times = self.start_times.withdraw(), None
+        times = self.start_times.told()
+        if not self.start_times.is_open(targets):
+            self.start_times.withdraw()
+            self.start_times = None
         return times
 
     def tell_start_times(self, times: dict[int, int]) -> None:
         """The same processes go on here."""
-        if times:
+        if times and self.start_times is None:
             self.start_times = StartTimes(self.cell.init_pid, self._proc)
             self.start_times.tell(times)
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 
 from mig import patience
 from mig.homefs import protocol as p
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,7 @@ class StartTimes:
         self._times: dict[int, tuple[int, int]] = {}  # by process, as the guest numbers it: its own file, and the time to tell
         self._orders: queue.SimpleQueue[Mapping[int, int]] = queue.SimpleQueue()
         self._done = threading.Event()
+        self._ours = 0  # the device of our files
         self._device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
         namespace = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
         self._thread = threading.Thread(target=self._work, args=(namespace, os.dup(proc), expected), name="start times", daemon=True)
@@ -55,16 +56,29 @@ class StartTimes:
         self._orders.put(times)
         self._done.wait(patience.FACTS())
 
-    def withdraw(self) -> dict[int, int]:
-        """The processes stand still: each has its own file again, which CRIU reads faster.  Returns what was told of those that live."""
+    def told(self) -> dict[int, int]:
+        """What is told of those that live."""
         living = {}
         for pid, (fd, time) in self._times.items():
             with contextlib.suppress(ProcessLookupError):
                 os.pread(fd, 1, 0)
                 living[pid] = time
+        return living
+
+    def is_open(self, targets: procfs.Targets) -> bool:
+        """Whether one of our files is among these descriptors.  CRIU finds it by its name only as long as it covers the other."""
+        names = {f"/proc/{pid}/stat" for pid in self._times}
+        for pid, its in targets.items():
+            for fd in [fd for fd, to in its.items() if to in names]:
+                with contextlib.suppress(OSError):  # it has ended
+                    if os.stat(f"/proc/{pid}/fd/{fd}").st_dev == self._ours:
+                        return True
+        return False
+
+    def withdraw(self) -> None:
+        """The processes stand still: each has its own file again, which CRIU reads faster."""
         self._orders.put({})
         self._thread.join(patience.FACTS())  # it has ended long ago where nothing could be mounted
-        return living
 
     def close(self) -> None:
         """No process will come, or all have ended."""
@@ -81,6 +95,7 @@ class StartTimes:
             libc.mount("stat", _PLACE, "fuse.stat", libc.MS_NOSUID | libc.MS_NODEV, options)
             threading.Thread(target=self._serve, name="stat", daemon=True).start()
             try:
+                self._ours = os.lstat(_PLACE).st_dev
                 for pid in expected:
                     os.lstat(f"{_PLACE}/{pid}")  # the kernel knows our file from now on: nobody will wait for its answer in the pause
                 self._cover(self._orders.get())
@@ -142,6 +157,8 @@ class StartTimes:
             case p.READ:
                 _, offset, size, *_ = p.READ_IN.unpack_from(body)
                 return self._text(node)[offset : offset + size]
+            case p.STATFS:
+                return bytes(p.STATFS_OUT.size)
             case p.RELEASE | p.DESTROY:
                 return b""
         raise OSError(errno.ENOSYS, "only to be read")

@@ -6,6 +6,7 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.helpers import migrate, servant
+from tests.waiting import first
 
 from .conftest import Faults
 
@@ -28,3 +29,14 @@ def test_after_a_move_that_failed(lab: LabUnderTest, faults: Faults) -> None:
         migrate(lab, s.pid, "n2")
         assert s.ask(STARTED) == started
         s.do("child.kill()")
+
+
+@pytest.mark.parametrize("route", first(1, [("n2", "home"), ("home", "n3")]), ids="-".join)
+def test_one_that_has_opened_its_stat_in_a_cell_moves_on(lab: LabUnderTest, route: tuple[str, str]) -> None:
+    """As redis does ten times a second, and monitors for good."""
+    with servant(lab, 1000) as s:
+        for to in dict.fromkeys(("n2", route[0])):
+            s.move(to)
+        s.do("stat = os.open('/proc/self/stat', os.O_RDONLY)")
+        s.move(route[1])
+        assert s.ask("os.pread(stat, 99, 0).split()[0]") == b"%d" % s.pid
