@@ -133,7 +133,12 @@ def _shows_its_memory(pid: int, fd: int) -> bool:
     auxv = procfs.read(f"/proc/{pid}/auxv")
     at = next((value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]) if kind == _AT_RANDOM), 0)
     with open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as there, open(f"/proc/{pid}/{kernel_files.MEMORY}", "rb", buffering=0) as now:
-        return os.pread(there.fileno(), 16, at) == os.pread(now.fileno(), 16, at) != b""
+        try:
+            return os.pread(there.fileno(), 16, at) == os.pread(now.fileno(), 16, at) != b""
+        except OSError as e:
+            if e.errno != errno.EIO:  # nothing is mapped there: it is another process's
+                raise
+            return False
 
 
 def _filesystem(path: str) -> int:

@@ -338,12 +338,12 @@ def test_locks_after_the_copy_was_given_up(lab: LabUnderTest, faults: Faults, le
 
 def test_home_writes_to_a_file_while_the_guest_stands_still(lab: LabUnderTest, faults: Faults) -> None:
     with servant(lab, 1000) as s, ThreadPoolExecutor(1) as background:
-        s.do("both = open('/tmp/both', 'w+')")
+        s.do("both = open('/tmp/written-by-both', 'w+')")
         for to, node in (("n2", "n2"), ("n3", "n3"), ("home", HOME)):
             faults.set(node, "before_restore", "hang")
             move = background.submit(s.move, to)
             faults.wait(node, "before_restore")
-            lab.run(HOME, f"echo {to} >> /tmp/both", uid=1000, check=True)
+            lab.run(HOME, f"echo {to} >> /tmp/written-by-both", uid=1000, check=True)
             faults.clear(node, "before_restore")
             move.result()
         assert s.ask("both.read()") == "n2\nn3\nhome\n"

@@ -432,6 +432,11 @@ def test_init_and_kernel_threads() -> None:
         assert ["kernel thread" in r for r in gather(2).reasons] == [True]
 
 
+def test_the_memory_of_another_process() -> None:
+    (reason,) = reasons_of("import os; m = open(f'/proc/{os.getppid()}/mem', 'rb')")
+    assert "/mem" in reason
+
+
 def test_a_number_that_is_a_socket_now_and_a_file_then() -> None:
     """A process of the pool may open and close what it likes while it is looked at."""
     code = """
