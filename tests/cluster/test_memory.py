@@ -41,10 +41,10 @@ def faults(lab: Any) -> Faults:
 class Block:
     """A guest with a block of random memory that it verifies all the time."""
 
-    def __init__(self, lab: Any, name: str, size: int = SIZE) -> None:
+    def __init__(self, lab: Any, name: str, size: int = SIZE, *more: str) -> None:
         self.lab, self.file = lab, f"/var/tmp/{name}"
         lab.run("n1", f"rm -f {self.file}")
-        self.pid = lab.spawn("n1", ["python3", "-S", str(GUESTS / "block.py"), str(size), self.file])
+        self.pid = lab.spawn("n1", ["python3", "-S", str(GUESTS / "block.py"), str(size), self.file, *more])
         wait_text(lab, self.file)
 
     def verified(self) -> None:
@@ -189,9 +189,9 @@ def test_a_guest_of_a_node_that_is_emptied_needs_it_no_more(own_lab: Any) -> Non
 
 @pytest.mark.parametrize(("node", "action"), some([("n1", "die"), ("n2", "die"), ("n2", "fail")], ("n2", "die")))
 @pytest.mark.thorough
-def test_who_dies_while_the_rest_is_fetched_in_the_pause(lab: Any, block: Block, faults: Faults, node: str, action: str) -> None:
-    """The page source at home, or the pager: another takes over, and the move goes on; the rest is large, as nothing was sent before."""
-    lab.run("n1", ["mosctl", "events"], check=True)
+def test_who_dies_while_the_rest_is_fetched_in_the_pause(lab: Any, faults: Faults, node: str, action: str) -> None:
+    """The page source at home, or the pager: another takes over, and the move goes on; the rest is large, as it writes all the time."""
+    block = Block(lab, f"writes-{node}-{action}", SIZE, "writes")
     faults.set(node, "mid_postcopy", action)
     with ThreadPoolExecutor(1) as pool:
         job = pool.submit(move, lab, block.pid, "n2", "pre-copy-only")

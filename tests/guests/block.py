@@ -1,4 +1,7 @@
-"""block.py MIB FILE: MIB of random memory, verified over and over; FILE gets a line of rounds, and ``BAD`` for anything wrong."""
+"""block.py MIB FILE [writes]: MIB of random memory, verified over and over; FILE gets a line of rounds, and ``BAD`` for anything wrong.
+
+``writes``: it changes each page in each round, and makes no break.
+"""
 
 import os
 import sys
@@ -21,7 +24,10 @@ with open(sys.argv[2], "w") as f:
             if zlib.crc32(memoryview(memory)[i * MIB : (i + 1) * MIB]) != sums[i]:
                 f.write(f"BAD {i}\n")
                 f.flush()  # it may be ended before the round is over
+            if sys.argv[3:]:
+                memory[i * MIB : (i + 1) * MIB : 4096] = os.urandom(MIB // 4096)
+                sums[i] = zlib.crc32(memoryview(memory)[i * MIB : (i + 1) * MIB])
         rounds += 1
         f.write(f"{rounds}\n")
         f.flush()
-        time.sleep(0.2)
+        time.sleep(0 if sys.argv[3:] else 0.2)
