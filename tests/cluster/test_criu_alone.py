@@ -33,7 +33,7 @@ def furnished(lab: Any, tmp_path: Path) -> Iterator[Any]:
     """n1 has a library that is loaded into every program, a plugin for CRIU, and CRIU's configuration for containers."""
     (tmp_path / "loaded.c").write_text(LIBRARY)
     where = lab.path("n1", "/usr/lib/criu")
-    where.mkdir()
+    where.mkdir(exist_ok=True)  # the machine may have a CRIU of its own
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", where / "plugin.so", tmp_path / "loaded.c"], check=True)
     files = {"/etc/criu/default.conf": "tcp-established\nno-such-option\n", "/root/.criu/default.conf": "no-such-option\n", SAID: ""}
     for name, text in files.items():

@@ -94,5 +94,5 @@ def test_it_is_installed_upgraded_and_removed_under_running_guests(machine: Boot
 
     assert "/etc/mig/cluster.key" in files(machine)
     dpkg(machine, "-P", NAME)
-    assert not files(machine)
+    assert files(machine) <= ({"/run/criu.kdat"} if Path("/usr/sbin/criu").exists() else set())  # another CRIU needs it too
     assert "mospam" not in machine.sh("cat /etc/pam.d/*")
