@@ -8,7 +8,7 @@ import re
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -34,11 +34,12 @@ class Job:
     processes of the machine by a name that no other process has.
     """
 
-    def __init__(self, lab: LabUnderTest, verify: Path, *options: str) -> None:
+    def __init__(self, lab: LabUnderTest, verify: Path, *options: str, by: Sequence[str] = ()) -> None:
+        """``by``: the command that starts it."""
         self.lab = lab
         self.name = f"verify-{os.getpid()}-{next(_numbers)}"
         self.file = f"/tmp/{self.name}"
-        self.pid = lab.spawn(HOME, [str(verify), "-b", "-m", "2", "-p", "2000", "-f", self.file, *options])
+        self.pid = lab.spawn(HOME, [*by, str(verify), "-b", "-m", "2", "-p", "2000", "-f", self.file, *options])
         lab.wait_for(lambda: self.lines() > 2, what="it writes")
 
     # -- what it does

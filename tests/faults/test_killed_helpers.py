@@ -186,3 +186,44 @@ def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, mo
             print(n + 1, dict(seen.most_common()), flush=True)
     job.end()
     nothing_left(lab)
+
+
+@pytest.mark.timeout(14400)
+@pytest.mark.parametrize("moves", [pytest.param(4, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.long)])
+def test_a_job_with_checkpoints_outlives_every_helper(lab: LabUnderTest, programs: Guests, moves: int) -> None:
+    """One process for all of the moves, whoever is killed in them; ``SEED`` and ``MOVES`` as above."""
+    seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
+    print(f"\nhelpers are killed with seed {seed}")
+    chance = random.Random(seed)
+    seen: Counter[str] = Counter()
+    job = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2"))
+    took = 1.0
+    for n in range(int(os.environ.get("MOVES", moves))):
+        job.until(lambda: _is_saved(job), "it is saved")  # who is lost three times after one checkpoint is given up
+        at, began = where(lab, job.pid) or HOME, time.time()
+        to = chance.choice([x for x in ("n1", "n2", "n3") if x != at])
+        move = Background(job, "home" if to == HOME else to)
+        time.sleep(chance.uniform(0, took))
+        victim = kill_one(lab, chance)
+        said = move.wait()
+        took = move.took if said.returncode == 0 else took
+        what = f"{n}: {at} to {to}, {victim} was killed, status {said.returncode} {said.stderr}; seed {seed}"
+        job.until(lambda what=what: _runs_again(job, what), f"it goes on ({what})")
+        job.goes_on()
+        job.check_lines()
+        assert "ERROR" not in lab.output(HOME, job.pid), what
+        again = any(e["t"] > began for e in events(lab, job, "recover"))
+        seen[f"{victim.kind if victim else 'nobody'}: {'started again' if again else 'goes on'}"] += 1
+        if n % 10 == 9:
+            print(n + 1, dict(seen.most_common()), flush=True)
+    job.end()
+
+
+def _is_saved(job: Job) -> bool:
+    return job.lab.run(HOME, ["migrate", str(job.pid), "--checkpoint"]).returncode == 0
+
+
+def _runs_again(job: Job, what: str) -> bool:
+    """Whether one copy runs.  A frozen original does some steps while a deputy is made of it, but two never go on for long."""
+    assert any(len(now := job.running()) < 2 for _ in range(10)), f"it runs twice ({what}); {job.describe()}"
+    return len(now) == 1 and any(g["pid"] == job.pid and g["state"] == "running" for g in job.lab.guests(HOME))
