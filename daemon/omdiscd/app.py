@@ -266,6 +266,7 @@ class Daemon:
     def _guests_changed(self) -> None:
         self.me().guests = self.guests.hosted()
         self.evictor.look_soon()
+        self.shelf.look_soon()
         self.owner.share.apply()
 
     def _agent_gone(self, pid: int, state: GuestState | None) -> None:

@@ -21,7 +21,7 @@ from mig.agent.permitting import RENEWED_S, Permitting
 from mig.agent.revival import Revival
 from mig.agent.stand_in import StandIn
 from mig.agent.together import lacking
-from mig.agent.watchers import Reply
+from mig.agent.watchers import Reply, Watchers
 from mig.checkpoints import CUT_OFF, disk
 from mig.checkpoints.disk import ENDED
 from mig.errors import CannotMove, MigError, MoveFailed
@@ -55,6 +55,7 @@ class Agent(checkpoints.Owner, permitting.Owner, Protocol):
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
     stand_in: StandIn
+    watchers: Watchers
 
     def answer_hop(self, answer: home.Moved) -> None: ...
     def finish(self) -> None: ...
@@ -210,6 +211,7 @@ class Survival:
         again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
+        await a.watchers.changed()
         return ""
 
     async def _store(self, stands: float) -> float:

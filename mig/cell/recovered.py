@@ -1,6 +1,7 @@
 """``python -m mig.cell.recovered --state N``: the keeper of a guest whose host is lost, and which is a checkpoint now.
 
-It is a stored guest (:mod:`mig.cell.stored`) that nobody has sent: the home agent starts it, with the images of the checkpoint.
+It is a stored guest (:mod:`mig.cell.stored`) that nobody has sent: the home agent starts it, with the images of the checkpoint.  Memory
+that is not among them follows the guest as after any move, so that it runs again as soon whatever its size.
 """
 
 from __future__ import annotations
@@ -8,32 +9,47 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import logging
 import os
 import shutil
 import signal
 import socket
+from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
-from mig import logs, patience, wire
+from mig import logs, native, patience, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
-from mig.cell.stored import Stored
+from mig.cell.stored import Stored, StoredSource
 from mig.checkpoints.disk import State
 from mig.checkpoints.memory import Memory
-from mig.checkpoints.whole import put_together
+from mig.checkpoints.whole import Pages, put_together
+from mig.criu import images
 from mig.errors import MigError, MoveFailed
-from mig.messages.moving import KeepersRequest
+from mig.memory.source.page_source import PageSource
+from mig.messages import home
+from mig.messages.moving import KeepersRequest, MemorySource, SourcesPart
 from mig.migration import workdir
-from mig.model import NodeInfo
+from mig.migration.machine import Outcome
+from mig.migration.peer import Destination
+from mig.model import MoveResult, NodeInfo
 from mig.trust import links
+
+log = logging.getLogger(__name__)
 
 
 class Recovered(Stored):
-    """``images``: a directory that stays as it is."""
+    """``img``: a directory that stays as it is."""
 
-    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, images: Path, state: State) -> None:
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, img: Path, state: State) -> None:
         super().__init__(conn, request, node)
-        self._from, self._state = images, state
+        self._from, self._state = img, state
+        self.memory = img.parent / "memory"
+        """What the images lack, if it exists."""
+        self.lacking: list[Any] | None = None
+        """The same by process, as long as it can follow the guest."""
+        self._pages: dict[str, Pages] | None = None
 
     async def _take_in(self) -> None:
         self._begin()
@@ -45,12 +61,87 @@ class Recovered(Stored):
         for f in self._from.iterdir():
             # memory is never written to, and may be large; the other images are changed on the way
             (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
-        if (memory := self._from.parent / "memory").exists():
-            self.pages |= put_together(Path(self.img), Memory.load(memory))
+        can_follow = await asyncio.to_thread(_can_follow, self.img)
+        if can_follow and self._state.lacking:
+            self.lacking = self._state.lacking
+        else:
+            self.pages()
         if reasons := await self.agent.refused(self.img):
             raise MigError("its user may not open all that it had open", reasons=reasons, hint="give the permissions back")
         self.rest, self.settings, self.uses = self._state.rest, self._state.settings, self._state.uses
         self.journal.forget()  # no source will ask
+
+    def pages(self) -> dict[str, Pages]:
+        """From now on the images name all memory; the contents of those that are to hold it."""
+        if self._pages is None:
+            self._pages = put_together(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
+            self.lacking = None
+        return self._pages
+
+    def _source(self, dest: Destination, request: dict[str, Any]) -> StoredSource:
+        return RecoveredSource(self, dest, request)
+
+
+class RecoveredSource(StoredSource):
+    """A move of a guest that is a checkpoint: its memory follows it where the destination has a pager, and else goes in the images."""
+
+    def __init__(self, recovered: Recovered, dest: Destination, request: dict[str, Any]) -> None:
+        super().__init__(recovered, dest, request)
+        self._recovered = recovered
+        self._pages: PageSource | None = None
+
+    async def _ask(self) -> None:
+        node = self._recovered.node
+        if self._recovered.lacking is None:
+            await super()._ask()
+            return
+        s = self._pages = PageSource(node.addr, node.id)
+        memory = MemorySource(mode="post-copy", node=node.id, name=node.name, addr=s.addr, port=s.port, token=s.token)
+        await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts, memory_source=asdict(memory)).to_map())
+        if (await self.dest.prepared()).no_pager:
+            self._close()
+
+    async def _ship(self, **head: Any) -> int:
+        r = self._recovered
+        if self._pages is None or r.lacking is None:
+            return await self.dest.ship(r.img, r.pages(), **head)
+        await self._pages.from_disk(str(r.memory), r.lacking)
+        return await self.dest.ship(r.img, lacking=r.lacking, **head)
+
+    def moved(self) -> MoveResult:
+        """As :meth:`StoredSource.moved`."""
+        moved = super().moved()
+        if self._pages is not None:
+            moved["mode"] = "post-copy"
+        return moved
+
+    async def settled(self, outcome: Outcome) -> None:
+        """As :meth:`StoredSource.settled`."""
+        if outcome is not Outcome.ARRIVED:
+            self._close()
+        await super().settled(outcome)
+
+    async def serve(self) -> None:
+        """Until all memory is there.  Where it cannot be, the guest is ended by its keeper, and started once more."""
+        if self._pages is None:
+            return
+        self.stored.row.state = "holding"
+        try:
+            await self.stored.tell_agent(home.Memory(bytes=self.bytes + (await self._pages.all()).bytes))
+        except MigError as e:
+            log.error("%s", e.message)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        if self._pages is not None:
+            self._pages.close()
+            self._pages = None
+
+
+def _can_follow(img: str) -> bool:
+    """Whether memory can come after the guest of these images: see :func:`mig.memory.ladder.choose`."""
+    return not native.problem() and all(lock.flag & images.FL_FLOCK for lock in images.locks(img))
 
 
 def _link(file: Path, name: Path) -> None:

@@ -2,7 +2,7 @@
 
 So everything that a given-up move puts back is put back by the same code.  Memory goes home while the guest runs: what home has not got of
 it (:mod:`mig.checkpoints.arrival`), then in rounds what is written meanwhile.  What is left when the guest stands still is copied within
-this node, for as long as CRIU's dump and that copy take, and follows with the images while the guest runs on.
+this node while CRIU dumps, and follows with the images while the guest runs on.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import dataclasses
 import logging
 import os
+import time
 from collections.abc import Coroutine
 from typing import Any
 
@@ -51,6 +52,8 @@ class Snapshot(HostSource):
         self.journal = Journal(self.mid, "source")
         self.number, self.ahead_of_images = order.number, order.ahead
         self.whole = False
+        self.thawed_at = 0.0
+        """When the guest went on, by the monotonic clock."""
 
     async def do(self, step: Step) -> None:
         """As :meth:`HostSource.do`, for the steps of :data:`PLAN`."""
@@ -80,6 +83,7 @@ class Snapshot(HostSource):
                 pass
             case _:
                 await super().undo(step)
+                self.thawed_at = time.monotonic() if step is Step.FREEZE else self.thawed_at
 
     async def _unless_given_up(self, work: Coroutine[Any, Any, None]) -> None:
         """Home says nothing before it has all, so what comes from there sooner is the end of the connection."""
@@ -146,7 +150,7 @@ async def take(keeper: Host, order: home.Save) -> home.Saved:
     source = Snapshot(keeper, keeper.home, order)
     try:
         result = await Runner(source, list(PLAN)).run()
-        pause = round((result.ended_at - result.frozen_at) * 1e3, 1) if result.frozen_at else 0.0
+        pause = round(((source.thawed_at or result.ended_at) - result.frozen_at) * 1e3, 1) if result.frozen_at else 0.0
         await source.settled(result.outcome)
         if not source.whole:
             raise as_error(result, f"no checkpoint of {facts.comm} ({facts.pid}) was taken", keeper.node.name)

@@ -31,7 +31,7 @@ from mig.messages.moving import Go, HomesPart, Images, KeepersRequest, Prepared,
 from mig.migration import workdir
 from mig.migration.journal import ARRIVED, BEGIN, COMMIT, ROLLED_BACK, RUNNING, Journal
 from mig.migration.machine import Outcome, Step
-from mig.migration.peer import RESTORES, Contents, Destination, receive_images
+from mig.migration.peer import RESTORES, Destination, receive_images
 from mig.migration.runner import Runner, as_error, describe
 from mig.model import MoveResult, NodeInfo
 
@@ -52,8 +52,6 @@ class Stored(KeeperBase):
         """What CRIU does not carry, as it came."""
         self.uses: dict[int, str] = {}
         """What each process may use of a CPU."""
-        self.pages: dict[str, Contents] = {}
-        """Contents of images that are not in the directory."""
         self._moving = False
 
     @property
@@ -118,7 +116,7 @@ class Stored(KeeperBase):
         if self._moving:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
             return
-        source = StoredSource(self, Destination(to), order.request)
+        source = self._source(Destination(to), order.request)
         self._moving, self.row.state = True, "moving"
         runner = Runner(source, list(PLAN), progress=self._progress, doubt=self._doubt)
         try:
@@ -131,7 +129,11 @@ class Stored(KeeperBase):
             await self._not_moved(as_error(result, what, self.node.name, left="stored"))
             return
         await self.tell_agent(home.Moved(ok=True, result=source.moved()))
+        await source.serve()
         self.over.set()
+
+    def _source(self, dest: Destination, request: dict[str, Any]) -> StoredSource:
+        return StoredSource(self, dest, request)
 
 
 class StoredSource:
@@ -151,21 +153,29 @@ class StoredSource:
                 me = pidfd.identity(os.getpid())
                 to = dataclasses.asdict(self.dest.node)
                 self.journal.write(BEGIN, pid=self.stored.facts.pid, keeper=me.pid, keeper_start=me.start, to=to)
-                await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts).to_map())
-                await self.dest.prepared()
+                await self._ask()
                 for s in self.stored.settings or ():
                     if s.get("rings"):
                         rings.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
             case Step.SHIP:
                 await self.stored.ask_agent(home.Expire(), home.Expired)
-                s = self.stored
-                self.bytes = await self.dest.ship(s.img, s.pages, rest=s.rest, settings=s.settings, uses=s.uses)
+                self.bytes = await self._ship(rest=self.stored.rest, settings=self.stored.settings, uses=self.stored.uses)
             case Step.RESTORE:
                 await self.dest.ready()
             case Step.VERIFY:
                 self.dest.verify()
             case _:
                 raise AssertionError(step)
+
+    async def _ask(self) -> None:
+        await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts).to_map())
+        await self.dest.prepared()
+
+    async def _ship(self, **head: Any) -> int:
+        return await self.dest.ship(self.stored.img, **head)
+
+    async def serve(self) -> None:
+        """The guest runs there: returns when it needs nothing of us any more."""
 
     async def undo(self, step: Step) -> None:
         """Undo one step: the images are as they were."""

@@ -219,7 +219,8 @@ class Arrival:
         await receive_images(conn, head.files, str(img))
         images.forget_sizes(str(img))
         memory = await asyncio.to_thread(self._pages.finish, head.lacking) if self._pages is not None and head.lacking is not None else 0
-        state = State(facts, time.time(), self.where, {int(k): bytes(v) for k, v in head.rest.items()}, head.settings, head.uses)
+        rest = {int(k): bytes(v) for k, v in head.rest.items()}
+        state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking)
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())
         return size

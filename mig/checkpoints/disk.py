@@ -79,7 +79,7 @@ class About(Mapped):
 
 @dataclass
 class State(Mapped):
-    """What belongs to the images.  ``rest``, ``settings``, ``uses``: as in :class:`mig.messages.moving.Images`."""
+    """What belongs to the images.  ``rest`` and what follows it: as in :class:`mig.messages.moving.Images`."""
 
     facts: ProcessFacts
     taken: float
@@ -89,6 +89,8 @@ class State(Mapped):
     rest: dict[int, bytes] = field(default_factory=dict)
     settings: list[Any] | None = None
     uses: dict[int, str] = field(default_factory=dict)
+    lacking: list[Any] | None = None
+    """Older versions do not note it, though the images lack memory."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:

@@ -261,6 +261,12 @@ def subtract(ranges: Iterable[tuple[int, int]], without: Iterable[tuple[int, int
     return out
 
 
+def within(ranges: Sequence[tuple[int, int]], start: int, end: int) -> list[tuple[int, int]]:
+    """What lies between ``start`` and ``end`` of ranges that are in order and without overlaps; quick however many they are."""
+    first, last = bisect_right(ranges, start, key=lambda r: r[1]), bisect_left(ranges, end, key=lambda r: r[0])
+    return intersect(ranges[first:last], [(start, end)])
+
+
 def intersect(one: Sequence[tuple[int, int]], other: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
     """What is in both of two lists of ranges, each in order and without overlaps."""
     out = []

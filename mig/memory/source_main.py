@@ -17,25 +17,26 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from mig import faults, logs, patience, wire
 from mig.faults import Fault
-from mig.kernel import libc, pagemap
+from mig.kernel import libc
 from mig.memory import frames
 from mig.memory.frames import CHUNK, PAGE, Kind, Range
 from mig.memory.ranges import subtract
-from mig.memory.source import precopy, tracking
-from mig.memory.source.copied import Copied, Room, copy
+from mig.memory.source import on_disk, precopy, tracking
+from mig.memory.source.copied import Copied, Room, copy, copy_ahead
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.push_order import WIDEST
-from mig.memory.source.pusher import Memory, MemoryLost, Pusher
+from mig.memory.source.pusher import Memory, MemoryLost, Pusher, Served
 from mig.memory.source.sender import Sender
 from mig.memory.source.store import Store
 from mig.memory.source.todo import Todo, hot_last
 from mig.messages import pages
 from mig.messages.message import Message, read
-from mig.messages.page_source import ORDERS, All, Begin, Done, Failed, Layout, Lost, Rounds, Saved
+from mig.messages.page_source import ORDERS, All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
 from mig.trust import direct
 from mig.trust.direct import Connection
 
@@ -65,7 +66,10 @@ class PageServer:
 
     def __init__(self, control: socket.socket, listener: socket.socket, token: bytes) -> None:
         self.control, self.listener, self.token = control, listener, token
-        self.memories: dict[int, Memory] = {}
+        self.frozen: dict[int, Memory] = {}
+        self.memories: Mapping[int, Served] = self.frozen
+        self.processes: list[precopy.Process] = []
+        self.ahead: dict[int, Copied] = {}  # of a checkpoint, while CRIU dumped
         self.copies: dict[int, Copied] = {}
         self.tracker: precopy.Tracker = precopy.NoTracking()
         self.todo = Todo(())
@@ -95,9 +99,13 @@ class PageServer:
             match m:
                 case Layout():
                     self._layout(m)
+                case Standing() if self.room is not None:
+                    self.ahead = copy_ahead(self.tracker, self.room)
+                case FromDisk():
+                    self._from_disk(m)
                 case Saved():
                     for process, addr, page in m.pages:
-                        self.memories[int(process)].saved[int(addr)] = bytes(page)
+                        self.frozen[int(process)].saved[int(addr)] = bytes(page)
                     self._say(Done())
                 case Rounds():
                     threading.Thread(target=self._rounds, args=(m,), daemon=True).start()
@@ -140,7 +148,7 @@ class PageServer:
             fds += some
         for n, (index, ranges) in enumerate(m.processes):
             known = [(int(a), int(b)) for a, b in ranges]
-            self.memories[int(index)] = Memory(fds[2 * n], fds[2 * n + 1], known, {int(a): bytes(p) for a, p in m.saved.get(index, ())})
+            self.frozen[int(index)] = Memory(fds[2 * n], fds[2 * n + 1], known, {int(a): bytes(p) for a, p in m.saved.get(index, ())})
         self.processes = [precopy.Process(int(i), int(p), self.memories[int(i)].ranges) for i, p in m.pids]
         if m.runs_on:
             self._copy()
@@ -149,15 +157,26 @@ class PageServer:
         threading.Thread(target=self._mark, daemon=True).start()
         self._say(Done())
 
+    def _from_disk(self, m: FromDisk) -> None:
+        processes = [(int(i), int(p), [(int(a), int(b)) for a, b in ranges]) for i, p, ranges in m.processes]
+        try:
+            self.memories = on_disk.load(m.directory, processes)
+        except MemoryLost as e:
+            self._say(Failed(error=str(e)))
+            return
+        self.ready.set()
+        self.marked.set()
+        self._say(Done())
+
     def _copy(self) -> None:
         """The processes run on as soon as we have answered: from then on only the copy counts."""
         try:
-            self.copies, self.current = copy(self.processes, self.tracker, self.memories, self.room)
+            self.copies, self.current = copy(self.processes, self.tracker, self.memories, self.room, self.ahead)
         except OSError as e:
             self._say(Failed(error=e.strerror or str(e)))
             return
         self._say(Done(bytes=sum(c.bytes for c in self.copies.values())))
-        for m in self.memories.values():
+        for m in self.frozen.values():
             m.close()
         self.plan = Plan([], Todo([Range(i, a, b) for i, c in self.copies.items() for a, b in c.copied()]))
         self.ready.set()
@@ -346,7 +365,7 @@ class PageServer:
         rest: list[Range] = []
         for index, m in self.memories.items():
             ranges = [(r.start, r.end) for r in wanted if r.process == index]
-            full = [piece for start, end in ranges for piece in pagemap.contents(m.maps, start, end)]
+            full = [piece for start, end in ranges for piece in m.contents(start, end)]
             empty += [Range(index, a, b) for a, b in subtract(ranges, full)]
             rest += [Range(index, a, b) for a, b in subtract(full, [(r.start, r.end) for r in current if r.process == index])]
         return Plan(empty, Todo(rest, self.tracker.hot()))

@@ -72,6 +72,20 @@ class Layout(Message, op="layout", by="the source", answered=(Done, Failed)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Standing(Message, op="standing", by="the source"):
+    """The processes stand frozen for a checkpoint: what they have written may be copied while CRIU dumps them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class FromDisk(Message, op="from_disk", by="the source", answered=(Done, Failed)):
+    """In place of ``layout``: there are no processes, and their memory is that of a checkpoint."""
+
+    directory: str
+    processes: list[Any]
+    """Number, pid in the images, and ranges of each."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the source", answered=(Done,)):
     """These pages are served with these contents, whatever the memory holds by then."""
 
@@ -98,4 +112,4 @@ class Lost(Message, op="lost", by="the page source"):
     why: str
 
 
-ORDERS = (Rounds, Layout, Saved)
+ORDERS = (Rounds, Standing, Layout, FromDisk, Saved)

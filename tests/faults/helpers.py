@@ -78,6 +78,20 @@ def _kind(pid: int) -> str:
     return name if name in ("mig-relay", "mig-guardian") else ""
 
 
+def kill(lab: LabUnderTest, node: str, kind: str) -> None:
+    """The one helper of this kind there.  What it starts looks like it for a moment."""
+    there = {h.pid: _parent(h.pid) for h in helpers(lab) if (h.node, h.kind) == (node, kind)}
+    [pid] = [p for p, parent in there.items() if parent is not None and parent not in there]
+    os.kill(pid, signal.SIGKILL)
+
+
+def _parent(pid: int) -> int | None:
+    try:
+        return procfs.stat(pid).ppid
+    except ProcessLookupError:
+        return None
+
+
 def kill_one(lab: LabUnderTest, chance: random.Random, spare: Container[str] = ()) -> Helper | None:
     """SIGKILL to one of them that is not of a kind to ``spare``; None where there is none."""
     there = sorted(h for h in helpers(lab) if h.kind not in spare)

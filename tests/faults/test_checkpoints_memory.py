@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import signal
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -10,14 +11,16 @@ from typing import Any
 
 import pytest
 
-from mig.checkpoints.disk import Kept
+from mig.checkpoints.disk import UNFINISHED, Kept
+from mig.checkpoints.memory import Memory
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import GUESTS, wait_text
+from tests.cluster.helpers import GUESTS, servant, wait_text
 from tests.guests.build import Guests
 from tests.waiting import PATIENCE
 
 from .conftest import HOME, Faults, nothing_left
+from .helpers import helpers, kill
 
 DIRECTORY = "/var/lib/mig/checkpoints"
 HALF = "mid_transfer"
@@ -106,6 +109,77 @@ def test_its_host_dies_in_the_middle_of_a_checkpoint(lab: LabUnderTest, guest: C
         guest.save()
         guest.goes_on()
     lab.start("n2")
+
+
+def started_again(lab: LabUnderTest, pid: int, times: int = 1) -> dict[str, Any]:
+    """The event of the move that has brought it back."""
+    lab.wait_for(lambda: len(lab.events(HOME, kind="move", pid=pid, outcome="arrived", was="stored")) >= times, "it runs again")
+    return lab.events(HOME, kind="move", pid=pid, outcome="arrived", was="stored")[times - 1]
+
+
+def lose(lab: LabUnderTest, guest: Churning) -> None:
+    """It is saved on n2, and ends there with its cell."""
+    lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
+    guest.save()
+    kill(lab, "n2", "mig-cell")
+
+
+def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Churning) -> None:
+    lose(lab, guest)
+    move = started_again(lab, guest.pid)
+    assert move["mode"] == "post-copy" and move["bytes"] < 8 << 20
+    guest.save()  # which waits for all of it
+    guest.goes_on()
+    lab.wait_for(lambda: not any(h.kind == "mig.cell.recovered" for h in helpers(lab)), "nobody serves its memory any more")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("killed", ["mig.memory.source_main", "mig.cell.recovered"])
+def test_who_serves_the_memory_of_a_checkpoint_is_killed(lab: LabUnderTest, guest: Churning, faults: Faults, killed: str) -> None:
+    """A page source is replaced; without the keeper the guest is started once more."""
+    lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
+    guest.save()
+    faults.set(HOME, "mid_postcopy", "hang")
+    kill(lab, "n2", "mig-cell")
+    faults.wait(HOME, "mid_postcopy")
+    started_again(lab, guest.pid)
+    kill(lab, HOME, killed)
+    faults.clear(HOME, "mid_postcopy")
+    if killed == "mig.cell.recovered":
+        started_again(lab, guest.pid, 2)
+    guest.save()
+    guest.goes_on()
+
+
+@pytest.mark.thorough
+def test_a_checkpoint_that_does_not_say_what_its_images_lack(lab: LabUnderTest, guest: Churning) -> None:
+    """As older versions have written them."""
+    lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
+    guest.save()
+    kept = guest.kept()
+    state, size = kept.state(1), Memory.load(kept.memory(1)).size
+    (kept.directory / "1" / "sums").unlink()
+    (kept.directory / "1").rename(kept.directory / f"1{UNFINISHED}")
+    kept.finish(1, dataclasses.replace(state, lacking=None), size)
+    kill(lab, "n2", "mig-cell")
+    move = started_again(lab, guest.pid)
+    assert move["mode"] == "full" and move["bytes"] > size
+    guest.save()
+    guest.goes_on()
+
+
+@pytest.mark.thorough
+def test_record_locks_need_all_memory_first(lab: LabUnderTest) -> None:
+    """CRIU does not restore them beside lazy pages."""
+    with servant(lab) as s:
+        s.do("import fcntl; f = open('/var/tmp/locked', 'w'); fcntl.lockf(f, fcntl.LOCK_EX); big = os.urandom(8 << 20); h = hash(big)")
+        lab.ask(HOME, "migrate", wait=PATIENCE, pid=s.pid, to="n2")
+        lab.ask(HOME, "save", wait=PATIENCE, pid=s.pid)
+        kill(lab, "n2", "mig-cell")
+        assert started_again(lab, s.pid)["mode"] == "full"
+        assert s.ask("hash(bytes(bytearray(big))) == h")
+        other = "import fcntl; fcntl.lockf(open('/var/tmp/locked', 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        assert "BlockingIOError" in lab.run(HOME, ["python3", "-c", other]).stderr
 
 
 @pytest.mark.thorough

@@ -11,30 +11,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.helpers import servant, where
 from tests.guests.build import Guests
 
 from .conftest import HOME, Background, Faults, Job, events, nothing_left
-from .helpers import FATAL, helpers, kill_one
+from .helpers import FATAL, helpers, kill, kill_one
 from .surviving import Expected, Surviving, expected
 
 __all__ = ["expected"]  # a fixture
-
-
-def kill(lab: LabUnderTest, node: str, kind: str) -> None:
-    """The one helper of this kind there.  What it starts looks like it for a moment."""
-    there = {h.pid: _parent(h.pid) for h in helpers(lab) if (h.node, h.kind) == (node, kind)}
-    [pid] = [p for p, parent in there.items() if parent is not None and parent not in there]
-    os.kill(pid, signal.SIGKILL)
-
-
-def _parent(pid: int) -> int | None:
-    try:
-        return procfs.stat(pid).ppid
-    except ProcessLookupError:
-        return None
 
 
 @pytest.mark.parametrize(
@@ -225,5 +210,6 @@ def _is_saved(job: Job) -> bool:
 
 def _runs_again(job: Job, what: str) -> bool:
     """Whether one copy runs.  A frozen original does some steps while a deputy is made of it, but two never go on for long."""
-    assert any(len(now := job.running()) < 2 for _ in range(10)), f"it runs twice ({what}); {job.describe()}"
+    now = next((nodes for _ in range(10) if len(nodes := job.running()) < 2), None)
+    assert now is not None, f"it runs twice ({what}); {job.describe()}"
     return len(now) == 1 and any(g["pid"] == job.pid and g["state"] == "running" for g in job.lab.guests(HOME))

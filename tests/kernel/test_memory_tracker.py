@@ -22,7 +22,7 @@ from mig.memory.frames import PAGE, Range
 from mig.memory.ranges import intersect
 from mig.memory.source import tracking, written
 from mig.memory.source.compared import Comparer
-from mig.memory.source.copied import Room, copy
+from mig.memory.source.copied import Room, copy, copy_ahead
 from mig.memory.source.copier import CannotTrack
 from mig.memory.source.fingerprints import Part
 from mig.memory.source.precopy import Process
@@ -131,7 +131,8 @@ def check(store: Store, current: list[Range], pid: int) -> int:
 
 @pytest.mark.parametrize("tracked", some([(True,), (False,)], (True,), others=pytest.mark.thorough))
 def test_a_checkpoint_has_all_that_a_churning_process_held(guests: Guests, run: Callable[..., Run], tmp_path: Path, tracked: bool) -> None:
-    """What the store has and what was copied in the pause are its whole memory, also while it goes on."""
+    """What the store has and what was copied in the pause are its whole memory, also while it goes on, and when it writes after
+    a part was copied, as it does for a signal that comes while CRIU takes hold of it."""
     g = run(guests.churn, "-m", 24, "-t", 3, "-f", tmp_path / "file")
     assert g.line().endswith(f"ready pid={g.pid}")
     store, now = Store(), [process(g.pid)]
@@ -139,10 +140,15 @@ def test_a_checkpoint_has_all_that_a_churning_process_held(guests: Guests, run: 
     tracker.rounds()
     time.sleep(0.1)
     g.group.freeze()
+    ahead = copy_ahead(tracker, room := Room(64 * MIB if tracked else 0))
+    assert bool(ahead and ahead[0].bytes) == tracked
+    g.group.thaw()
+    time.sleep(0.01)
+    g.group.freeze()
     try:
         now = [process(g.pid)]
         memory = Memory(-1, os.open(f"/proc/{g.pid}/pagemap", os.O_RDONLY), now[0].ranges, {})
-        copies, current = copy(now, tracker, {0: memory}, Room(0))
+        copies, current = copy(now, tracker, {0: memory}, room, ahead)
         full = [r for a, b in now[0].ranges for r in pagemap.contents(memory.maps, a, b)]
         held = {at: libc.process_vm_readv(g.pid, at, PAGE) for a, b in full for at in range(a, b, PAGE)}
         os.close(memory.maps)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 
@@ -35,17 +36,29 @@ class Shelf:
         self._not_before: dict[int, float] = {}
         self._failed: dict[int, list[int]] = {}
         """By guest: the nodes to which it could not be brought, which come last."""
+        self._seen: set[int] = set()
+        self._new = asyncio.Event()
+
+    def look_soon(self) -> None:
+        """Something about guests has changed: one that is stored since the last look does not wait for the next."""
+        if any(s.pid not in self._seen for s in self._stored()):
+            self._new.set()
+
+    def _stored(self) -> list[GuestState]:
+        return [a.state for a in self.guests.agents() if a.state and a.state.state == "stored"]
 
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(LOOK)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._new.wait(), LOOK)
+            self._new.clear()
             await self.look()
 
     async def look(self) -> None:
         """Bring back those for which there is room, those that have waited longest first."""
-        rows = [a.state for a in self.guests.agents() if a.state and a.state.state == "stored"]
-        here, now = {s.pid for s in rows}, time.monotonic()
+        rows, now = self._stored(), time.monotonic()
+        here = self._seen = {s.pid for s in rows}
         self._failed = {p: nodes for p, nodes in self._failed.items() if p in here}
         self._wait = {p: w for p, w in self._wait.items() if p in here}
         self._not_before = {p: t for p, t in self._not_before.items() if p in here and t > now}

@@ -13,13 +13,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from mig.kernel import pagemap
 from mig.kernel.libc import _libc as libc
 from mig.memory.frames import Range
-from mig.memory.ranges import join, subtract
+from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.precopy import Process, Tracker
-from mig.memory.source.pusher import Memory
+from mig.memory.source.pusher import Served
 from mig.memory.source.reader import Reader, batches
 
 _PIECES = 1024
@@ -90,7 +89,7 @@ class Copied:
         self.bytes += len(contents)
 
     def copy(self, pid: int, ranges: list[tuple[int, int]], room: Room) -> None:
-        """Take these pages, in order, of a process that stands still.  Raises ``OSError`` where one cannot be read."""
+        """Take these pages too, of a process that stands still.  Raises ``OSError`` where one cannot be read."""
         work = [(batch, room.take(sum(end - start for start, end in batch))) for batch in _wide(join(ranges))]
         if len(work) > 1:
             with ThreadPoolExecutor(min(_HANDS, len(os.sched_getaffinity(0)))) as hands:  # the guest's own CPUs are free
@@ -102,6 +101,15 @@ class Copied:
             for start, end in batch:
                 self._add(start, to[at : at + end - start])
                 at += end - start
+        self._pieces.sort(key=lambda piece: piece[0])
+        self._starts.sort()
+
+    def take_over(self, other: Copied, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Begin with what ``other`` has of these pages; returns which that are."""
+        for start, end in intersect(other.copied(), ranges):
+            for at, contents in other.read(start, end - start):
+                self._add(at, contents)
+        return self.copied()
 
     def compare(self, pid: int, index: int, ranges: list[tuple[int, int]], room: Room, known: Fingerprints) -> list[tuple[int, int]]:
         """As :meth:`copy`, but for what is as it is known, and for zeros; returns the pages that are."""
@@ -165,16 +173,36 @@ def _wide(ranges: list[tuple[int, int]]) -> Iterator[list[tuple[int, int]]]:
         yield out
 
 
+def copy_ahead(tracker: Tracker, room: Room) -> dict[int, Copied]:
+    """The processes stand still, and CRIU is at work on them: what the store lacks as far as that is known, by their indices.
+
+    What CRIU or a signal writes meanwhile is seen, and left to :func:`copy`, as is all that fails here.
+    """
+    out = {}
+    with contextlib.suppress(OSError):
+        for p in tracker.behind():
+            if room.has(sum(end - start for start, end in p.ranges)):
+                copied = Copied([])
+                copied.copy(p.pid, p.ranges, room)
+                out[p.index] = copied
+    return out
+
+
 def copy(
-    processes: Sequence[Process], tracker: Tracker, memories: Mapping[int, Memory], room: Room | None
+    processes: Sequence[Process], tracker: Tracker, memories: Mapping[int, Served], room: Room | None, ahead: Mapping[int, Copied]
 ) -> tuple[dict[int, Copied], list[Range]]:
-    """The processes stand still: what the store lacks of them, by their indices, and what it has as it is now.  Raises ``OSError``."""
+    """The processes stand still: what the store lacks of them, by their indices, and what it has as it is now.  Raises ``OSError``.
+
+    ``ahead``: what :func:`copy_ahead` has taken in the same pause.
+    """
     room, current = room or Room(0), tracker.current(processes)
     out = {}
     for p in processes:
         memory, copied = memories[p.index], Copied(p.ranges)
         had = [(r.start, r.end) for r in current if r.process == p.index]
-        full = [piece for start, end in p.ranges for piece in pagemap.contents(memory.maps, start, end)]
+        if (early := ahead.get(p.index)) is not None:
+            had += copied.take_over(early, tracker.unwritten(p))
+        full = [piece for start, end in p.ranges for piece in memory.contents(start, end)]
         if had or room.has(sum(end - start for start, end in full)):
             copied.copy(p.pid, subtract(full, had), room)
         else:  # nobody has watched it, or all of it is written all the time

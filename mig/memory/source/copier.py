@@ -197,6 +197,14 @@ class Copier(Generic[W]):
         """See :meth:`mig.memory.source.precopy.Tracker.current`: nothing, where nobody has watched without a gap."""
         return []
 
+    def behind(self) -> list[Process]:
+        """See :meth:`mig.memory.source.precopy.Tracker.behind`: nobody, likewise."""
+        return []
+
+    def unwritten(self, p: Process) -> list[tuple[int, int]]:
+        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`: nothing, likewise."""
+        return []
+
     def hot(self) -> list[Range]:
         """See :meth:`mig.memory.source.precopy.Tracker.hot`: the scans after the first, the last one first."""
         return [r for found in reversed(self._rounds[1:]) for r in found]

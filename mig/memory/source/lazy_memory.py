@@ -115,6 +115,12 @@ class Checkpointed(LazyMemory):
     def __init__(self, node: NodeInfo, members: Members, *, mode: str = "", why: str = "", limit_bps: int = 0) -> None:
         super().__init__(node, members, mode="pre-copy", why=why, limit_bps=limit_bps)
 
+    async def frozen(self) -> None:
+        """As :meth:`LazyMemory.frozen`; the copying begins."""
+        await super().frozen()
+        assert self.source is not None
+        await self.source.standing()
+
 
 def _hideable(pid: int) -> list[tuple[int, int]]:
     try:

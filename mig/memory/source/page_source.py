@@ -8,11 +8,12 @@ import dataclasses
 import logging
 import os
 import socket
+from typing import Any
 
 from mig import spawn, wire
 from mig.errors import MigError
 from mig.messages.message import read
-from mig.messages.page_source import All, Begin, Done, Failed, Layout, Lost, Rounds, Saved
+from mig.messages.page_source import All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
 from mig.tasks import Tasks
 from mig.trust import links, listening
 
@@ -38,7 +39,7 @@ class PageSource:
         self.addr, self.node = addr, node
         self._listener = listening.open_at(addr, backlog=16)
         self.port = int(self._listener.getsockname()[1])
-        self._layout: Layout | None = None
+        self._layout: Layout | FromDisk | None = None
         self._saved: dict[int, dict[int, bytes]] = {}
         self._fds: dict[int, tuple[int, int]] = {}  # mem and pagemap by index
         self._places: dict[int, int] = {}  # index by pid
@@ -110,7 +111,7 @@ class PageSource:
         self._start()
         await self._send(self._layout)
 
-    async def _ask(self, m: Rounds | Saved) -> Done:
+    async def _ask(self, m: Rounds | Saved | FromDisk) -> Done:
         await wire.asend(self._sock, **m.to_map())
         return await self._answer()
 
@@ -148,7 +149,19 @@ class PageSource:
             self._layout = layout
         return (await self._send(layout)).bytes
 
-    async def _send(self, layout: Layout) -> Done:
+    async def standing(self) -> None:
+        """As :class:`Standing`; :meth:`layout` tells what has come of it."""
+        with contextlib.suppress(OSError):
+            await wire.asend(self._sock, **Standing().to_map())
+
+    async def from_disk(self, directory: str, processes: list[Any]) -> None:
+        """Serve the memory of a checkpoint, as :class:`FromDisk`.  Raises :class:`SourceLost`."""
+        self._layout = FromDisk(directory=directory, processes=processes)
+        await self._send(self._layout)
+
+    async def _send(self, layout: Layout | FromDisk) -> Done:
+        if isinstance(layout, FromDisk):
+            return await self._ask(layout)
         saved = {i: list(pages.items()) for i, pages in self._saved.items()}
         await wire.asend(self._sock, **dataclasses.replace(layout, saved=saved).to_map())
         fds = [fd for index, _ in layout.processes for fd in self._fds[index]]

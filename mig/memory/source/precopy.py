@@ -67,6 +67,12 @@ class Tracker(Protocol):
     def current(self, processes: Sequence[Process]) -> list[Range]:
         """The processes stand frozen: of their ranges (which may differ from those at the start) what the store has as it is now."""
 
+    def behind(self) -> list[Process]:
+        """The processes stand frozen: those whose writes are seen, with the pages that the store lacks, which are watched from now on."""
+
+    def unwritten(self, p: Process) -> list[tuple[int, int]]:
+        """The pages of its ranges that are known to be as at the last look for writes, which may be that of :meth:`behind`."""
+
     def hot(self) -> list[Range]:
         """What was written last, the hottest first: it is pushed first."""
 
@@ -93,6 +99,14 @@ class NoTracking:
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
         """The store is empty."""
+        return []
+
+    def behind(self) -> list[Process]:
+        """Nobody's writes are seen."""
+        return []
+
+    def unwritten(self, p: Process) -> list[tuple[int, int]]:
+        """Not known."""
         return []
 
     def hot(self) -> list[Range]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from mig.kernel import pagemap
@@ -33,6 +33,15 @@ class Readable(Protocol):
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes | memoryview]]: ...
 
 
+class Served(Readable, Protocol):
+    """All that the images of one process lack: ``ranges``."""
+
+    ranges: list[tuple[int, int]]
+
+    def contents(self, start: int, end: int) -> Iterable[tuple[int, int]]:
+        """The pages there that hold something, in order."""
+
+
 class Memory:
     """One process's: descriptors of its mem and pagemap, the hidden ranges, and pages as they were before its exit changed them."""
 
@@ -42,6 +51,10 @@ class Memory:
     def has(self, start: int, end: int) -> bool:
         """Whether ``[start, end)`` lies in one of the hidden ranges."""
         return any(a <= start and end <= b for a, b in self.ranges)
+
+    def contents(self, start: int, end: int) -> Iterable[tuple[int, int]]:
+        """As :meth:`Served.contents`."""
+        return pagemap.contents(self.maps, start, end)
 
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes]]:
         """Address and contents of all that can be read there, in order.  Raises :class:`MemoryLost`.

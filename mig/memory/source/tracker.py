@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from mig.kernel import procfs
 from mig.memory import inject
 from mig.memory.frames import Range
-from mig.memory.ranges import intersect, join
+from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source import written
 from mig.memory.source.copier import CannotTrack, Copier
 from mig.memory.source.fingerprints import Fingerprints
@@ -59,15 +59,22 @@ class WriteTracker(Copier[written.Writes]):
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
         """See :meth:`mig.memory.source.precopy.Tracker.current`.  Never raises: what cannot be looked at is not current."""
-        out: list[Range] = []
-        for p in processes:
-            w = self._watches.get(p.index)
-            if w is None or self._pids[p.index] != p.pid or self._direct(p.pid):
-                continue
-            try:
-                unwritten = w.unwritten()
-            except OSError:
-                continue
-            sent = [(piece.start, piece.end) for piece in self._sent[p.index]]
-            out += (Range(p.index, a, b) for a, b in intersect(intersect(unwritten, sent), join(p.ranges)))
-        return out
+        return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self._stored(p.index))]
+
+    def behind(self) -> list[Process]:
+        """See :meth:`mig.memory.source.precopy.Tracker.behind`.  Raises ``OSError``."""
+        self._scan()
+        return [Process(i, self._pids[i], subtract(w.unwritten(), self._stored(i))) for i, w in self._watches.items()]
+
+    def unwritten(self, p: Process) -> list[tuple[int, int]]:
+        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`.  Never raises."""
+        w = self._watches.get(p.index)
+        if w is None or self._pids[p.index] != p.pid or self._direct(p.pid):
+            return []
+        try:
+            return intersect(w.unwritten(), join(p.ranges))
+        except OSError:
+            return []
+
+    def _stored(self, index: int) -> list[tuple[int, int]]:
+        return [(piece.start, piece.end) for piece in self._sent.get(index, ())]

@@ -1,0 +1,52 @@
+"""The memory of a guest that is started again, served from its checkpoint as if a frozen process held it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from mig.checkpoints import memory as kept
+from mig.memory.ranges import within
+from mig.memory.source.pusher import MemoryLost
+
+Ranges = list[tuple[int, int]]
+
+
+class OnDisk:
+    """Of process ``pid``, as the guest numbers it; ``ranges``: what its images lack.  What the checkpoint has not of them is zero."""
+
+    def __init__(self, memory: kept.Memory, pid: int, ranges: Ranges) -> None:
+        """Raises ``OSError``."""
+        self.ranges, self._memory, self._pid = ranges, memory, pid
+        self._there = memory.ranges.get(pid, [])
+        for window in {w for r in self._there for w, _, _ in kept.windows(*r)}:
+            memory.file(pid, window)  # now: the checkpoint may be dropped while the guest still needs it
+
+    def has(self, start: int, end: int) -> bool:
+        """Whether ``[start, end)`` lies in one of the ranges."""
+        return any(a <= start and end <= b for a, b in self.ranges)
+
+    def contents(self, start: int, end: int) -> Ranges:
+        """The pages there that hold something."""
+        return within(self._there, start, end)
+
+    def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes]]:
+        """Address and contents of all that is there, in order.  Raises :class:`MemoryLost`."""
+        end = addr + length
+        try:
+            for a, b in [*self.contents(addr, end), (end, end)]:
+                if addr < a:
+                    yield addr, bytes(a - addr)
+                yield from self._memory.read(self._pid, a, b)
+                addr = b
+        except (OSError, kept.Damaged) as e:
+            raise MemoryLost(f"the page at {addr:#x} cannot be read from its checkpoint: {e}") from e
+
+
+def load(directory: str, processes: list[tuple[int, int, Ranges]]) -> dict[int, OnDisk]:
+    """By index, of processes given by index, pid and ranges.  Raises :class:`MemoryLost`."""
+    try:
+        memory = kept.Memory.load(Path(directory))
+        return {index: OnDisk(memory, pid, ranges) for index, pid, ranges in processes}
+    except (OSError, kept.Damaged) as e:
+        raise MemoryLost(f"its checkpoint cannot be read: {e}") from e
