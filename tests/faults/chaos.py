@@ -59,7 +59,9 @@ class Chaos:
         self.jobs = {self._start(kind, terminal): (kind, terminal) for kind, terminal in itertools.islice(kinds, jobs)}
 
     def _start(self, kind: str, terminal: bool) -> Surviving:
-        job = Surviving(self.lab, f"chaos-{self.seed}-{next(self._numbers)}", *self._options[kind], terminal=terminal, patience=1800)
+        n = next(self._numbers)
+        mib = 0 if n % 3 else 5  # enough to travel beside the images
+        job = Surviving(self.lab, f"chaos-{self.seed}-{n}", *self._options[kind], terminal=terminal, patience=1800, mib=mib)
         job.let_end()
         return job
 

@@ -29,10 +29,13 @@ class Surviving:
 
     script = "surviving.py"
 
-    def __init__(self, lab: LabUnderTest, name: str, *options: str, terminal: bool = False, patience: float = PATIENCE) -> None:
+    def __init__(
+        self, lab: LabUnderTest, name: str, *options: str, terminal: bool = False, patience: float = PATIENCE, mib: int = 0
+    ) -> None:
+        """``mib``: memory that it has beside Python's."""
         self.lab, self.directory, self.patience = lab, f"/var/tmp/{name}", patience
         lab.run(HOME, ["mkdir", "-p", "-m", "777", self.directory], check=True)
-        program = ["python3", "-S", f"{GUESTS}/{self.script}", self.directory, str(ROUNDS), "0.05"]
+        program = ["python3", "-S", f"{GUESTS}/{self.script}", self.directory, str(ROUNDS), "0.05", *([str(mib)] if mib else [])]
         command = ["mosrun", *options, *program] if options else program
         command = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', f"{self.directory}.pid", *command]
         command = ["python3", "-S", f"{GUESTS}/on_terminal.py", *command] if terminal else command

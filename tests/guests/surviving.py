@@ -2,6 +2,7 @@
 
 ``surviving.py DIRECTORY ROUNDS PAUSE``: reads a line every tenth round, writes one in each, and changes files in all the usual ways.  The
 file ``table`` is locked from the first round on.  It ends when there is a file DIRECTORY.end, however quick the machine is.
+With a fourth argument it has so many MiB of memory, changes a page of them in each round, and fails if one is wrong at the end.
 """
 
 from __future__ import annotations
@@ -16,8 +17,15 @@ from pathlib import Path
 BLOCK = 4096
 
 
+def page(number: int, round_: int) -> bytes:
+    """What it holds since that round."""
+    return f"{number:8}{round_:8}".encode() * (BLOCK // 16)
+
+
 def main() -> None:
     directory, rounds, pause = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+    written = [-1] * (sum(map(int, sys.argv[4:])) * 256)
+    memory = bytearray(b"".join(page(i, -1) for i in range(len(written))))
     os.chdir(directory)
     with open("table", "wb") as f:
         f.truncate(64 * BLOCK)
@@ -45,10 +53,14 @@ def main() -> None:
         if n % 11 == 0:
             os.mkdir(f"made.{n}")
             os.symlink("log", f"made.{n}/link")
+        if written:
+            i = at % len(written)
+            memory[i * BLOCK : (i + 1) * BLOCK], written[i] = page(i, n), n
         print(n, state.hex()[:32], flush=True)
         time.sleep(pause)
     while not os.path.exists(f"{directory}.end"):
         time.sleep(0.05)
+    assert all(memory[i * BLOCK : (i + 1) * BLOCK] == page(i, n) for i, n in enumerate(written)), "its memory is wrong"
 
 
 if __name__ == "__main__":
