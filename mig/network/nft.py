@@ -5,6 +5,7 @@ Registers are those of 32 bits, from :data:`R` on; a key of several fields takes
 
 from __future__ import annotations
 
+import copy
 import socket
 import struct
 from collections.abc import Iterable, Sequence
@@ -19,6 +20,7 @@ _NEW_TABLE, _NEW_CHAIN, _DEL_CHAIN, _NEW_RULE, _DEL_RULE, _NEW_SET, _NEW_ELEMENT
 )
 _INET = 1
 _OWNER = 2
+_ZONE = 17
 R = 8
 """The first register."""
 L4PROTO, NFPROTO, MARK = 16, 15, 3
@@ -42,6 +44,10 @@ def _value(kind: int, data: bytes) -> bytes:
     return attribute(kind | NESTED, attribute(1, data))
 
 
+def _load(data: bytes) -> bytes:
+    return _expression("immediate", number(1, R), _value(2, data))
+
+
 def payload(base: int, offset: int, size: int, register: int = R) -> bytes:
     """``@th,…`` or ``@nh,…``: bytes of a header."""
     return _expression("payload", number(1, register), number(2, base), number(3, offset), number(4, size))
@@ -49,8 +55,7 @@ def payload(base: int, offset: int, size: int, register: int = R) -> bytes:
 
 def write(base: int, offset: int, data: bytes) -> bytes:
     """``@nh,… set data``; checksums stay as they are."""
-    load = _expression("immediate", number(1, R), _value(2, data))
-    return load + _expression("payload", number(5, R), number(2, base), number(3, offset), number(4, len(data)))
+    return _load(data) + _expression("payload", number(5, R), number(2, base), number(3, offset), number(4, len(data)))
 
 
 def meta(key: int, register: int = R) -> bytes:
@@ -115,6 +120,21 @@ def untracked() -> bytes:
     return _expression("notrack")
 
 
+def tracked() -> bytes:
+    """``ct zone set 0``"""
+    return _load(bytes(2)) + _expression("ct", number(2, _ZONE), number(4, R))
+
+
+def set_mark(mark: int) -> bytes:
+    """``meta mark set …``"""
+    return _load(mark.to_bytes(4, "little")) + _expression("meta", number(2, MARK), number(3, R))
+
+
+def send_copy(register: int = R) -> bytes:
+    """``dup to …``: only in a table of one family."""
+    return _expression("dup", number(1, register))
+
+
 def queue(n: int) -> bytes:
     """``queue flags bypass to n``"""
     return _expression("queue", *(attribute(kind, struct.pack(">H", v)) for kind, v in ((1, n), (2, 1), (3, 1))))
@@ -131,6 +151,13 @@ class Table:
     def __init__(self, name: str) -> None:
         self.name = name
         self._link = Netlink(12)
+        self._family = _INET
+
+    def of(self, family: int) -> Table:
+        """The table of this name for IPv4 or IPv6 alone, which ends with this one."""
+        other = copy.copy(self)
+        other._family = family
+        return other
 
     def close(self) -> None:
         """Idempotent."""
@@ -145,18 +172,18 @@ class Table:
         self._link.change([(_BEGIN, REQUEST, head), *flagged, (_END, REQUEST, head)], "the kernel's packet rules")
 
     def _message(self, kind: int, *fields: bytes, create: bool = True) -> Message:
-        return kind, REQUEST | (CREATE if create else 0), struct.pack(">BBH", _INET, 0, 0) + text(1, self.name) + b"".join(fields)
+        return kind, REQUEST | (CREATE if create else 0), struct.pack(">BBH", self._family, 0, 0) + text(1, self.name) + b"".join(fields)
 
     def table(self) -> Message:
         """The table itself."""
         return self._message(_NEW_TABLE, number(2, _OWNER))
 
-    def chain(self, name: str, hook: int | None = None, priority: int = 0, device: str = "") -> Message:
+    def chain(self, name: str, hook: int | None = None, priority: int = 0, device: str = "", kind: str = "filter") -> Message:
         """A chain, where packets come by if there is a ``hook``; that for ingress is one of a ``device``."""
         if hook is None:
             return self._message(_NEW_CHAIN, text(3, name))
         where = attribute(4 | NESTED, number(1, hook), number(2, priority & 0xFFFFFFFF), text(3, device) if device else b"")
-        return self._message(_NEW_CHAIN, text(3, name), text(7, "filter"), number(5, ACCEPT), where)
+        return self._message(_NEW_CHAIN, text(3, name), text(7, kind), number(5, ACCEPT), where)
 
     def set(
         self, name: str, number_in_batch: int, fields: Sequence[int], types: Sequence[int], *, map: bool = False, forgets: int = 0

@@ -6,15 +6,18 @@ All of it ends with this process, whatever ends that.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import socket
 from collections.abc import Callable
 from typing import TypeVar
 
 from mig.kernel.netlink import Message
-from mig.network import nft, rules
+from mig.network import large, nft, rules
 from mig.network.queue import Queue
 from mig.trust import links
+
+log = logging.getLogger(__name__)
 
 Part = TypeVar("Part", Queue, nft.Table, socket.socket)
 
@@ -39,6 +42,11 @@ class Wiring:
             self._raw = [self._way_out(socket.AF_INET)]
             with contextlib.suppress(OSError):  # a kernel without IPv6 gets no such packets
                 self._raw.append(self._way_out(socket.AF_INET6))
+            self._large: list[socket.socket] = []
+            try:
+                self._large.append(self._with(large.way_out(self.table, self.mark)))
+            except OSError as e:
+                log.info("what the guest sends leaves in small packets, which is slower: %s", e)
         except BaseException:
             self.close()
             raise
@@ -67,8 +75,8 @@ class Wiring:
         """That tunnel gets what waits in this queue, from the same word on."""
         links.change_queue(tunnel, queue.sock.fileno(), queue.number, self._ways(), self.mtu)
 
-    def _ways(self) -> tuple[int, int]:
-        return self._raw[0].fileno(), self._raw[-1].fileno()
+    def _ways(self) -> list[int]:
+        return [s.fileno() for s in (self._raw[0], self._raw[-1], *self._large)]
 
     def close(self) -> None:
         """Leave nothing; idempotent."""

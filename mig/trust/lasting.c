@@ -522,7 +522,7 @@ static void begin_heir(struct conn *c)
 	if (connect(s, (struct sockaddr *)&l->home, l->home_size) && errno != EINPROGRESS)
 		goto none;
 	SSL_set_connect_state(ssl);
-	heir->tcp = s, heir->plain = heir->down = heir->raw[0] = heir->raw[1] = -1, heir->ssl = ssl, heir->lasting = own, heir->heir_to = c;
+	heir->tcp = s, heir->plain = heir->down = -1, heir->ssl = ssl, heir->lasting = own, heir->heir_to = c;
 	own->begun = now_ms();
 	l->heir = heir;
 	heir->next = all;

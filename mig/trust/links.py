@@ -199,13 +199,14 @@ def carry_tun(ours: socket.socket, device: int) -> int:
     return _carry(ours, _PACKETS.pack(_number(ours), _TUN, 1, 0, 0), [device])
 
 
-def carry_queue(ours: socket.socket, queue: int, number: int, raw: tuple[int, int], mtu: int) -> int:
+def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mtu: int) -> int:
     """As :func:`carry_fuse`, for the packets of the netfilter queue ``number``, which are not read before :func:`pause` says so; what the
-    other end sends leaves by the ``raw`` sockets for IPv4 and IPv6.  ``mtu``: of the other end's device."""
+    other end sends leaves by the ``raw`` sockets for IPv4 and IPv6, and a third if there is one (:mod:`mig.network.large`).  ``mtu``: of
+    the other end's device."""
     return _carry(ours, _PACKETS.pack(_number(ours), _QUEUE, 1, number, mtu), [queue, *raw])
 
 
-def change_queue(connection: int, queue: int, number: int, raw: tuple[int, int], mtu: int) -> None:
+def change_queue(connection: int, queue: int, number: int, raw: list[int], mtu: int) -> None:
     """What :func:`carry_queue` has called ``connection`` carries the packets of another queue, which are not read yet."""
     with _lock:
         socket.send_fds(_running().control, [_PACKETS.pack(connection, _QUEUE, 1, number, mtu)], [queue, *raw])

@@ -11,7 +11,7 @@
  *   'F'       the connection of that number, on which nothing is on its way, carries FUSE messages from now on: of /dev/fuse (first
  *             descriptor) instead of the socket.  The second, an eventfd, is written when that ends.
  *   'T', 'N'  the same, and it carries packets: of a TUN device (the only descriptor), or of a netfilter queue, which go out by raw sockets
- *             for IPv4 and IPv6 (three descriptors).  See tunnel.c.
+ *             for IPv4 and IPv6 (three descriptors) and perhaps a packet socket (a fourth).  See tunnel.c.
  *   'P', 'R'  pause that, or go on; the descriptor is an eventfd that is written when it is done.
  *   'X'       end the connection of that number.
  *   'A'       the server of that connection has another address, which follows the order.
@@ -46,7 +46,7 @@ struct order {
 	uint16_t queue, mtu, pad;
 };
 
-enum { DESCRIPTORS = 3 };
+enum { DESCRIPTORS = 4 };
 
 SSL_CTX *context;
 struct conn *all;
@@ -377,9 +377,8 @@ static void bury(void)
 				forget(fd);
 				close(fd);
 			}
-			if (c->raw[i] >= 0)
-				close(c->raw[i]);
 		}
+		tunnel_close(c);
 		if (c->down >= 0)
 			ring(c->down);
 		free(c->up.data);
@@ -433,21 +432,20 @@ static void carry_fuse(struct conn *c, int fuse, int down)
 static void carry_packets(struct conn *c, const struct order *order, const int *fds, int n)
 {
 	int kind = order->what == 'T' ? TUN : QUEUE;
-	if (c && c->fuse == QUEUE && kind == QUEUE && n == 3) { /* another queue */
+	if (c && c->fuse == QUEUE && kind == QUEUE && n >= 3) { /* another queue */
 		forget(c->plain);
 		close(c->plain);
-		close(c->raw[0]);
-		close(c->raw[1]);
+		tunnel_close(c);
 		c->fuse = 0, c->plain = -1;
 	}
-	if (n != (kind == TUN ? 1 : 3) || !carry(c, kind, fds[0])) {
+	if ((kind == TUN ? n != 1 : n < 3) || !carry(c, kind, fds[0])) {
 		for (int i = 0; i < n; i++)
 			close(fds[i]);
 		return;
 	}
 	c->paused = order->paused, c->queue = order->queue, c->mtu = order->mtu;
-	if (kind == QUEUE)
-		memcpy(c->raw, fds + 1, sizeof c->raw);
+	c->ways = n - 1;
+	memcpy(c->raw, fds + 1, c->ways * sizeof *fds);
 	pump(c);
 }
 
@@ -526,7 +524,7 @@ static int obey(int control)
 		close(fds[1]);
 		return 1;
 	}
-	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = c->raw[0] = c->raw[1] = -1, c->ssl = ssl, c->plain_in = PERHAPS;
+	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = -1, c->ssl = ssl, c->plain_in = PERHAPS;
 	if (order.what == 'L' && !lasting_begin(c)) {
 		free(c->lasting);
 		c->lasting = NULL;

@@ -31,7 +31,8 @@ struct conn {
 	uint64_t number;
 	int tcp, plain;           /* plain: a unix socket, or /dev/fuse; -1 for an heir */
 	int fuse, down;           /* what it is beside a socket (FUSE, TUN, QUEUE), and the eventfd that is written at the end of FUSE */
-	int raw[2], paused;       /* TUN, QUEUE: see tunnel.c; the sockets by which packets of IPv4 and IPv6 go out */
+	int raw[3], ways;         /* QUEUE: so many sockets by which packets go out: of IPv4, of IPv6, large ones */
+	int paused;               /* TUN, QUEUE: see tunnel.c */
 	uint16_t queue, mtu;
 	uint32_t taken;           /* QUEUE: the number of the last packet that was read there and not dropped yet; 0: none */
 	int alone;                /* TUN: packets come one at a time */
@@ -83,6 +84,7 @@ int tls_close(struct conn *c);     /* say that nothing more comes; the same */
 enum { FUSE = 1, TUN, QUEUE };
 ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room);
 int tunnel_answer(struct conn *c);
+void tunnel_close(struct conn *c); /* its ways out */
 void tunnel_taken(struct conn *c); /* drop from the queue what was read there; nothing may release it before that */
 
 /* lasting.c */

@@ -2,7 +2,8 @@
  *
  * In the stream each packet is a struct virtio_net_hdr (10 bytes) and the IP packet, whose own length says where it ends.
  * At home packets come from a netfilter queue, in which those for the guest wait where home would have received them, and go out by a raw
- * socket, as if home had sent them.  What has been taken from the queue is dropped there; while nobody reads, it waits.
+ * socket, as if home had sent them; large segments of TCP go whole where there is a way (mig/network/large.py), and are cut here else.
+ * What has been taken from the queue is dropped there; while nobody reads, it waits.
  *
  * Somebody waits for the answer to a small packet that comes alone: it is sent on before anything else is done.
  *
@@ -12,6 +13,8 @@
 #include "relay.h"
 #include <arpa/inet.h>
 #include <errno.h>
+#include <linux/if_ether.h>
+#include <linux/if_packet.h>
 #include <linux/netfilter.h>
 #include <linux/netfilter/nfnetlink.h>
 #include <linux/netfilter/nfnetlink_queue.h>
@@ -25,6 +28,7 @@
 
 enum { VNET = 10, PACKET = 65535 + 40 + VNET, MESSAGE = (PACKET + 512 + 7) & ~7, BATCH = 12, SEGMENTS = 64, HEADS = 128 };
 enum { QUEUED = 65520 }; /* bytes of a packet that a queue is sure to give whole: it cuts at 65531 */
+enum { LARGE = 2, LOOPBACK = 1 }; /* which of the ways out; the number of that device */
 enum { FIN = 0x01, PSH = 0x08, CWR = 0x80 };
 
 /* What there is to know of the headers of a packet. */
@@ -342,13 +346,38 @@ static void cut(struct conn *c, unsigned char *p, const struct heads *h, size_t 
 	}
 }
 
+/* The same in one piece; 0: it has not gone. */
+static int send_whole(struct conn *c, unsigned char *p, const struct heads *h, size_t each)
+{
+	unsigned char s[HEADS], *hops = s + (h->v6 ? 7 : 8);
+	struct virtio_net_hdr v = {
+		.flags = VIRTIO_NET_HDR_F_NEEDS_CSUM, .gso_type = h->v6 ? VIRTIO_NET_HDR_GSO_TCPV6 : VIRTIO_NET_HDR_GSO_TCPV4,
+		.hdr_len = ETH_HLEN + h->data, .gso_size = each, .csum_start = ETH_HLEN + h->l4, .csum_offset = 16,
+	};
+	struct ethhdr e = {.h_proto = htons(h->v6 ? ETH_P_IPV6 : ETH_P_IP)};
+	struct sockaddr_ll to = {.sll_family = AF_PACKET, .sll_protocol = e.h_proto, .sll_ifindex = LOOPBACK};
+	struct iovec parts[] = {{&v, VNET}, {&e, ETH_HLEN}, {s, h->data}, {p + h->data, h->size - h->data}};
+	struct msghdr m = {.msg_name = &to, .msg_namelen = sizeof to, .msg_iov = parts, .msg_iovlen = 4};
+	memcpy(s, p, h->data);
+	if (c->ways <= LARGE || *hops == 255 || s[h->l4 + 13] & CWR)
+		return 0;
+	++*hops; /* the rule counts as one */
+	if (!h->v6) {
+		s[10] = s[11] = 0;
+		put_checksum(s + 10, sum(s, h->l4, 0), 0);
+	}
+	flush(c); /* what was before it */
+	return sendmsg(c->raw[LARGE], &m, MSG_DONTWAIT) > 0;
+}
+
 /* One packet of the cell's, with its checksums, as home's own. */
 static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 {
 	struct virtio_net_hdr v;
 	memcpy(&v, p - VNET, VNET);
 	if (v.gso_type != VIRTIO_NET_HDR_GSO_NONE && h->data && h->data <= HEADS && v.gso_size) {
-		cut(c, p, h, v.gso_size);
+		if (!send_whole(c, p, h, v.gso_size))
+			cut(c, p, h, v.gso_size);
 		return;
 	}
 	if (v.flags & VIRTIO_NET_HDR_F_NEEDS_CSUM && h->l4) {
@@ -358,6 +387,12 @@ static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 	}
 	size_t head = h->size < 60 ? h->size : 60;
 	put(c, h->v6, p, head, p + head, h->size - head);
+}
+
+void tunnel_close(struct conn *c)
+{
+	while (c->ways)
+		close(c->raw[--c->ways]);
 }
 
 /* Whole packets to where they go. */

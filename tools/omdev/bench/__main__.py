@@ -174,7 +174,8 @@ def measure_network(quick: bool, failures: list[str]) -> network.Seen:
     """A server that moves with its connections."""
     _say("connections")
     try:
-        with lab.up() as nodes:
+        # a quota would slow the stream by TLS, and not the relays
+        with lab.up("--cpus", str(len(os.sched_getaffinity(0)))) as nodes:
             return network.times(nodes, *(CONNECTIONS_QUICK if quick else CONNECTIONS))
     except MigError as e:
         failures.append("; ".join(e.lines()))
