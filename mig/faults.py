@@ -20,6 +20,7 @@ class Fault(StrEnum):
     """Where a move can be made to fail.  Those from AFTER_COMMIT on are past the point of no return."""
 
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
+    BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input
     BEFORE_FREEZE = "before_freeze"  # source
     AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
     AFTER_FREEZE = "after_freeze"  # and all that is for its sockets waits at home

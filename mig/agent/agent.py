@@ -412,8 +412,10 @@ class Agent:
                     break  # it was given up while this was on its way
                 try:
                     await self._keeper_says(k, m)
-                except (EOFError, OSError):
-                    raise
+                except (EOFError, OSError) as e:
+                    if k.epoch > self.epoch:
+                        raise  # its move fails at once
+                    log.warning("the keeper gets no answer to %s: %s", m.get("op"), e)  # the guest may have ended, which it says next
                 except Exception:  # who stopped listening would hear of no move and no end of the guest any more
                     log.exception("what the keeper says (%s) could not be done", m.get("op"))
         except (EOFError, OSError):

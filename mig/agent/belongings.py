@@ -15,6 +15,7 @@ from mig.agent.fifos import NamedPipes
 from mig.agent.files import FileServer
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.together import Together
+from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import procfs
 from mig.messages import file_server as f
@@ -123,6 +124,7 @@ class Belongings:
         """Answer a question of a keeper; False if ``m`` is none.  ``facts``: of the process as it left; ``stored``: its images lie here."""
         match read(m, *home.QUESTIONS):
             case home.Hold(ports=ports, quiet=quiet):
+                await reach(Fault.BEFORE_HELD)
                 self.network.gate(ports)
                 if quiet:
                     self.network.hold_there([])

@@ -17,7 +17,9 @@ import subprocess
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from omtools.client import Lost
@@ -28,7 +30,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.waiting import PATIENCE
 
 from .conftest import HOME
-from .helpers import FATAL, helpers, kill_one
+from .helpers import FATAL, Helper, helpers, kill_one
 from .surviving import ROUNDS, Expected, Surviving, running
 
 WORK = "/run/mig/work"
@@ -72,14 +74,16 @@ class Chaos:
         movers = [threading.Thread(target=self._move_about, args=(chance,)) for chance in chances]
         for mover in movers:
             mover.start()
-        try:
-            while time.monotonic() < end:
-                self._fault()
-                self.look(again=True)
-        finally:
-            self._over.set()
-            for mover in movers:
-                mover.join()
+        with ThreadPoolExecutor(1) as beside:  # on a busy machine a look at many jobs takes minutes
+            faults = beside.submit(self._faults)
+            try:
+                while time.monotonic() < end and not faults.done():
+                    self.look(again=True)
+            finally:
+                self._over.set()
+                for mover in movers:
+                    mover.join()
+            faults.result()
         while self.jobs:
             self.look(again=False)
         for host in self.hosts:
@@ -110,7 +114,7 @@ class Chaos:
 
     def _run_once(self) -> None:
         """A frozen original does some steps, too, while a deputy is made of it; but not for long."""
-        twice = {job.directory for job in self.jobs}
+        twice = {job.directory for job in list(self.jobs)}
         for _ in range(10):
             now = running(self.lab)
             if not (twice := {d for d in twice if len(now.get(d, ())) > 1}):
@@ -216,9 +220,10 @@ class Chaos:
     def _note(self, what: str) -> None:
         self.story.append(f"{time.strftime('%T')} {what}")
 
-    def _fault(self) -> None:
+    def _faults(self) -> None:
         faults = {self._power: 2, self._cut: 2, self._daemon: 2, self._helper: 4, self._login: 2, self._full: 1, self._nothing: 3}
-        self.random.choices(list(faults), list(faults.values()))[0]()
+        while not self._over.wait(len(self.jobs) / 5):  # jobs must get to their next checkpoints
+            self.random.choices(list(faults), list(faults.values()))[0]()
 
     def _nothing(self) -> None:
         self._watch(self.random.uniform(0, 5))
@@ -229,9 +234,15 @@ class Chaos:
         self.seen["power"] += 1
         self._hit |= {h.guest for h in helpers(self.lab) if h.node == host}
         self.lab.kill(host)
+        self._hit |= {int(g["pid"]) for g in self._guests() if g["where"] == host or g["state"] != "running"}  # who came just now
         self._watch(self.random.uniform(0, 12))
         self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
         self._small_disk(host)
+
+    def _guests(self) -> list[dict[str, Any]]:
+        with contextlib.suppress(MigError, OSError):
+            return self.lab.guests(HOME)
+        return []
 
     def _watch(self, seconds: float) -> None:
         end = time.monotonic() + seconds
@@ -258,12 +269,14 @@ class Chaos:
     def _helper(self) -> None:
         """But no agent, with which even a job with checkpoints ends."""
         chance = random.Random(self.random.random())  # how much of it is used depends on who is there
-        victim = kill_one(self.lab, chance, spare={"mig.agent.main"})
+        victim = kill_one(self.lab, chance, spare={"mig.agent.main"}, before=self._about_to_kill)
         self.seen["helper"] += 1
         self._note(f"killed {victim}")
-        if victim and victim.kind in {*FATAL, "mig.cell.recovered"}:
+
+    def _about_to_kill(self, victim: Helper) -> None:
+        if victim.kind in {*FATAL, "mig.cell.recovered"}:
             self._hit.add(victim.guest)
-        if victim and victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
+        if victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
             self._no_locks.add(victim.guest)
 
     def _login(self) -> None:

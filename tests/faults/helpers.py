@@ -7,7 +7,7 @@ import os
 import random
 import re
 import signal
-from collections.abc import Container
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import NamedTuple
 
@@ -92,14 +92,17 @@ def _parent(pid: int) -> int | None:
         return None
 
 
-def kill_one(lab: LabUnderTest, chance: random.Random, spare: Container[str] = ()) -> Helper | None:
-    """SIGKILL to one of them that is not of a kind to ``spare``; None where there is none."""
+def kill_one(
+    lab: LabUnderTest, chance: random.Random, spare: Container[str] = (), before: Callable[[Helper], None] = lambda victim: None
+) -> Helper | None:
+    """SIGKILL to one of them that is not of a kind to ``spare``, of which ``before`` is told; None where there is none."""
     there = sorted(h for h in helpers(lab) if h.kind not in spare)
     kinds = sorted({h.kind for h in there})
     if not kinds:
         return None
     kind = chance.choice(kinds)  # first, as there are many relays and one of most others
     victim = chance.choice([h for h in there if h.kind == kind])
+    before(victim)
     try:
         os.kill(victim.pid, signal.SIGKILL)
     except ProcessLookupError:

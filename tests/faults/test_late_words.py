@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,6 +12,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.waiting import some
 
 from .conftest import HOME, Background, Faults, Job
+from .helpers import helpers
 from .test_fault_points import is_lost
 
 
@@ -28,6 +30,26 @@ def test_power_loss_of_a_destination_that_has_not_answered(lab: LabUnderTest, jo
     lab.start("n3")
     move.wait()
     is_lost(lab, job)
+
+
+@pytest.mark.parametrize("order", some([("n3",), ("--checkpoint",)], ("n3",), others=pytest.mark.thorough))
+def test_it_ends_while_its_host_waits_for_an_answer(lab: LabUnderTest, faults: Faults, order: str) -> None:
+    """Home cannot give that any more, and hears the exit status all the same."""
+    shell = lab.pty(HOME, ["bash", "--norc", "-i"])
+    shell.sendline("python3 -c 'import os, signal; signal.signal(10, lambda *_: os._exit(7)); print(os.getpid(), 1); signal.pause()'")
+    shell.expect(r"(\d+) 1\r\n")
+    pid = shell.match[1]
+    lab.run(HOME, ["migrate", pid, "n2"], check=True)
+    faults.set(HOME, "before_held", "hang")
+    with ThreadPoolExecutor(1) as background:
+        background.submit(lab.run, HOME, ["migrate", pid, order])
+        faults.wait(HOME, "before_held")
+        lab.run("n2", ["pkill", "-USR1", "-f", "^python3 -c import os, signal"], check=True)
+        lab.wait_for(lambda: not any(h.node == "n2" for h in helpers(lab)), "its keeper has ended")
+        faults.clear(HOME, "before_held")
+    shell.sendline("echo status=$?")
+    shell.expect(r"status=(\d+)\r\n")
+    assert shell.match[1] == "7" and not lab.events(HOME, kind="lost", pid=int(pid))
 
 
 @pytest.mark.parametrize("cases", some([((True,),), ((True, False),)], ((True,),)), ids=["during the next move", "and after it"])
