@@ -11,6 +11,7 @@ import functools
 import logging
 import os
 import shutil
+import time
 from pathlib import Path
 
 from mig import paths
@@ -26,6 +27,9 @@ log = logging.getLogger(__name__)
 
 _IMAGES = (*workdir.CANDIDATES, workdir.DISK)
 """Where directories of images are."""
+_CELL = "mig-cell-"
+_FORGOTTEN_S = 10.0
+"""Age of an empty cell without a directory from which on nobody is about to use it."""
 
 
 def litter() -> bool:
@@ -34,7 +38,7 @@ def litter() -> bool:
         with contextlib.suppress(FileNotFoundError):
             if os.listdir(place):
                 return True
-    return any(n.startswith(holding.PREFIX) for n in os.listdir(_root()))
+    return any(n.startswith((holding.PREFIX, _CELL)) for n in os.listdir(_root()))
 
 
 @functools.cache
@@ -51,6 +55,11 @@ def sweep() -> list[str]:
             if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
                 _drop(d)
                 removed.append(d.name)
+    for group in sorted(_root().glob(f"{_CELL}*")):
+        with contextlib.suppress(FileNotFoundError):
+            if _forgotten(group):
+                Cgroup(group).remove()
+                removed.append(group.name)
     for group in sorted(_root().glob(f"{holding.PREFIX}*")):
         if (owner := holding.owner(group.name)) is not None and not pidfd.still(owner):
             log.warning("members of a tree that has left outlived their agent %d: they are ended", owner.pid)
@@ -70,12 +79,20 @@ def sweep() -> list[str]:
 def _drop(d: Path) -> None:
     mid, _, side = d.name.rpartition(".")
     if side == "destination":
-        cell = Cgroup(cgroup.root() / f"mig-cell-{mid}")
+        cell = Cgroup(cgroup.root() / f"{_CELL}{mid}")
         if cell.exists():
             log.warning("the cell of move %s outlived its keeper: it is ended", mid)
             cell.kill()
             cell.remove()
     shutil.rmtree(d, ignore_errors=True)
+
+
+def _forgotten(cell: Path) -> bool:
+    """Whether its keeper has gone, and could not remove it: what was killed there did not end in time."""
+    name = f"{cell.name.removeprefix(_CELL)}.destination"
+    if any((base / name).exists() for base in _IMAGES):
+        return False
+    return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not Cgroup(cell).populated()
 
 
 def _unneeded(journal: Journal) -> bool:

@@ -8,6 +8,7 @@ import signal
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -81,6 +82,19 @@ def test_the_converter_dies_before_its_turn(lab: LabUnderTest, job: Job, faults:
     kill(lab, HOME, "mig.deputy.convert_main")
     faults.clear("n2", "before_running")
     assert move.wait().returncode == 0
+    job.runs_once("n2")
+    job.end()
+
+
+@pytest.mark.thorough
+def test_the_cgroup_of_a_cell_that_nobody_has_removed(lab: LabUnderTest, job: Job) -> None:
+    """It goes; that of a guest stays, even if somebody has cleared away the directory that belongs to it."""
+    job.move("n2")
+    left = Path(lab.lab.node_cgroup(lab.lab.node("n2")).path) / "mig-cell-1-2-3"
+    lab.run("n2", "mv /run/mig/work/*.destination /run/mig", check=True)
+    (left / "guest").mkdir(parents=True)
+    lab.wait_for(lambda: not left.exists(), "it is removed")
+    lab.run("n2", "mv /run/mig/*.destination /run/mig/work", check=True)
     job.runs_once("n2")
     job.end()
 

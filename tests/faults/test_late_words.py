@@ -45,7 +45,7 @@ def test_it_ends_while_its_host_waits_for_an_answer(lab: LabUnderTest, faults: F
         background.submit(lab.run, HOME, ["migrate", pid, order])
         faults.wait(HOME, "before_held")
         lab.run("n2", ["pkill", "-USR1", "-f", "^python3 -c import os, signal"], check=True)
-        lab.wait_for(lambda: not any(h.node == "n2" for h in helpers(lab)), "its keeper has ended")
+        lab.wait_for(lambda: not any(h.kind == "mig.cell.keeper" for h in helpers(lab)), "its keeper has ended")
         faults.clear(HOME, "before_held")
     shell.sendline("echo status=$?")
     shell.expect(r"status=(\d+)\r\n")
