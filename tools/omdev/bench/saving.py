@@ -28,13 +28,16 @@ MOVE, SAVE = "pause of a move, ms", "pause of a checkpoint, ms"
 MINUTE, LOST = "a minute, s", "work lost by a checkpoint, s"
 FIRST, NEXT = "sent by the first checkpoint, MiB", "by the next one, MiB"
 NOTICED, AGAIN = "its host's death was noticed after, s", "then it ran again after, s"
+WHOLE = "and had all of its memory after, s"
 PLAIN, NOTED = "files written without a checkpoint, s", "with one, s"
-COMPARED = {SAVE: MOVE, NEXT: FIRST, LOST: MINUTE, AGAIN: NOTICED, NOTED: PLAIN}
+COMPARED = {SAVE: MOVE, NEXT: FIRST, LOST: MINUTE, AGAIN: NOTICED, WHOLE: AGAIN, NOTED: PLAIN}
 """Each beside what it should be like."""
 _WATCHED = 4.0
 """Seconds for which work is counted."""
 _FILE = 64
 """MiB of a file at the most."""
+_MORE = 3
+"""Times as many rounds for files, which are quick and vary much."""
 _BLOCK = 1 << 17
 
 
@@ -45,7 +48,7 @@ def times(lab: labs.Lab, program: Path, mib: int, runs: int) -> Seen:
         for name, value in _run(lab, program, mib, number).items():
             found.setdefault(name, []).append(value)
     argv = [str(Path(sys.prefix) / "bin" / "moslab"), "--lab", lab.name, "run", "n1", "--", sys.executable, "-m", __name__]
-    done = subprocess.run([*argv, str(min(mib, _FILE)), str(runs)], capture_output=True, text=True)
+    done = subprocess.run([*argv, str(min(mib, _FILE)), str(runs * _MORE)], capture_output=True, text=True)
     if done.returncode:
         raise MigError("what noting changes costs could not be measured", reasons=done.stderr.splitlines()[-3:])
     written: Seen = json.loads(done.stdout)
@@ -71,6 +74,7 @@ def _run(lab: labs.Lab, program: Path, mib: int, number: int) -> dict[str, float
         power.kill(lab, lab.node("n2"))
         dead = _event(client, died, kind="node", outcome="dead")
         found |= {NOTICED: dead - died, AGAIN: _event(client, died, kind="move", outcome="arrived") - dead}
+        found[WHOLE] = guest.wait_for_all(died) - dead if mib << 20 >= WORTH_HIDING else found[AGAIN]
     power_on = [str(Path(sys.prefix) / "bin" / "moslab"), "--lab", lab.name, "start", "n2"]
     subprocess.run(power_on, check=True, capture_output=True)
     return found
