@@ -27,6 +27,8 @@ _MOST_BYTES = 8 << 20
 """Read at a time."""
 _HANDS = 4
 """Threads that read."""
+_GAPS = 256
+"""From so many on it is quicker to look at all memory than at each of them."""
 _AGAIN = 16 << 20
 """Bytes for which there is room at least, when there was not enough."""
 _PART = 0.5
@@ -195,14 +197,17 @@ def copy(
 
     ``ahead``: what :func:`copy_ahead` has taken in the same pause.
     """
-    room, current = room or Room(0), tracker.current(processes)
+    room, current = room or Room(0), list[Range]()
     out = {}
     for p in processes:
         memory, copied = memories[p.index], Copied(p.ranges)
-        had = [(r.start, r.end) for r in current if r.process == p.index]
+        unwritten = tracker.unwritten(p)  # once: each look at a GiB takes milliseconds
+        had = intersect(unwritten, tracker.stored(p.index))
+        current += (Range(p.index, a, b) for a, b in had)
         if (early := ahead.get(p.index)) is not None:
-            had += copied.take_over(early, tracker.unwritten(p))
-        full = [piece for start, end in p.ranges for piece in memory.contents(start, end)]
+            had += copied.take_over(early, unwritten)
+        gaps = subtract(p.ranges, had)
+        full = [piece for start, end in (gaps if len(gaps) < _GAPS else p.ranges) for piece in memory.contents(start, end)]
         if had or room.has(sum(end - start for start, end in full)):
             copied.copy(p.pid, subtract(full, had), room)
         else:  # nobody has watched it, or all of it is written all the time

@@ -205,6 +205,10 @@ class Copier(Generic[W]):
         """See :meth:`mig.memory.source.precopy.Tracker.unwritten`: nothing, likewise."""
         return []
 
+    def stored(self, index: int) -> list[tuple[int, int]]:
+        """See :meth:`mig.memory.source.precopy.Tracker.stored`."""
+        return [(piece.start, piece.end) for piece in self._sent.get(index, ())]
+
     def hot(self) -> list[Range]:
         """See :meth:`mig.memory.source.precopy.Tracker.hot`: the scans after the first, the last one first."""
         return [r for found in reversed(self._rounds[1:]) for r in found]

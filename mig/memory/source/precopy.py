@@ -73,6 +73,9 @@ class Tracker(Protocol):
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
         """The pages of its ranges that are known to be as at the last look for writes, which may be that of :meth:`behind`."""
 
+    def stored(self, index: int) -> list[tuple[int, int]]:
+        """The pages of a process that the store has as they were at the last look for writes."""
+
     def hot(self) -> list[Range]:
         """What was written last, the hottest first: it is pushed first."""
 
@@ -107,6 +110,10 @@ class NoTracking:
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
         """Not known."""
+        return []
+
+    def stored(self, index: int) -> list[tuple[int, int]]:
+        """The store is empty."""
         return []
 
     def hot(self) -> list[Range]:

@@ -59,12 +59,12 @@ class WriteTracker(Copier[written.Writes]):
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
         """See :meth:`mig.memory.source.precopy.Tracker.current`.  Never raises: what cannot be looked at is not current."""
-        return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self._stored(p.index))]
+        return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self.stored(p.index))]
 
     def behind(self) -> list[Process]:
         """See :meth:`mig.memory.source.precopy.Tracker.behind`.  Raises ``OSError``."""
         self._scan()
-        return [Process(i, self._pids[i], subtract(w.unwritten(), self._stored(i))) for i, w in self._watches.items()]
+        return [Process(i, self._pids[i], subtract(w.unwritten(), self.stored(i))) for i, w in self._watches.items()]
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
         """See :meth:`mig.memory.source.precopy.Tracker.unwritten`.  Never raises."""
@@ -75,6 +75,3 @@ class WriteTracker(Copier[written.Writes]):
             return intersect(w.unwritten(), join(p.ranges))
         except OSError:
             return []
-
-    def _stored(self, index: int) -> list[tuple[int, int]]:
-        return [(piece.start, piece.end) for piece in self._sent.get(index, ())]
