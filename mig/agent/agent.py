@@ -76,7 +76,7 @@ class Agent:
         self.ended = asyncio.Event()
         self.arrived = asyncio.Event()
         self._hop: Hop | None = None
-        self._host_boot = ""
+        self._host_boots: set[str] = set()
         self.host_dead = False
         """Whether the pool has given up the node on which the guest runs."""
         self._order: MoveOrder | None = None  # the move under way, or the last one
@@ -150,9 +150,11 @@ class Agent:
         if name == self.row.where:
             self.host_dead = state == "dead"
         order, copy = self._order, self.links.get(self.epoch + 1)
-        if copy is not None and order is not None and name == order.to.name and boot and order.to.boot not in ("", boot):
+        if copy is not None and order is not None and name == order.to.name and _restarted(boot, order.boots):
             copy.hang_up()  # their connection is quiet, so that nobody notices its end
-        if self.epoch and name == self.row.where and boot and self._host_boot and boot != self._host_boot:
+        elif copy is None and order is not None and name == order.to.name and order.step == "ask" and self.moving.locked():
+            order.boots.add(boot)  # a keeper of an older version does not tell its own
+        if self.epoch and name == self.row.where and _restarted(boot, self._host_boots):
             self.survival.permitting.ended(self.epoch)
             self.tasks.spawn(self.lost(f"{name} was restarted"))
         elif state == "dead" and self.survival.checkpoints.there:
@@ -212,7 +214,8 @@ class Agent:
 
     def is_at(self, host: NodeInfo) -> None:
         """The guest is on this node.  What is heard of a node is compared with the boot in which it came there."""
-        self._host_boot, self.host_dead = host.boot, self.host_dead and host.name == self.row.where
+        self._host_boots = set(self._order.boots if self._order is not None and host is self._order.to else [host.boot])
+        self.host_dead = self.host_dead and host.name == self.row.where
         self.change(where=host.name, since=time.time())
 
     def change(self, **changes: Any) -> None:
@@ -402,6 +405,8 @@ class Agent:
 
     def _keeper_connected(self, k: KeeperLink) -> None:
         self.links[k.epoch] = k
+        if self._order is not None:
+            self._order.boots.add(k.boot)
         self.tasks.spawn(self._read_keeper(k))
 
     async def _read_keeper(self, k: KeeperLink) -> None:
@@ -628,3 +633,8 @@ class Agent:
             await asyncio.sleep(0.25)
             if self.row.state == "running" and self.stand_in.stopped():
                 self._tell_keeper(home.Signal(sig=int(signal.SIGSTOP)))
+
+
+def _restarted(boot: str, known: set[str]) -> bool:
+    """Whether a node of which these boots are ``known`` has another now; "" is none that anybody knows."""
+    return bool(boot) and boot not in known and any(known)

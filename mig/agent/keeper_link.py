@@ -18,8 +18,9 @@ from mig.messages.watching import Looked
 class KeeperLink:
     """One keeper (one epoch).  Messages that it sends are read with :meth:`receive`; sending is safe from several tasks."""
 
-    def __init__(self, sock: socket.socket, epoch: int) -> None:
-        self.sock, self.epoch = sock, epoch
+    def __init__(self, sock: socket.socket, epoch: int, boot: str = "") -> None:
+        """``boot``: of its node, if it has told that."""
+        self.sock, self.epoch, self.boot = sock, epoch, boot
         self._lock = asyncio.Lock()
         self._looked: asyncio.Future[wire.Map] | None = None
         self._heard = time.monotonic()

@@ -30,6 +30,8 @@ class MoveOrder:
         self.wanted, self._reply, self._tasks = wanted, reply, tasks
         self.pid, self.comm, self.here = pid, comm, here
         self.to = self.wanted.to
+        self.boots = {self.to.boot}
+        """Of that node, up to the one in which the copy's keeper runs: any other means that the copy is gone."""
         patience.meet(self.to.patience)
         self.memory = self.wanted.memory_mode, self.wanted.limit_bps
         self.held = Cgroup(self.wanted.cgroup) if self.wanted.frozen and self.wanted.cgroup else None

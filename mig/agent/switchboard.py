@@ -92,7 +92,7 @@ class Switchboard:
         async with self._arrived:
             if hello.kind == "keeper":
                 self._keepers.add(epoch)
-                self.on_keeper(KeeperLink(s, epoch))
+                self.on_keeper(KeeperLink(s, epoch, hello.boot or ""))
             elif hello.kind == "service":
                 self.on_service(s, hello)
             else:

@@ -133,7 +133,7 @@ class TakingIn(KeeperBase):
         """Connect to the agent: one link, and one connection for each external."""
         await reach(Fault.BEFORE_PREPARE)
         try:
-            self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
+            self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
             self._clocks = await self.agent.compare_clocks()
             for e in self.facts.externals:
                 self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))

@@ -53,6 +53,8 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     """Whose process connects."""
     mid: str | None = None
     """The move that has made the keeper: one that was given up may be late, and its cell has the number of the next one's."""
+    boot: str | None = None
+    """Of the keeper's node, which may have been restarted since the move was ordered."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -30,6 +31,29 @@ def test_power_loss_of_a_destination_that_has_not_answered(lab: LabUnderTest, jo
     lab.start("n3")
     move.wait()
     is_lost(lab, job)
+
+
+@pytest.mark.thorough
+def test_its_destination_is_restarted_after_the_order(lab: LabUnderTest, job: Job) -> None:
+    """It comes there all the same, and the next news of that node are not taken for those of the restart."""
+    job.move("n3")
+    [agent] = [h.pid for h in helpers(lab) if h.kind == "mig.agent.main"]
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        move = Background(job, "n2")
+        waits = f"ss -xH state established src /run/mig/agents/{job.pid}.sock | awk '$2 > 0' | grep -q ."
+        lab.wait_for(lambda: lab.run(HOME, waits).returncode == 0, "the order waits for the agent")
+        lab.kill("n2")
+        lab.start("n2")
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    assert move.wait().returncode == 0
+    before = len(lab.events(HOME, kind="node", to="n2", outcome="alive"))
+    lab.restart_daemon("n2")
+    lab.wait_for(lambda: len(lab.events(HOME, kind="node", to="n2", outcome="alive")) > before, "home has news of it")
+    job.runs_once("n2")
+    job.move("n3")
+    job.end()
 
 
 @pytest.mark.parametrize("order", some([("n3",), ("--checkpoint",)], ("n3",), others=pytest.mark.thorough))
