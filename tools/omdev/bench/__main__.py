@@ -37,7 +37,7 @@ FILES_QUICK = (4, 1)
 CONNECTIONS = (256, 15)
 """MiB of a stream, rounds."""
 CONNECTIONS_QUICK = (8, 1)
-SAVED = {64: 5, 1024: 3}
+SAVED = {64: 5, 1024: 5}
 """Rounds by the MiB of a process."""
 SAVED_QUICK = {4: 1}
 PARTS = "moves", "shapes", "link", "connections", "checkpoints"
