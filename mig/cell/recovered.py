@@ -23,10 +23,10 @@ from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.stored import Stored, StoredSource
 from mig.checkpoints.disk import State
-from mig.checkpoints.memory import Memory
 from mig.checkpoints.whole import Pages, put_together
 from mig.criu import images
 from mig.errors import MigError, MoveFailed
+from mig.memory.kept import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
 from mig.messages.moving import KeepersRequest, MemorySource, SourcesPart

@@ -19,10 +19,10 @@ from typing import Any
 
 from mig import patience, wire
 from mig.checkpoints.disk import Kept, State
-from mig.checkpoints.memory import WINDOW, Damaged, Memory
 from mig.criu import images
 from mig.errors import MigError
 from mig.memory.frames import PAGE, Codec, Kind
+from mig.memory.kept import WINDOW, Damaged, Memory
 from mig.memory.pager.stream import Frame, Stream, Unpacked, raw_length
 from mig.memory.ranges import intersect, join
 from mig.memory.source.fingerprints import Fingerprints

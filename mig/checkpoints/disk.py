@@ -9,7 +9,7 @@
         undo/           what home needs to put its files back (``mig.homefs``)
         7/              a whole checkpoint: one that is being written has ``.new`` behind its number
             img/        CRIU's images
-            memory/     memory that is not among them (:mod:`mig.checkpoints.memory`); missing: they hold all of it
+            memory/     memory that is not among them (:mod:`mig.memory.kept`); missing: they hold all of it
             state       :class:`State`
             sums        size and BLAKE2 of each of these files, but for the pages in memory/, and how many bytes these are
 
@@ -30,12 +30,12 @@ from pathlib import Path
 from typing import Any
 
 from mig import paths, wire
-from mig.checkpoints.memory import THERE, Memory
-from mig.checkpoints.memory import Damaged as Damaged
 from mig.errors import BadInput
 from mig.homefs.undo import files, safe
 from mig.homefs.undo.generation import remove_generation
 from mig.kernel import pidfd
+from mig.memory.kept import THERE, Memory
+from mig.memory.kept import Damaged as Damaged
 from mig.migration import workdir
 from mig.model import Mapped, ProcessFacts, ProcessId
 from mig.unforeseen import shortage

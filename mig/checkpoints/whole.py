@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from mig.checkpoints.memory import BATCH, Damaged, Memory
 from mig.criu import images
 from mig.memory.frames import PAGE
+from mig.memory.kept import BATCH, Damaged, Memory
 
 _WIDEST = 64 << 20
 """Bytes of one entry of a page map, as CRIU itself makes them at most."""
@@ -24,7 +24,7 @@ class Pages:
         self.size = sum(end - start for _, start, end in pieces)
 
     def __iter__(self) -> Iterator[bytes]:
-        """The contents, about 1 MiB at a time.  Raises ``OSError``, :class:`mig.checkpoints.memory.Damaged`.  Blocking."""
+        """The contents, about 1 MiB at a time.  Raises ``OSError``, :class:`mig.memory.kept.Damaged`.  Blocking."""
         out = bytearray()
         for part in self._parts():
             out += part

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 from mig import wire
 from mig.checkpoints.disk import Kept, State
-from mig.checkpoints.memory import Damaged, Memory, differing
 from mig.errors import MigError
+from mig.memory.kept import Damaged, Memory, differing
 from mig.memory.source.fingerprints import Fingerprints
 from mig.messages.guarding import All, Blocks, Checkpoint, Counts, Has, Known, Page, Refused
 from mig.messages.message import M, read

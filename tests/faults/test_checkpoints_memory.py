@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from mig.checkpoints.disk import UNFINISHED, Kept
-from mig.checkpoints.memory import Memory
 from mig.errors import MigError
+from mig.memory.kept import Memory
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.helpers import GUESTS, servant, wait_text
 from tests.guests.build import Guests

@@ -11,10 +11,10 @@ import pytest
 from mig import wire
 from mig.checkpoints import disk
 from mig.checkpoints.disk import About, Damaged, Kept, State
-from mig.checkpoints.memory import Memory
 from mig.errors import BadInput, MoveFailed
 from mig.homefs.undo import safe
 from mig.memory.frames import PAGE
+from mig.memory.kept import Memory
 from mig.memory.source.fingerprints import Fingerprints
 from mig.model import ProcessFacts, ProcessId
 

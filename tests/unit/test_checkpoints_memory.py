@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from mig.checkpoints.memory import THERE, WINDOW, Damaged, Memory, differing
 from mig.checkpoints.whole import put_together
 from mig.criu import images, layout
 from mig.memory.frames import PAGE
+from mig.memory.kept import THERE, WINDOW, Damaged, Memory, differing
 from mig.memory.source.fingerprints import Fingerprints
 
 PID = 4_000_000

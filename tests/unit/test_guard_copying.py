@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from mig.checkpoints.disk import Kept, State
-from mig.checkpoints.memory import Damaged, Memory
 from mig.errors import MigError
 from mig.guard import copying
 from mig.memory.frames import PAGE
+from mig.memory.kept import Damaged, Memory
 from mig.memory.source.fingerprints import Fingerprints
 from mig.messages.guarding import Counts, Refused
 from mig.model import ProcessFacts

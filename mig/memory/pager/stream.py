@@ -60,7 +60,7 @@ class Stream:
         """Write what comes for the page store into these files (by process), without an interpreter, until something else comes, nothing,
         or much has; returns bytes of memory.  Raises as :meth:`frames`, which goes on from there.
 
-        ``window``: files are by process and window of ``2 ** window`` bytes, see :mod:`mig.checkpoints.memory`; ``known``: handle of the
+        ``window``: files are by process and window of ``2 ** window`` bytes, see :mod:`mig.memory.kept`; ``known``: handle of the
         fingerprints that are kept of it.
         """
         if not isinstance(self.sock, Direct) or not files:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from mig.checkpoints import memory as kept
+from mig.memory import kept
 from mig.memory.ranges import within
 from mig.memory.source.pusher import MemoryLost
 
