@@ -420,7 +420,7 @@ class Agent:
                 except (EOFError, OSError) as e:
                     if k.epoch > self.epoch:
                         raise  # its move fails at once
-                    log.warning("the keeper gets no answer to %s: %s", m.get("op"), e)  # the guest may have ended, which it says next
+                    log.warning("the keeper gets no answer to %s: %r", m.get("op"), e)  # the guest may have ended, which it says next
                 except Exception:  # who stopped listening would hear of no move and no end of the guest any more
                     log.exception("what the keeper says (%s) could not be done", m.get("op"))
         except (EOFError, OSError):

@@ -1,7 +1,7 @@
 """``python -m mig.cell.recovered --state N``: the keeper of a guest whose host is lost, and which is a checkpoint now.
 
 It is a stored guest (:mod:`mig.cell.stored`) that nobody has sent: the home agent starts it, with the images of the checkpoint.  Memory
-that is not among them follows the guest as after any move, so that it runs again as soon whatever its size.
+that is not among them follows the guest as after any move, so that it does not wait for the line.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from mig.errors import MigError, MoveFailed
 from mig.memory.kept import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
-from mig.messages.moving import KeepersRequest, MemorySource, SourcesPart
+from mig.messages.moving import KeepersRequest, SourcesPart
 from mig.migration import workdir
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
@@ -95,8 +95,8 @@ class RecoveredSource(StoredSource):
         if self._recovered.lacking is None:
             await super()._ask()
             return
-        s = self._pages = PageSource(node.addr, node.id)
-        memory = MemorySource(mode="post-copy", node=node.id, name=node.name, addr=s.addr, port=s.port, token=s.token)
+        self._pages = PageSource(node.addr, node.id)
+        memory = self._pages.told(node.name, "post-copy")
         await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts, memory_source=asdict(memory)).to_map())
         if (await self.dest.prepared()).no_pager:
             self._close()

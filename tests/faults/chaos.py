@@ -234,7 +234,7 @@ class Chaos:
         self.seen["power"] += 1
         self._hit |= {h.guest for h in helpers(self.lab) if h.node == host}
         self.lab.kill(host)
-        self._hit |= {int(g["pid"]) for g in self._guests() if g["where"] == host or g["state"] != "running"}  # who came just now
+        self._hit |= {int(g["pid"]) for g in self._guests() if g["where"] == host}  # who came just now
         self._watch(self.random.uniform(0, 12))
         self.lab.moslab("start", host)  # a busy pool may not see it as soon as this expects
         self._small_disk(host)

@@ -117,15 +117,10 @@ def started_again(lab: LabUnderTest, pid: int, times: int = 1) -> dict[str, Any]
     return lab.events(HOME, kind="move", pid=pid, outcome="arrived", was="stored")[times - 1]
 
 
-def lose(lab: LabUnderTest, guest: Churning) -> None:
-    """It is saved on n2, and ends there with its cell."""
+def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Churning) -> None:
     lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
     guest.save()
     kill(lab, "n2", "mig-cell")
-
-
-def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Churning) -> None:
-    lose(lab, guest)
     move = started_again(lab, guest.pid)
     assert move["mode"] == "post-copy" and move["bytes"] < 8 << 20
     guest.save()  # which waits for all of it

@@ -149,26 +149,41 @@ def test_a_job_with_checkpoints_goes_on_without_its_agent(lab: LabUnderTest, exp
     nothing_left(lab)
 
 
+class Killer:
+    """Orders moves, and kills a helper at some moment of each."""
+
+    def __init__(self) -> None:
+        self._seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
+        print(f"\nhelpers are killed with seed {self._seed}")
+        self._chance, self._took, self._seen = random.Random(self._seed), 1.0, Counter[str]()
+
+    def move(self, job: Job, n: int) -> tuple[str, str]:
+        """The kind of the victim, and all about it for a failing test."""
+        at = where(job.lab, job.pid) or HOME
+        to = self._chance.choice([x for x in ("n1", "n2", "n3") if x != at])
+        move = Background(job, "home" if to == HOME else to)
+        time.sleep(self._chance.uniform(0, self._took))
+        victim = kill_one(job.lab, self._chance)
+        said = move.wait()
+        self._took = move.took if said.returncode == 0 else self._took
+        what = f"{n}: {at} to {to}, {victim} was killed, status {said.returncode} {said.stderr}; seed {self._seed}"
+        return victim.kind if victim else "nobody", what
+
+    def count(self, kind: str, outcome: str) -> None:
+        """What has come of it; all of that is told now and then."""
+        self._seen[f"{kind}: {outcome}"] += 1
+        if self._seen.total() % 10 == 0:
+            print(self._seen.total(), dict(self._seen.most_common()), flush=True)
+
+
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("moves", [pytest.param(12, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.long)])
 def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, moves: int) -> None:
     """``SEED=N`` in the environment kills the same ones again, as far as a machine can; ``MOVES=N``: so many."""
-    seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
-    print(f"\nhelpers are killed with seed {seed}")
-    chance = random.Random(seed)
-    seen: Counter[str] = Counter()
+    killer = Killer()
     job = Job(lab, programs.verify)
-    took = 1.0
     for n in range(int(os.environ.get("MOVES", moves))):
-        at = where(lab, job.pid) or HOME
-        to = chance.choice([x for x in ("n1", "n2", "n3") if x != at])
-        move = Background(job, "home" if to == HOME else to)
-        time.sleep(chance.uniform(0, took))
-        victim = kill_one(lab, chance)
-        said = move.wait()
-        took = move.took
-        kind = victim.kind if victim else "nobody"
-        what = f"{n}: {at} to {to}, {victim} was killed, status {said.returncode} {said.stderr}; seed {seed}"
+        kind, what = killer.move(job, n)
         job.until(lambda job=job: job.gone() or len(job.running()) == 1, f"it goes on or has ended ({what})")
         if job.gone():
             assert kind in FATAL, what
@@ -178,11 +193,9 @@ def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, mo
             job.goes_on()
         assert "ERROR" not in lab.output(HOME, job.pid), what
         job.check_lines()
-        seen[f"{kind}: {'lost' if job.gone() else 'goes on'}"] += 1
+        killer.count(kind, "lost" if job.gone() else "goes on")
         if job.gone():
             job = Job(lab, programs.verify)
-        if n % 10 == 9:
-            print(n + 1, dict(seen.most_common()), flush=True)
     job.end()
     nothing_left(lab)
 
@@ -191,30 +204,18 @@ def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, mo
 @pytest.mark.parametrize("moves", [pytest.param(4, marks=pytest.mark.thorough), pytest.param(1000, marks=pytest.mark.long)])
 def test_a_job_with_checkpoints_outlives_every_helper(lab: LabUnderTest, programs: Guests, moves: int) -> None:
     """One process for all of the moves, whoever is killed in them; ``SEED`` and ``MOVES`` as above."""
-    seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
-    print(f"\nhelpers are killed with seed {seed}")
-    chance = random.Random(seed)
-    seen: Counter[str] = Counter()
+    killer = Killer()
     job = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2"))
-    took = 1.0
     for n in range(int(os.environ.get("MOVES", moves))):
         job.until(lambda: _is_saved(job), "it is saved")  # who is lost three times after one checkpoint is given up
-        at, began = where(lab, job.pid) or HOME, time.time()
-        to = chance.choice([x for x in ("n1", "n2", "n3") if x != at])
-        move = Background(job, "home" if to == HOME else to)
-        time.sleep(chance.uniform(0, took))
-        victim = kill_one(lab, chance)
-        said = move.wait()
-        took = move.took if said.returncode == 0 else took
-        what = f"{n}: {at} to {to}, {victim} was killed, status {said.returncode} {said.stderr}; seed {seed}"
+        began = time.time()
+        kind, what = killer.move(job, n)
         job.until(lambda what=what: _runs_again(job, what), f"it goes on ({what})")
         job.goes_on()
         job.check_lines()
         assert "ERROR" not in lab.output(HOME, job.pid), what
         again = any(e["t"] > began for e in events(lab, job, "recover"))
-        seen[f"{victim.kind if victim else 'nobody'}: {'started again' if again else 'goes on'}"] += 1
-        if n % 10 == 9:
-            print(n + 1, dict(seen.most_common()), flush=True)
+        killer.count(kind, "started again" if again else "goes on")
     job.end()
 
 

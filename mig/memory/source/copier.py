@@ -194,11 +194,11 @@ class Copier(Generic[W]):
         return intersect(batch, [piece for start, end in spans for piece in self._watches[index].still(start, end)])
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
-        """See :meth:`mig.memory.source.precopy.Tracker.current`: nothing, where nobody has watched without a gap."""
-        return []
+        """See :meth:`mig.memory.source.precopy.Tracker.current`."""
+        return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self.stored(p.index))]
 
     def behind(self) -> list[Process]:
-        """See :meth:`mig.memory.source.precopy.Tracker.behind`: nobody, likewise."""
+        """See :meth:`mig.memory.source.precopy.Tracker.behind`: nobody, where nobody has watched without a gap."""
         return []
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:

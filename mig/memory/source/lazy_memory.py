@@ -46,8 +46,8 @@ class LazyMemory:
 
     async def prepare(self) -> MemorySource:
         """Start the page source; the destination's pager connects to it while it prepares."""
-        s = self.source = PageSource(self.node.addr, self.node.id)
-        return MemorySource(mode=self.mode, node=self.node.id, name=self.node.name, addr=s.addr, port=s.port, token=s.token)
+        self.source = PageSource(self.node.addr, self.node.id)
+        return self.source.told(self.node.name, self.mode)
 
     async def precopy(self) -> Moved:
         """Rounds of pages into the destination's store."""

@@ -13,6 +13,7 @@ from typing import Any
 from mig import spawn, wire
 from mig.errors import MigError
 from mig.messages.message import read
+from mig.messages.moving import MemorySource
 from mig.messages.page_source import All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
 from mig.tasks import Tasks
 from mig.trust import links, listening
@@ -70,6 +71,10 @@ class PageSource:
             self._listener.close()
             self._listener, self.addr = listener, addr
             self._process.kill()  # whoever reads from it notices, and starts the next
+
+    def told(self, name: str, mode: str) -> MemorySource:
+        """What the destination's pager must know of it; ``name``: of this node."""
+        return MemorySource(mode=mode, node=self.node, name=name, addr=self.addr, port=self.port, token=self.token)
 
     @property
     def pid(self) -> int:

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 from mig.kernel import procfs
 from mig.memory import inject
-from mig.memory.frames import Range
 from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source import written
 from mig.memory.source.copier import CannotTrack, Copier
@@ -57,17 +56,13 @@ class WriteTracker(Copier[written.Writes]):
                     return True
         return False
 
-    def current(self, processes: Sequence[Process]) -> list[Range]:
-        """See :meth:`mig.memory.source.precopy.Tracker.current`.  Never raises: what cannot be looked at is not current."""
-        return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self.stored(p.index))]
-
     def behind(self) -> list[Process]:
         """See :meth:`mig.memory.source.precopy.Tracker.behind`.  Raises ``OSError``."""
         self._scan()
         return [Process(i, self._pids[i], subtract(w.unwritten(), self.stored(i))) for i, w in self._watches.items()]
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
-        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`.  Never raises."""
+        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`.  Never raises: what cannot be looked at counts as written."""
         w = self._watches.get(p.index)
         if w is None or self._pids[p.index] != p.pid or self._direct(p.pid):
             return []
