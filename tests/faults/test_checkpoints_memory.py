@@ -104,7 +104,7 @@ def test_its_host_dies_in_the_middle_of_a_checkpoint(lab: LabUnderTest, guest: C
     with half_way(guest, faults, "n2"):
         lab.kill("n2")
         lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=guest.pid, outcome="stored"), "it is started again")
-    lab.wait_for(lambda: lab.events(HOME, kind="move", pid=guest.pid, outcome="arrived", to="n3"), "it runs")
+    started_again(lab, guest.pid)
     for _ in range(2):
         guest.save()
         guest.goes_on()
