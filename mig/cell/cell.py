@@ -65,6 +65,9 @@ class Cell:
         self._desk = desk
         self._middle = middle
         self._pidfd = -1
+        self._criu = -1
+        self._answering: list[int] = []
+        """Pidfds of those whose words we wait for, up to the release.  Others hold their sockets too, so these do not tell of their end."""
         self._step = "restore"
         self._replies: asyncio.Queue[Message | None] = asyncio.Queue()  # None: it has ended
         self._desk_replies: asyncio.Queue[Message | None] = asyncio.Queue()
@@ -133,7 +136,7 @@ class Cell:
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):
                     # its parent waits for nothing from it by now, and in this group the guest will be born
-                    self.guest_cgroup.add(procfs.host_pid(self.own_cgroup.procs(), pid))
+                    self.guest_cgroup.add(worker := procfs.host_pid(self.own_cgroup.procs(), pid))
                 case c.Pivoted():
                     pass
                 case _:
@@ -141,6 +144,8 @@ class Cell:
             waiting.discard(m.op)
         self._control.setblocking(False)
         self._desk.setblocking(False)
+        self._criu, stat = os.pidfd_open(worker), procfs.stat(worker)
+        self._answering = [os.pidfd_open(pid) for pid in {stat.ppid, stat.sid if self.spec.led_terminal is not None else stat.ppid}]
 
     def processes(self) -> list[int]:
         """Pids, here, of all that runs in the cell."""
@@ -188,6 +193,11 @@ class Cell:
         if self.spec.led_terminal is not None and facts.tpgid > 0:
             await self._terminal(c.Foreground(group=facts.tpgid))
 
+    def check(self) -> None:
+        """At the barrier: raises :class:`CellError` where somebody has ended without whom the guest cannot be let run."""
+        if readable(self._criu, *self._answering, seconds=0):
+            raise _failure(None, self._step)
+
     def dismiss(self) -> None:
         """Tell CRIU to leave, and so to let the guest run: it does when it is thawed, without waiting for anybody then."""
         self._step = "release"
@@ -198,7 +208,9 @@ class Cell:
 
         Raises :class:`CellError` when CRIU fails in its last steps; whether the guest ran is unknown then.
         """
-        return (await self._reply(c.Restored)).pid
+        restored = await self._reply(c.Restored)
+        self._stop_watching()
+        return restored.pid
 
     def thaw_criu(self) -> None:
         """After the barrier: CRIU goes on, and the guest will still stand frozen when it has left.  Some 10 ms."""
@@ -251,6 +263,7 @@ class Cell:
             os.waitpid(self._middle, 0)
             self._middle = 0
         self.cgroup.remove()
+        self._stop_watching()
         if self._listening:
             loop = asyncio.get_running_loop()
             for sock in (self._control, self._desk):
@@ -286,6 +299,24 @@ class Cell:
             loop = asyncio.get_running_loop()
             loop.add_reader(self._control, self._readable)
             loop.add_reader(self._desk, self._desk_readable)
+            for pidfd in self._answering:
+                loop.add_reader(pidfd, self._fell_silent, pidfd)
+
+    def _fell_silent(self, pidfd: int) -> None:
+        """No more answers will come, after what it has still said."""
+        if not readable(self._control, seconds=0):
+            asyncio.get_running_loop().remove_reader(pidfd)
+            self._replies.put_nowait(None)
+            self._desk_replies.put_nowait(None)
+
+    def _stop_watching(self) -> None:
+        while self._answering:
+            if self._listening:
+                asyncio.get_running_loop().remove_reader(self._answering[-1])
+            os.close(self._answering.pop())
+        if self._criu >= 0:
+            os.close(self._criu)
+            self._criu = -1
 
     def _readable(self) -> None:
         match m := self._packet(self._control):

@@ -220,10 +220,12 @@ class TakingIn(KeeperBase):
         await reach(Fault.BEFORE_RUNNING)
         if self.request.leased:
             await self._lease.begin(self.agent)
+        cell.check()
         self.journal.write(RUNNING)  # accepted: from here on only its own end stops the guest
         self.network.go()  # before home hears of it, and sends what has waited there
         cell.dismiss()
         await self.tell_agent(home.Accepted())  # before it does anything that cannot be done twice
+        await reach(Fault.BEFORE_THAW)
         locks.take(self.guest.pids())
         inside = self.settings.inner or locks.inner
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
