@@ -116,6 +116,7 @@ class Daemon:
         self.balancer = Balancer(config, self.sampler, self.guests, self.jobs, self.mover, self.targets, self.events, self.switches)
         self.steering = Steering(config, self.sampler, self.switches, self.jobs, self.mover, self.events)
         self.recovery = Recovery(info.id, self.guests, self.spawner)
+        self.recovery.on_lost = self._lost_with_agent
         self.reloader = Reloader(file, config, seal, bool(cluster), self._start_anew)
         operations = ops.Operations(
             config,
@@ -277,10 +278,13 @@ class Daemon:
             return
         if orphan.end(pid, start) or (state is not None and state.nmigs and self.recovery.end_original(pid, start)):
             comm, where = (state.comm, state.where) if state is not None else ("", "")
-            why = "its home agent was killed, and the guest ends with it"
-            log.error("guest %d (%s) is lost: %s", pid, comm, why)
-            self.events.add("lost", pid=pid, comm=comm, home=self.me().name, outcome="lost", reason=why, **{"from": where})
-            self._begin(reviver.go_on(ProcessId(pid, start, pidfd.boot_id()), self.events))
+            self._lost_with_agent(ProcessId(pid, start, pidfd.boot_id()), comm, where)
+
+    def _lost_with_agent(self, who: ProcessId, comm: str, where: str) -> None:
+        why = "its home agent was killed, and the guest ends with it"
+        log.error("guest %d (%s) is lost: %s", who.pid, comm, why)
+        self.events.add("lost", pid=who.pid, comm=comm, home=self.me().name, outcome="lost", reason=why, **{"from": where})
+        self._begin(reviver.go_on(who, self.events))
 
     def _node_changed(self, c: Changed) -> None:
         n = c.node

@@ -12,6 +12,7 @@ from mig import faults, logs, paths
 from mig.errors import MigError
 from mig.kernel import priority
 from mig.kernel.cgroup import leave_unit
+from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
 
 
@@ -34,7 +35,7 @@ def main() -> int:
         from mig.agent.recover import recover
 
         if a.recover:
-            asyncio.run(recover(a.recover))
+            return LOST_STATUS if asyncio.run(recover(a.recover)) == "ended" else 0
         else:
             from mig.agent.agent import Agent
             from mig.agent.recover import left_by_others

@@ -2,7 +2,7 @@
 
 The journal decides.  No COMMIT: nobody else can ever run it, so it is thawed and goes on at home.  COMMIT: the destination is asked until
 it knows; only its word ``aborted`` allows a thaw.  ``running`` means that the guest ran there and was ended with its agent (a guest
-without a home agent has no terminal, files or exit status), so the frozen original is ended too.
+without a home agent has no terminal, files or exit status), so the frozen original is ended too, with all of its processes.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+from mig.agent.holding import end_group
 from mig.agent.home_source import leave
 from mig.deputy import mend
 from mig.homefs import names
@@ -70,7 +71,9 @@ async def recover(mid: str) -> str:
     named = [str(n) for n in records.get(NAMED, {}).get("names", [])]
     if outcome == "thawed":
         names.put_back(named)
-    if group.exists():
+    if group.exists() and state == "running":
+        end_group(group)  # its children, too, have run elsewhere, and would do that once more
+    elif group.exists():
         _undo(group, who.pid, records)
     names.forget(named)
     if dest is not None:

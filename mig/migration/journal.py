@@ -28,6 +28,8 @@ CAPTURED, FROZEN, UNLOCKED, NAMED, ACCEPTED = "CAPTURED", "FROZEN", "UNLOCKED", 
 PREPARED, RUNNING, ABORTED = "PREPARED", "RUNNING", "ABORTED"
 DAMAGED = "DAMAGED"
 """Is read in the place of what is not as it was written."""
+LOST_STATUS = 10
+"""With which a helper exits that has resolved a dead agent's move by ending its process."""
 _SUM = "sum"
 
 

@@ -167,7 +167,7 @@ def left(lab: LabUnderTest) -> list[str]:
     for p in filter(str.isdigit, os.listdir("/proc")):
         try:
             command = Path(f"/proc/{p}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            if (" -m mig." in command or " swrk " in command) and (node := node_of(lab, int(p))):
+            if (" -m mig." in command or " swrk " in command or " criu: " in command) and (node := node_of(lab, int(p))):
                 out.append(f"{node}: {command}")
         except (FileNotFoundError, ProcessLookupError):
             continue  # it ended just now

@@ -73,7 +73,7 @@ def _kind(pid: int) -> str:
         return ""  # it ended just now
     if (m := _MODULE.search(command)) and not m[1].startswith(b"omdiscd."):
         return name if name.startswith("mig-") else m[1].decode()
-    if b"\0swrk\0" in command:
+    if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
     return name if name in ("mig-relay", "mig-guardian") else ""
 

@@ -74,6 +74,72 @@ def test_the_file_server_dies_in_the_pause(lab: LabUnderTest, job: Job, faults: 
     job.end()
 
 
+@pytest.mark.parametrize(
+    ("point", "kind"),
+    [
+        ("before_running", "mig-foster"),
+        pytest.param("before_restore", "mig-foster", marks=pytest.mark.thorough),
+        pytest.param("before_running", "criu", marks=pytest.mark.thorough),
+    ],
+)
+def test_who_restores_it_dies_before_it_is_accepted(lab: LabUnderTest, faults: Faults, point: str, kind: str) -> None:
+    """It has not run there, so it goes on where it was."""
+    with servant(lab) as s:
+        child = s.ask("__import__('subprocess').Popen(['sleep', '1000']).pid")
+        faults.set("n2", point, "hang")
+        with ThreadPoolExecutor(1) as background:
+            move = background.submit(lab.run, HOME, ["migrate", str(child), "n2"])
+            faults.wait("n2", point)
+            kill(lab, "n2", kind)
+            lab.wait_for(lambda: not any((h.node, h.kind) == ("n2", kind) for h in helpers(lab)), "it is dead")
+            faults.clear("n2", point)
+            assert move.result().returncode == 4 and "still running on n1" in move.result().stderr, move.result().stderr
+        lab.run(HOME, ["migrate", str(child), "n2"], check=True)
+        lab.signal(HOME, child, signal.SIGKILL)
+    nothing_left(lab)
+
+
+def test_its_foster_parent_dies_as_it_is_let_run(lab: LabUnderTest, faults: Faults) -> None:
+    """Nobody can tell its keeper whether it runs."""
+    with servant(lab) as s:
+        child = s.ask("__import__('subprocess').Popen(['sleep', '1000']).pid")
+        faults.set("n2", "before_thaw", "hang")
+        with ThreadPoolExecutor(1) as background:
+            background.submit(lab.run, HOME, ["migrate", str(child), "n2"])
+            faults.wait("n2", "before_thaw")
+            kill(lab, "n2", "mig-foster")
+            faults.clear("n2", "before_thaw")
+        lab.wait_for(lambda: lab.events(HOME, kind="lost", pid=child), "home tells of the loss")
+    nothing_left(lab)
+
+
+def test_its_agent_dies_as_it_first_arrives(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    """Home knows of no guest yet, only of a frozen original."""
+    faults.set("n2", "after_go", "hang")
+    move = Background(job, "n2")
+    faults.wait("n2", "after_go")
+    kill(lab, HOME, "mig.agent.main")
+    faults.clear("n2", "after_go")
+    assert "lost with its helper" in move.wait().stderr
+    job.until(lambda: job.gone() and events(lab, job, "lost"), "it ends, and home tells of it")
+    assert [(e["comm"], e["from"]) for e in events(lab, job, "lost")] == [("verify", "n2")]
+    nothing_left(lab)
+
+
+def test_no_child_of_a_lost_guest_goes_on_at_home(lab: LabUnderTest, faults: Faults) -> None:
+    """It would do once more what it has done on the host."""
+    pid = lab.spawn(HOME, ["sh", "-c", "sleep 1000; :"])
+    child = int(lab.wait_for(lambda: lab.run(HOME, ["pgrep", "-P", str(pid)]).stdout, "it has a child"))
+    faults.set("n2", "after_go", "hang")
+    with ThreadPoolExecutor(1) as background:
+        background.submit(lab.run, HOME, ["migrate", str(pid), "n2"])
+        faults.wait("n2", "after_go")
+        kill(lab, HOME, "mig.agent.main")
+        faults.clear("n2", "after_go")
+    nothing_left(lab)
+    assert not lab.alive(HOME, pid) and not lab.alive(HOME, child)
+
+
 def test_the_converter_dies_before_its_turn(lab: LabUnderTest, job: Job, faults: Faults) -> None:
     """Without a deputy the guest would get no signal, and end as by SIGKILL whatever its status is."""
     faults.set("n2", "before_running", "hang")

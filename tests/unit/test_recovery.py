@@ -23,6 +23,7 @@ class Helpers:
 
     def __init__(self) -> None:
         self.started: list[tuple[list[str], int]] = []
+        self.awaited: dict[int, Any] = {}
 
     def starting(self, pid: int) -> bool:
         return False

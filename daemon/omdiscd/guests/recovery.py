@@ -6,7 +6,10 @@ import asyncio
 import fcntl
 import logging
 import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from mig import paths
 from mig.agent import holding
@@ -26,6 +29,8 @@ class Recovery:
 
     def __init__(self, node: int, guests: Guests, spawner: Spawner) -> None:
         self.node, self.guests, self.spawner = node, guests, spawner
+        self.on_lost: Callable[[ProcessId, str, str], None] = lambda who, comm, where: None
+        """Told of each process that had to be ended, as its copy had run elsewhere."""
         self._tasks = Tasks()
 
     def look(self) -> None:
@@ -53,9 +58,16 @@ class Recovery:
             return
         log.warning("move %s was left unfinished by its agent: it is resolved now", mid)
         try:
-            self.spawner.start("mig.agent.main", ["--recover", mid], paths.LOGS / f"agent-{pid}.log", (lock,))
+            begin = next((r.data for r in journal.Journal(mid, "source").read() if r.name == journal.BEGIN), {})
+            ended = partial(self._resolved, begin, _comm(int(pid)))
+            helper = self.spawner.start("mig.agent.main", ["--recover", mid], paths.LOGS / f"agent-{pid}.log", (lock,))
+            self.spawner.awaited[helper] = ended
         finally:
             os.close(lock)  # the helper's copy holds the lock for as long as it lives, whatever becomes of us
+
+    def _resolved(self, begin: dict[str, Any], comm: str | None, status: int) -> None:
+        if status == journal.LOST_STATUS and comm is not None:
+            self.on_lost(ProcessId(int(begin["pid"]), int(begin["start"]), pidfd.boot_id()), comm, str(begin["to"]["name"]))
 
     def end_original(self, pid: int, start: int) -> bool:
         """End the process of a guest that has left, where no deputy could be made of it; False where there is no such process.
@@ -70,6 +82,15 @@ class Recovery:
             return False
         self._tasks.spawn(asyncio.to_thread(holding.end_group, group))
         return True
+
+
+def _comm(pid: int) -> str | None:
+    """None of a process that somebody has ended already, and so has told of it."""
+    try:
+        stat = procfs.stat(pid)
+    except ProcessLookupError:
+        return None
+    return None if stat.is_exiting else stat.comm
 
 
 def _take(file: Path) -> int | None:

@@ -43,6 +43,8 @@ class Spawner:
         """Helpers that live."""
         self._names: dict[int, str] = {}
         self._agents: dict[int, int] = {}  # by the pid that they serve
+        self.awaited: dict[int, Callable[[int], None]] = {}
+        """Who is told the exit status of a helper, by its pid."""
 
     async def ready(self, tell: Tell = nothing) -> None:
         """Wait until helpers can be forked, which takes a moment after the start of omdiscd; ``tell`` is called first if it does.
@@ -127,6 +129,8 @@ class Spawner:
 
     def _status(self, pid: int, status: int) -> None:
         log.info("helper %d (%s) ended with status %d", pid, self._names.pop(pid, "?"), status)
+        if (tell := self.awaited.pop(pid, None)) is not None:
+            tell(status)
 
 
 def _tail(logfile: Path) -> list[str]:
