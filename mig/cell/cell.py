@@ -65,7 +65,6 @@ class Cell:
         self._desk = desk
         self._middle = middle
         self._pidfd = -1
-        self._criu = -1
         self._answering: list[int] = []
         """Pidfds of those whose words we wait for, up to the release.  Others hold their sockets too, so these do not tell of their end."""
         self._step = "restore"
@@ -144,7 +143,7 @@ class Cell:
             waiting.discard(m.op)
         self._control.setblocking(False)
         self._desk.setblocking(False)
-        self._criu, stat = os.pidfd_open(worker), procfs.stat(worker)
+        stat = procfs.stat(worker)
         self._answering = [os.pidfd_open(pid) for pid in {stat.ppid, stat.sid if self.spec.led_terminal is not None else stat.ppid}]
 
     def processes(self) -> list[int]:
@@ -195,7 +194,7 @@ class Cell:
 
     def check(self) -> None:
         """At the barrier: raises :class:`CellError` where somebody has ended without whom the guest cannot be let run."""
-        if readable(self._criu, *self._answering, seconds=0):
+        if readable(*self._answering, seconds=0):
             raise _failure(None, self._step)
 
     def dismiss(self) -> None:
@@ -206,7 +205,7 @@ class Cell:
     async def released(self) -> int:
         """After :meth:`dismiss` and the thaw: wait until CRIU has left; returns the guest's pid in the cell.
 
-        Raises :class:`CellError` when CRIU fails in its last steps; whether the guest ran is unknown then.
+        Raises :class:`CellError` when CRIU fails in its last steps, or its parent dies; whether the guest ran is unknown then.
         """
         restored = await self._reply(c.Restored)
         self._stop_watching()
@@ -314,9 +313,6 @@ class Cell:
             if self._listening:
                 asyncio.get_running_loop().remove_reader(self._answering[-1])
             os.close(self._answering.pop())
-        if self._criu >= 0:
-            os.close(self._criu)
-            self._criu = -1
 
     def _readable(self) -> None:
         match m := self._packet(self._control):

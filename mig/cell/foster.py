@@ -21,6 +21,7 @@ from mig.cell.opened_once import OpenedOnce
 from mig.cell.ptys import Terminals
 from mig.cell.spec import CellError, CellSpec
 from mig.criu import options, rehearsal, ttys, unix_ends
+from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel.ready import readable
@@ -102,8 +103,10 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
         terminals.make()
+        dismissed = False
 
         def notify(name: str, _pid: int) -> bool:
+            nonlocal dismissed
             if name == "pre-resume":  # CRIU and the guest stand still until we answer
                 terminals.finish()
                 for fd in files:
@@ -111,11 +114,16 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
                 say(control, Barrier())
                 connections.finish()
                 wait(control, desk, Go)
+                dismissed = True
             return True
 
-        resp = worker.call(req, notify)
+        try:
+            worker.call(req, notify)
+        except CriuError:
+            if not dismissed or worker.close() >= 0:  # all that it had left to do was to let go, which its death has done
+                raise
     worker.close()  # ends it: from now on the guest's cgroup holds the guest alone
-    say(control, Restored(pid=resp.restore.pid))
+    say(control, Restored(pid=spec.facts.pid))
     once.close()
 
 

@@ -74,15 +74,8 @@ def test_the_file_server_dies_in_the_pause(lab: LabUnderTest, job: Job, faults: 
     job.end()
 
 
-@pytest.mark.parametrize(
-    ("point", "kind"),
-    [
-        ("before_running", "mig-foster"),
-        pytest.param("before_restore", "mig-foster", marks=pytest.mark.thorough),
-        pytest.param("before_running", "criu", marks=pytest.mark.thorough),
-    ],
-)
-def test_who_restores_it_dies_before_it_is_accepted(lab: LabUnderTest, faults: Faults, point: str, kind: str) -> None:
+@pytest.mark.parametrize("point", ["before_running", pytest.param("before_restore", marks=pytest.mark.thorough)])
+def test_its_foster_parent_dies_before_it_is_accepted(lab: LabUnderTest, faults: Faults, point: str) -> None:
     """It has not run there, so it goes on where it was."""
     with servant(lab) as s:
         child = s.ask("__import__('subprocess').Popen(['sleep', '1000']).pid")
@@ -90,8 +83,8 @@ def test_who_restores_it_dies_before_it_is_accepted(lab: LabUnderTest, faults: F
         with ThreadPoolExecutor(1) as background:
             move = background.submit(lab.run, HOME, ["migrate", str(child), "n2"])
             faults.wait("n2", point)
-            kill(lab, "n2", kind)
-            lab.wait_for(lambda: not any((h.node, h.kind) == ("n2", kind) for h in helpers(lab)), "it is dead")
+            kill(lab, "n2", "mig-foster")
+            lab.wait_for(lambda: not any(h.kind == "mig-foster" for h in helpers(lab)), "it is dead")
             faults.clear("n2", point)
             assert move.result().returncode == 4 and "still running on n1" in move.result().stderr, move.result().stderr
         lab.run(HOME, ["migrate", str(child), "n2"], check=True)

@@ -307,7 +307,7 @@ def test_an_abort_at_the_barrier_leaves_nothing(within: Callable[[Test], None]) 
     within(test)
 
 
-def test_the_guest_does_not_run_when_criu_dies_at_the_barrier(within: Callable[[Test], None]) -> None:
+def test_the_guest_runs_only_after_go_when_criu_dies_at_the_barrier(within: Callable[[Test], None]) -> None:
     async def test(it: Lab) -> None:
         it.home.by_pipes()
         cell = await it.prepare()
@@ -324,8 +324,8 @@ def test_the_guest_does_not_run_when_criu_dies_at_the_barrier(within: Callable[[
         await asyncio.sleep(0.1)
         assert (procfs.stat(guest).utime, procfs.stat(guest).stime) == used
         assert not select.select([cell.answers], [], [], 0)[0]
-        with pytest.raises(MigError, match=r"cell, release|could not be made anew"):
-            cell.tell("go")
+        assert cell.tell("go")["pid"] == it.home.pid
+        until(lambda: select.select([cell.answers], [], [], 0)[0], "its answer")
 
     within(test)
 
