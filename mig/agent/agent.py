@@ -29,6 +29,7 @@ from mig.agent.survival import Survival
 from mig.agent.switchboard import Switchboard
 from mig.agent.together import Together
 from mig.agent.watchers import Reply, Watchers
+from mig.criu.log import CriuKilled
 from mig.deputy import link
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.inspect.facts import gather
@@ -243,7 +244,10 @@ class Agent:
             await source.settled(result.outcome)
             await source.close()
             if not pidfd.still(self.who) or procfs.state(self.pid) in (None, "Z"):
-                raise MoveFailed(f"{self.facts.comm} ({self.pid}) ended while it was being moved to {to.name}; nothing runs there")
+                why = [result.error] if isinstance(result.cause, CriuKilled) else []
+                raise MoveFailed(
+                    f"{self.facts.comm} ({self.pid}) ended while it was being moved to {to.name}; nothing runs there", reasons=why
+                )
             if not isinstance(result.cause, (Changed, ProcessLookupError)) or attempt == TRIES - 1:
                 raise as_error(result, what, self.node.name)
         await self._left_home(source, to)

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from mig import logs, patience
 from mig.cell import locks
 from mig.cell.guest import Guest
+from mig.cell.harm import Harm
 from mig.cell.house import House
 from mig.cell.network import CellNetwork
 from mig.cell.proxies import Proxies
@@ -67,6 +68,7 @@ class Host(Protocol):
     services: Services
     settings: Settings
     withheld: Withheld
+    harm: Harm
     held: bool
     """Whether a move or a checkpoint has the guest stand still, which nobody else may end."""
 
@@ -298,7 +300,8 @@ class HostSource(SourceBase):
         return any(lock["kind"] != "flock" for lock in await self._held())
 
     async def _dump(self) -> None:
-        await self.dump(self.facts.pid, self.house.cell.freezer)
+        with self.keeper.harm.risked():
+            await self.dump(self.facts.pid, self.house.cell.freezer)
         self.keeper.withheld.give_back(self.img)
         images.mend_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 

@@ -22,6 +22,7 @@ from mig import faults, logs, paths, patience, wire
 from mig.agent.watchers import Reply
 from mig.cell import snapshot, standstill
 from mig.cell.cell import Exited, Stopped
+from mig.cell.harm import Harm
 from mig.cell.host_source import HostSource, look
 from mig.cell.stored import Stored
 from mig.cell.taking_in import TakingIn
@@ -58,6 +59,7 @@ class Keeper(TakingIn):
         self._before = "running"
         self._without_files = False
         self.holding = False
+        self.harm = Harm(lambda: self._lease.given, lambda: self.house.cell.doom())
 
     # -- the guest's life ------------------------------------------------------------------------------------------------------
 
@@ -90,6 +92,8 @@ class Keeper(TakingIn):
             match e:
                 case Exited() if self.over.is_set() or self.holding:
                     return  # it has moved on: what ended is the frozen copy that it left
+                case Exited(status=status) if await self.harm.explains(status):
+                    break
                 case Exited(status=status):
                     await self.proxies.finish()
                     at = self.positions.read() if self.positions is not None else {}
@@ -103,7 +107,8 @@ class Keeper(TakingIn):
                     self.row.state = "running"
                     await self.tell_agent(home.Continued())
         if not (self.over.is_set() or self.holding or self._without_files):
-            await self._end_lost(f"its cell on {self.node.name} was killed")
+            name = self.node.name
+            await self._end_lost(f"CRIU died on {name} while it worked in it" if self.harm.possible else f"its cell on {name} was killed")
 
     async def _report(self) -> None:
         while True:

@@ -37,6 +37,11 @@ class Lease:
         self.stands = False
         """Whether the guest stands still for lack of a permission."""
 
+    @property
+    def given(self) -> bool:
+        """Whether it runs by permission at all."""
+        return bool(self._until)
+
     def renew(self, until: int) -> bool:
         """It may run until then, by home's clock in nanoseconds; whether that is the first permission, from which on :meth:`watch` is
         needed."""

@@ -16,7 +16,7 @@ from mig.criu import hide, images, layout, options, rehearsal
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_ttys import Terminals
 from mig.criu.links import Links
-from mig.criu.log import CriuError
+from mig.criu.log import CriuError, CriuKilled
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel import libc, pagemap, procfs, uring
@@ -221,8 +221,8 @@ def main() -> None:
         except (MigError, OSError, ImportError) as e:
             error = e if isinstance(e, MigError) else MigError(f"the dump helper failed: {e}")
             try:
-                first = getattr(e, "first_error", "")
-                _say(sock, Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint))
+                first, killed = getattr(e, "first_error", ""), isinstance(e, CriuKilled)
+                _say(sock, Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed))
             except ConnectionError:
                 pass  # nobody waits for the answer any more
 

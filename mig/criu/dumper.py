@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Collection
 from typing import Self
 
 from mig import patience, spawn, wire
-from mig.criu.log import CriuError
+from mig.criu.log import CriuError, CriuKilled
 from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Plain, Started
 from mig.messages.message import M, read
 
@@ -111,7 +111,8 @@ class Dumper:
             await self._criu_ended()
             raise CriuError("the dump helper ended without an answer") from e
         if failed := read(m, Failed):
-            raise CriuError(failed.message, first_error=failed.first_error, reasons=failed.reasons, hint=failed.hint)
+            kind = CriuKilled if failed.killed else CriuError
+            raise kind(failed.message, first_error=failed.first_error, reasons=failed.reasons, hint=failed.hint)
         return due.from_map(m)
 
     async def _criu_ended(self) -> None:

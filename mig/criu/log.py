@@ -41,3 +41,7 @@ class CriuError(MigError):
         """From the ``line`` that came while CRIU was ``doing`` a ``dump`` or a ``restore``: what it means, the line itself as a reason."""
         says, remedy = cause(line, doing)
         return cls(says, first_error=line, reasons=[f"CRIU: {line}"], hint=remedy)
+
+
+class CriuKilled(CriuError):
+    """CRIU died by a signal in the middle of a dump.  It runs code of its own in the processes, which crash if they are left in that."""

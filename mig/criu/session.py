@@ -96,7 +96,9 @@ class Worker:
                 ok = notify(resp.notify.script, resp.notify.pid) if notify else True
                 self._sock.send(rpc.criu_req(type=rpc.NOTIFY, notify_success=ok is not False).SerializeToString())
         except (BrokenPipeError, ConnectionResetError) as e:
-            raise self._failure(rpc, req, f"died ({_how(self._process.wait())})") from e
+            if (status := self._process.wait()) < 0 and req.type == rpc.DUMP:
+                raise log.CriuKilled(f"CRIU died ({_how(status)}) while it worked in the process, which may crash by that") from e
+            raise self._failure(rpc, req, f"died ({_how(status)})") from e
         if not resp.success:
             raise self._failure(rpc, req, resp.cr_errmsg or (os.strerror(resp.cr_errno) if resp.cr_errno else "failed"))
         return resp

@@ -37,6 +37,8 @@ class Failed(Message, op="failed", by="the helper"):
     """The line of CRIU's log that names the cause."""
     reasons: list[str] = field(default_factory=list)
     hint: str = ""
+    killed: bool = False
+    """Whether CRIU died in the middle of the dump."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -296,6 +296,8 @@ class SourceBase:
 
     async def undo_dump(self) -> None:
         """The names that it has made are removed, and what was read of sockets is back there."""
+        if self._dumped is None:
+            await self.stop_dumper()  # a CRIU that is still at work leaves the tree frozen: nobody may thaw it before
         carried.give_back(self.rests)
         self.rests = []
         if self.dumper is not None and self._links:

@@ -48,6 +48,8 @@ class Chaos:
         self._hit = set[int]()
         """Jobs, by their pids, whose host or one of whose helpers was killed."""
         self._no_locks = set[int]()
+        self._harmed = set[int]()
+        """Jobs whose CRIU was killed at home."""
         self._got: dict[Surviving, tuple[int, float]] = {}
         """How far each job is, and since when."""
         self._unanswered: list[str] = []
@@ -159,6 +161,7 @@ class Chaos:
         pid = job.first_pid  # which another job may get
         self._hit.discard(pid)
         self._no_locks.discard(pid)
+        self._harmed.discard(pid)
         with contextlib.suppress(FileNotFoundError):
             shutil.copy(self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log"), self.logs)
         self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* /run/mig/log/*-{pid}.log")
@@ -170,7 +173,8 @@ class Chaos:
         log = file.read_text() if file.exists() else ""
         lost = re.findall("the guest is lost: .*", log)
         what = f"{job.directory} ({kind}, {pid}) ended with {r.returncode} {r.stderr} {lost}"
-        assert lost and r.returncode == 128 + signal.SIGKILL, self.tell(f"{what}, not as one that is lost")
+        crashed = pid in self._harmed and r.returncode - 128 in (signal.SIGTRAP, signal.SIGSEGV)  # before it had ever left
+        assert crashed or (lost and r.returncode == 128 + signal.SIGKILL), self.tell(f"{what}, not as one that is lost")
         assert pid in self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
         assert not re.search(r"checkpoint \d+ is whole", log), self.tell(f"{what}, though it had a checkpoint")
         assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self.tell(f"{what}, and said something else before")
@@ -278,6 +282,8 @@ class Chaos:
             self._hit.add(victim.guest)
         if victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
             self._no_locks.add(victim.guest)
+        if (victim.node, victim.kind) == (HOME, "criu"):
+            self._harmed.add(victim.guest)
 
     def _login(self) -> None:
         host = self.random.choice(self.hosts)

@@ -16,8 +16,8 @@ from omtools.moslab import power
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
-FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-homefs-pump", "mig-relay"}
-"""Without one of these a guest that is away cannot go on, but from a checkpoint."""
+FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-homefs-pump", "mig-relay", "criu"}
+"""Without one of these a guest that is away cannot go on, but from a checkpoint; without CRIU in some moments of a dump."""
 _MODULE = re.compile(rb"-m\0((?:mig|omdiscd)[.][\w.]+)\0(.*)", re.DOTALL)
 
 

@@ -8,48 +8,104 @@ import random
 import signal
 import time
 from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
+from tests.cluster.helpers import where
+from tests.guests.build import Guests
 
-from .conftest import HOME, Background, Faults, Job
+from .conftest import HOME, Background, Faults, Job, events
 from .helpers import helpers, kill
 
 
-def kill_at_work(lab: LabUnderTest, node: str, move: Background, after: float) -> bool:
-    """The CRIU of that node, so many seconds after it has taken the title of its work; False where the move was over before."""
-    while move.result is None:
+def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after: float, sig: int = signal.SIGKILL) -> bool:
+    """The CRIU of that node, so many seconds after it has taken the title of its work; False where it was ``over`` before."""
+    while not over():
         for pid in [h.pid for h in helpers(lab) if (h.node, h.kind) == (node, "criu")]:
             with contextlib.suppress(OSError), open(os.pidfd_open(pid)) as it:
                 while title := Path(f"/proc/{pid}/cmdline").read_bytes():
                     if b"criu: " in title:
                         time.sleep(after)
-                        signal.pidfd_send_signal(it.fileno(), signal.SIGKILL)
+                        signal.pidfd_send_signal(it.fileno(), sig)
                         return True
                     time.sleep(0.0005)
     return False
 
 
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("moves", [pytest.param(6, marks=pytest.mark.thorough), pytest.param(300, marks=pytest.mark.long)])
-@pytest.mark.parametrize("side", ["source", "destination"])
-def test_at_some_moment(lab: LabUnderTest, job: Job, side: str, moves: int) -> None:
-    """``SEED=N`` and ``MOVES=N`` in the environment: the same moments again, so many."""
+def seeded() -> random.Random:
+    """``SEED=N`` in the environment: the same moments again."""
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
     print(f"\nCRIU is killed with seed {seed}")
-    chance, seen, at = random.Random(seed), Counter(), HOME
-    for _ in range(int(os.environ.get("MOVES", moves))):
+    return random.Random(seed)
+
+
+TIMES = pytest.mark.parametrize("times", [pytest.param(6, marks=pytest.mark.thorough), pytest.param(200, marks=pytest.mark.long)])
+
+
+@pytest.mark.timeout(3600)
+@TIMES
+@pytest.mark.parametrize("side", ["source", "destination"])
+def test_in_a_move(lab: LabUnderTest, start: Callable[..., Job], side: str, times: int) -> None:
+    """It goes on; or it crashes in the code of the source's CRIU, and its user is told why."""
+    chance, seen, at, job = seeded(), Counter(), HOME, start()
+    for _ in range(times):
         to = chance.choice([x for x in ("n1", "n2", "n3") if x != at])
         move = Background(job, "home" if to == HOME else to)
-        killed = kill_at_work(lab, at if side == "source" else to, move, chance.uniform(0, 0.025))
-        r = move.wait()
+        killed = kill_at_work(lab, at if side == "source" else to, lambda move=move: move.result, chance.uniform(0, 0.025))
+        r, lines = move.wait(), job.lines()
+        job.until(lambda job=job, lines=lines: job.gone() or job.lines() > lines + 20, "it goes on or has ended")
+        assert "ERROR" not in lab.output(HOME, job.pid)
+        if job.gone():
+            assert side == "source" and "CRIU died" in r.stderr and not events(lab, job, "end"), r.stderr
+            job.check_lines()
+            seen["lost"] += 1
+            at, job = HOME, start()
+            continue
         assert r.returncode == 0 or f"still running on {at}" in r.stderr, r.stderr
         job.runs_once(at := at if r.returncode else to)
-        assert "ERROR" not in lab.output(HOME, job.pid)
         seen["not killed" if not killed else "rolled back" if r.returncode else "arrived"] += 1
     print(dict(seen))
+    job.end()
+
+
+@pytest.mark.timeout(3600)
+@TIMES
+def test_in_a_checkpoint(lab: LabUnderTest, programs: Guests, times: int) -> None:
+    """It goes on from the one before, whether it has crashed or not."""
+    chance, job = seeded(), Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2"))
+    save = partial(lab.run, HOME, ["migrate", str(job.pid), "--checkpoint"])
+    for _ in range(times):
+        job.until(lambda: save().returncode == 0, "it is saved")
+        at, began = where(lab, job.pid) or HOME, time.time()
+        with ThreadPoolExecutor(1) as background:
+            saving = background.submit(save)
+            kill_at_work(lab, at, saving.done, chance.uniform(0, 0.015))
+        if saving.result().returncode:
+            job.until(lambda began=began: any(e["t"] > began for e in events(lab, job, "recover")), "it is started again")
+        job.goes_on()
+        assert "ERROR" not in lab.output(HOME, job.pid) and not events(lab, job, "end")
+    job.check_lines()
+    job.end()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("at", [HOME, "n2"])
+def test_a_dump_that_outlasts_its_move(lab: LabUnderTest, job: Job, at: str) -> None:
+    """CRIU leaves frozen what it has found so, even when the move was given up meanwhile."""
+    if at != HOME:
+        job.move(at)
+    move = Background(job, "n3", "--timeout", "3")
+    assert kill_at_work(lab, at, lambda: move.result, 0.002, signal.SIGSTOP)
+    time.sleep(5)
+    for criu in helpers(lab):
+        if criu.kind == "criu":
+            os.kill(criu.pid, signal.SIGCONT)
+    job.runs_once(at if move.wait().returncode else "n3")
     job.end()
 
 

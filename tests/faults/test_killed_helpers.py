@@ -246,7 +246,8 @@ def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, mo
         job.until(lambda job=job: job.gone() or len(job.running()) == 1, f"it goes on or has ended ({what})")
         if job.gone():
             assert kind in FATAL, what
-            job.until(lambda job=job: events(lab, job, "lost"), f"home tells of the loss ({what})")
+            if "CRIU died" not in what:  # in a first move it has crashed at home, and was no guest yet
+                job.until(lambda job=job: events(lab, job, "lost"), f"home tells of the loss ({what})")
             assert not events(lab, job, "end"), what
         else:
             job.goes_on()
