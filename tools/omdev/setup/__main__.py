@@ -19,8 +19,7 @@ def bring(more: list[str]) -> None:
     helpers.build(PLACE.libexec)
     starter.put(PLACE.python.parent, PLACE.libexec)
     criu.install(PLACE)
-    if "test" in more:
-        unpacked.fetch()
+    unpacked.fetch(more)
     if "machines" in more:
         emulator.fetch()
 

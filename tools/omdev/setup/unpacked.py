@@ -22,19 +22,27 @@ class Tree:
     name: str
     packages: tuple[str, ...]
     programs: tuple[str, ...]
+    """By which a machine is known to have all of it; without any, apt is asked."""
     users: str
+    group: str = "test"
+    """With which group of :mod:`omdev.setup.packages` it comes."""
 
 
 TREES = (
     Tree("logins", ("openssh-server", "openssh-client", "pamtester"), ("sshd", "ssh", "ssh-keygen", "pamtester"), "the tests of logins"),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
-)
+    Tree(
+        "servers", ("nginx", "postgresql", "python3-psycopg2", "rsync", "curl", "wget", "openmpi-bin", "python3-mpi4py"), (),
+        "the tests of real servers and clients", "soak",
+    ),
+)  # fmt: skip
 
 
-def fetch() -> None:
+def fetch(groups: list[str]) -> None:
     """Download and unpack what is missing, with the libraries that are missing too."""
     for tree in TREES:
-        _fetch(tree)
+        if tree.group in groups:
+            _fetch(tree)
 
 
 def _fetch(tree: Tree) -> None:
@@ -45,7 +53,7 @@ def _fetch(tree: Tree) -> None:
     for d in (new, archives):
         shutil.rmtree(d, ignore_errors=True)
     new.mkdir(parents=True)
-    if any(shutil.which(p, path=_PATH) is None for p in tree.programs):
+    if not tree.programs or any(shutil.which(p, path=_PATH) is None for p in tree.programs):
         if shutil.which("apt-get") is None:
             raise SetupError(f"these are missing for {tree.users}: {packages}", "install them by hand, then run it again")
         say(f"fetching {packages} for {tree.users} (unpacked, not installed)")
