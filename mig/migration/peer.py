@@ -112,9 +112,12 @@ class Destination:
         if m.get("op") == Refused.op:
             raise CannotMove(f"{self.node.name} does not take it", reasons=[str(r) for r in Refused.from_map(m).reasons])
         if m.get("op") == Failed.op:
-            said = MigError.from_wire(Failed.from_map(m).error)
-            raise PeerError(f"{self.node.name}: {said.message}", reasons=said.reasons, hint=said.hint)
+            raise self._failure(m)
         raise PeerError(f"{self.node.name} answered {m.get('op')!r} where '{due.op}' was expected")
+
+    def _failure(self, m: wire.Map) -> PeerError:
+        said = MigError.from_wire(Failed.from_map(m).error)
+        return PeerError(f"{self.node.name}: {said.message}", reasons=said.reasons, hint=said.hint)
 
     async def ship(self, img_dir: str, pages: Mapping[str, Contents] | None = None, **head: Any) -> int:
         """Send every file of ``img_dir`` in one message and a raw stream; returns the number of bytes.
@@ -193,6 +196,8 @@ class Destination:
             await reach(Fault.AFTER_COMMIT)
             await wire.asend(self.sock, **Go().to_map())
             m = await wire.arecv(self.sock)
+            if m.get("op") == Failed.op:
+                raise self._failure(m)
             if m.get("op") != Running.op:
                 raise EOFError(f"{self.node.name} answered {m.get('op')!r} to GO")
             return Running.from_map(m)

@@ -143,7 +143,7 @@ class Runner:
                     await asyncio.wait_for(self.actions.send_go(), patience.GO())
                     self.result.spent["go"] = time.monotonic() - began
                 except Exception as e:  # whatever it is: GO may have been heard, so only the destination knows
-                    if not isinstance(e, (OSError, EOFError)):
+                    if not isinstance(e, (OSError, EOFError, MigError)):
                         log.exception("GO could not be sent")
                     self.doubt(describe(e))
                     return self.machine.handle(m.AnswerLost(describe(e)))
