@@ -504,7 +504,7 @@ class Agent:
         """A keeper's word: of the host where the guest is now, that it has everything; of the one before, that it is free."""
         self.change(arriving=0, waiting_for="", waiting_s=0.0)
         if m.faults is not None:
-            figures = {"bytes": m.bytes, "faults": m.faults, "fault_p50_us": m.fault_p50_us or 0}
+            figures = {"bytes": m.bytes, "faults": m.faults, "fault_p50_us": m.fault_p50_us or 0, "to": self.row.where}
             late = time.time() - self.row.since
             await self.event("memory", "arrived", reason=f"all of its memory is on {self.row.where}, {late:.2f} s after it", **figures)
         await self.watchers.changed()
