@@ -41,6 +41,8 @@ KEY = Path(os.environ.get("MIG_KEY", "/etc/mig/cluster.key"))
 
 CELL = "mig-cell"
 """Name of the first process of a cell, which its guest sees as process 1."""
+CELL_GROUP = f"{CELL}-"
+"""How the name of a cell's cgroup begins; the number of its move follows."""
 
 
 def in_cell() -> bool:

@@ -27,7 +27,6 @@ log = logging.getLogger(__name__)
 
 _IMAGES = (*workdir.CANDIDATES, workdir.DISK)
 """Where directories of images are."""
-_CELL = "mig-cell-"
 _FORGOTTEN_S = 10.0
 """Age of an empty cell without a directory from which on nobody is about to use it."""
 
@@ -38,7 +37,7 @@ def litter() -> bool:
         with contextlib.suppress(FileNotFoundError):
             if os.listdir(place):
                 return True
-    return any(n.startswith((holding.PREFIX, _CELL)) for n in os.listdir(_root()))
+    return any(n.startswith((holding.PREFIX, paths.CELL_GROUP)) for n in os.listdir(_root()))
 
 
 @functools.cache
@@ -55,7 +54,7 @@ def sweep() -> list[str]:
             if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
                 _drop(d)
                 removed.append(d.name)
-    for group in sorted(_root().glob(f"{_CELL}*")):
+    for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
         with contextlib.suppress(FileNotFoundError):
             if _forgotten(group):
                 Cgroup(group).remove()
@@ -79,7 +78,7 @@ def sweep() -> list[str]:
 def _drop(d: Path) -> None:
     mid, _, side = d.name.rpartition(".")
     if side == "destination":
-        cell = Cgroup(cgroup.root() / f"{_CELL}{mid}")
+        cell = Cgroup(cgroup.root() / f"{paths.CELL_GROUP}{mid}")
         if cell.exists():
             log.warning("the cell of move %s outlived its keeper: it is ended", mid)
             cell.kill()
@@ -89,7 +88,7 @@ def _drop(d: Path) -> None:
 
 def _forgotten(cell: Path) -> bool:
     """Whether its keeper has gone, and could not remove it: what was killed there did not end in time."""
-    name = f"{cell.name.removeprefix(_CELL)}.destination"
+    name = f"{cell.name.removeprefix(paths.CELL_GROUP)}.destination"
     if any((base / name).exists() for base in _IMAGES):
         return False
     return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not Cgroup(cell).populated()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from mig import paths
 from mig.cell.cell import Cell
 from mig.cell.proxies import Proxies
 from mig.cell.spec import CellSpec
@@ -27,7 +28,7 @@ KNOWN = 0.9
 
 def cell_cgroup(mid: str) -> Path:
     """The cgroup of the cell of move ``mid``."""
-    return cgroup.root() / f"mig-cell-{mid}"
+    return cgroup.root() / f"{paths.CELL_GROUP}{mid}"
 
 
 class House:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from mig import paths
 from mig.economy.shares import share
 from mig.kernel import cgroup, mounts
 from mig.records import dataclass
@@ -21,7 +22,6 @@ from omdiscd.guests.registry import Guests
 from omdiscd.load.resources import own_cgroup
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.jobs import Jobs
-from omdiscd.owner.guest_share import CELL
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +102,7 @@ class Shares:
             _gather(group, w.pids)
             return group
         own = cgroup.of(w.root)
-        if own.parent.name.startswith(CELL):
+        if own.parent.name.startswith(paths.CELL_GROUP):
             # a cell is a group already, from which nobody is taken who is to stand still with it; one of idle priority has no weight
             if (own.parent / "cpu.idle").exists() and (own.parent / "cpu.idle").read_text().strip() == "1":
                 return None

@@ -15,6 +15,7 @@ import logging
 import time
 from pathlib import Path
 
+from mig import paths
 from mig.kernel import cgroup, cpu_control, mounts
 from mig.kernel.cgroup import Cgroup
 from omdiscd.guests.registry import Guests
@@ -22,7 +23,6 @@ from omdiscd.guests.registry import Guests
 log = logging.getLogger(__name__)
 
 GROUP, MOVING = "mig-guests", "mig-moving"
-CELL = "mig-cell-"
 """How the cgroups of cells are named (:func:`mig.cell.house.cell_cgroup`)."""
 _MOVING_NICE = -5
 """Three times an equal share.  Seen without: 64 MiB on a node of 0.6 CPUs with four busy loops of its owner's, at idle priority the move
@@ -120,7 +120,7 @@ class GuestShare:
         """Whether that is all that can be done."""
         guest = cgroup.of(pid)
         cell = guest.parent
-        if not cell.name.startswith(CELL):
+        if not cell.name.startswith(paths.CELL_GROUP):
             return True  # it has just left its cell: what is in that group is not ours
         idle = self.idle and not moving
         nice = _MOVING_NICE if moving else max(0, self.nice)
