@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from mig.checkpoints.disk import UNFINISHED, Kept
+from mig.criu import features
 from mig.errors import MigError
 from mig.memory.kept import Memory
 from tests.cluster.conftest import LabUnderTest
@@ -126,6 +128,23 @@ def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Chur
     guest.save()  # which waits for all of it
     guest.goes_on()
     lab.wait_for(lambda: not any(h.kind == "mig.cell.recovered" for h in helpers(lab)), "nobody serves its memory any more")
+
+
+@pytest.mark.thorough
+def test_it_runs_again_on_nodes_without_a_pager(own_lab: Callable[..., LabUnderTest], programs: Guests) -> None:
+    """All of its memory goes in the images then."""
+    lab = own_lab()
+    guest = Churning(lab, programs)
+    lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
+    guest.save()
+    for node in lab.lab.nodes:
+        known = lab.path(node.name, f"/run/mig/{features.CACHE}")
+        known.write_text(json.dumps(json.loads(known.read_text()) | {"uffd": False}))
+    kill(lab, "n2", "mig-cell")
+    move = started_again(lab, guest.pid)
+    assert move["mode"] == "full" and move["bytes"] > 8 << 20
+    guest.save()
+    guest.goes_on()
 
 
 @pytest.mark.thorough
