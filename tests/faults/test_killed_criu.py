@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.helpers import where
 from tests.guests.build import Guests
@@ -23,7 +24,7 @@ from .conftest import HOME, Background, Faults, Job, events
 from .helpers import helpers, kill
 
 
-def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after: float, sig: int = signal.SIGKILL) -> bool:
+def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after: float) -> bool:
     """The CRIU of that node, so many seconds after it has taken the title of its work; False where it was ``over`` before."""
     while not over():
         for pid in [h.pid for h in helpers(lab) if (h.node, h.kind) == (node, "criu")]:
@@ -31,7 +32,7 @@ def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after
                 while title := Path(f"/proc/{pid}/cmdline").read_bytes():
                     if b"criu: " in title:
                         time.sleep(after)
-                        signal.pidfd_send_signal(it.fileno(), sig)
+                        signal.pidfd_send_signal(it.fileno(), signal.SIGKILL)
                         return True
                     time.sleep(0.0005)
     return False
@@ -93,19 +94,27 @@ def test_in_a_checkpoint(lab: LabUnderTest, programs: Guests, times: int) -> Non
     job.end()
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("at", [HOME, "n2"])
-def test_a_dump_that_outlasts_its_move(lab: LabUnderTest, job: Job, at: str) -> None:
+@pytest.mark.parametrize("at", [pytest.param(HOME, marks=pytest.mark.long), pytest.param("n2", marks=pytest.mark.thorough)])
+def test_a_dump_that_outlasts_its_move(lab: LabUnderTest, job: Job, faults: Faults, at: str) -> None:
     """CRIU leaves frozen what it has found so, even when the move was given up meanwhile."""
     if at != HOME:
         job.move(at)
-    move = Background(job, "n3", "--timeout", "3")
-    assert kill_at_work(lab, at, lambda: move.result, 0.002, signal.SIGSTOP)
-    time.sleep(5)
-    for criu in helpers(lab):
-        if criu.kind == "criu":
-            os.kill(criu.pid, signal.SIGCONT)
-    job.runs_once(at if move.wait().returncode else "n3")
+    job.runs_once(at)
+    [pid] = job.copies()
+    faults.set(at, "after_freeze", "hang")
+    move = Background(job, "n3", "--timeout", "20")
+    faults.wait(at, "after_freeze")
+    [criu], began = [h.pid for h in helpers(lab) if (h.node, h.kind) == (at, "criu")], time.monotonic()
+    os.kill(criu, signal.SIGSTOP)
+    faults.clear(at, "after_freeze")
+    while procfs.status(pid).tracer != criu:  # step by step
+        os.kill(criu, signal.SIGCONT)
+        time.sleep(0.0002)
+        os.kill(criu, signal.SIGSTOP)
+    time.sleep(max(0, began + 21 - time.monotonic()))
+    os.kill(criu, signal.SIGCONT)
+    assert f"still running on {at}" in move.wait().stderr
+    job.runs_once(at)
     job.end()
 
 
