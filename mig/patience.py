@@ -203,6 +203,8 @@ CELL = Work(20.0)
 """A cell stands ready, which takes 0.1 s: more means that home's files do not answer."""
 CELL_REAPED = Work(1.0)
 """The process that reaps a cell's pid 1 has ended."""
+DYING = Still(2.0)
+"""A keeper says whether its cell is being killed, while a close of its guest waits that would free a lock."""
 NAMES = Still(1.0)
 """Home says which of the guest's files have lost their names.  Within the step "verify"."""
 AGENT = Still(10.0)

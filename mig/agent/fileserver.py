@@ -16,6 +16,7 @@ import threading
 from mig import logs, patience, wire
 from mig.agent.questions import Questions
 from mig.errors import BadInput, MigError
+from mig.homefs.dying import never_dying
 from mig.homefs.guest import Guest
 from mig.homefs.lock_wait import allow_interrupts
 from mig.homefs.mapped import nobody_asks
@@ -172,15 +173,15 @@ def main() -> None:
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
     secure = None if args.bare else lambda s: links.answer(s, dead_after=patience.grace())[0]
-    ask, offer, parts = nobody_asks, nobody_offers, None
+    ask, offer, dying, parts = nobody_asks, nobody_offers, never_dying, None
     if args.ask_fd is not None:
         questions = Questions(socket.socket(fileno=args.ask_fd))
-        ask, offer = questions.ask, questions.offer
+        ask, offer, dying = questions.ask, questions.offer, questions.dying
         if args.partial:
             from mig.guard.files.partial import Partial  # few need it, and it takes a while
 
             parts = Partial.of(questions.lacks)
-    server = HomeServer(token, args.root, secure=secure, ask=ask, offer=offer, stand_in=args.stand_in, parts=parts)
+    server = HomeServer(token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, stand_in=args.stand_in, parts=parts)
     if not args.bare:
         links.start()
     control = socket.socket(fileno=args.control_fd)

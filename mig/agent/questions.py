@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from mig import wire
 from mig.homefs.guest import Key
-from mig.messages.file_questions import Answer, Lacks, Offer, Used
+from mig.messages.file_questions import Answer, Dying, Lacks, Offer, Used
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,11 @@ class Questions:
         """See :data:`mig.guard.files.partial.Lacks`."""
         self._ask(Lacks(id=next(self._numbers), path=path), then)
 
-    def _ask(self, question: Used | Offer | Lacks, then: Callable[[bool], None]) -> None:
+    def dying(self, then: Callable[[bool], None]) -> None:
+        """See :data:`mig.homefs.dying.AskDying`."""
+        self._ask(Dying(id=next(self._numbers)), then)
+
+    def _ask(self, question: Used | Offer | Lacks | Dying, then: Callable[[bool], None]) -> None:
         self._open[question.id] = then
         try:
             with self._sending:

@@ -23,7 +23,7 @@ from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import file_questions
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Mapped, Offer, StandStill
+from mig.messages.home import Answer, Dying, Mapped, Offer, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.model import NodeInfo
@@ -90,6 +90,8 @@ class Together:
                         self._tasks.spawn(self._offer(files, offer))
                     case file_questions.Lacks() as lacking:
                         self._tasks.spawn(self._lack(files, lacking))
+                    case file_questions.Dying(id=number):
+                        self._tasks.spawn(self._dying(files, number))
                     case file_questions.Used() as used:
                         self._tasks.spawn(self._used(files, used))
         except (EOFError, OSError):
@@ -103,6 +105,14 @@ class Together:
             with contextlib.suppress(TimeoutError):
                 done = await asyncio.wait_for(self._ask(offer), patience.FACTS())
         await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=done).to_map())
+
+    async def _dying(self, files: FileServer, number: int) -> None:
+        """See :mod:`mig.homefs.dying`."""
+        dies = False
+        if self._able:
+            with contextlib.suppress(TimeoutError):
+                dies = await asyncio.wait_for(self._ask(Dying(id=next(self._numbers))), patience.DYING())
+        await wire.asend(files.questions, **file_questions.Answer(id=number, comes=dies).to_map())
 
     async def _lack(self, files: FileServer, m: file_questions.Lacks) -> None:
         """Have it look again from time to time: somebody may put the file there."""
@@ -178,7 +188,7 @@ class Together:
         await self._obey(order, reply)
         return failure
 
-    async def _ask(self, question: Offer | StandStill | Mapped) -> bool:
+    async def _ask(self, question: Offer | StandStill | Mapped | Dying) -> bool:
         """Ask the keeper; False when the guest is in another cell before it answers."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._asked[question.id] = answer

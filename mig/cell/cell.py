@@ -71,7 +71,7 @@ class Cell:
         self._replies: asyncio.Queue[Message | None] = asyncio.Queue()  # None: it has ended
         self._desk_replies: asyncio.Queue[Message | None] = asyncio.Queue()
         self._events: asyncio.Queue[Event | None] = asyncio.Queue()
-        self._listening = False
+        self._listening = self._doomed = False
         self._order = asyncio.Lock()
         self._pipes_of_home: set[int] = set()
 
@@ -244,8 +244,17 @@ class Cell:
 
     def doom(self) -> None:
         """None of its processes gets back to its program, though some may not end yet: see :meth:`kill`."""
+        self._doomed = True
         if self._middle:
             self.cgroup.begin_to_kill()
+
+    def is_dying(self) -> bool:
+        """Whether it is being killed, by whomever: its pid 1 begins to end before the kernel kills the others."""
+        try:
+            init = procfs.stat(self.init_pid)
+        except ProcessLookupError:
+            return True
+        return self._doomed or init.is_exiting or bool(init.pending >> (signal.SIGKILL - 1) & 1)
 
     def kill(self) -> None:
         """End every process of the cell, frozen or not, and remove its cgroups; idempotent.  ``tty_masters`` stay open.

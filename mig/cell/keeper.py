@@ -164,6 +164,8 @@ class Keeper(TakingIn):
                         self._tasks.spawn(self.services.offer(offer, self.tell_agent))
                     case home.Mapped() | home.StandStill() as question:
                         self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
+                    case home.Dying(id=number):
+                        self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
                     case home.Network(network=lent):
                         self.network.change(lent)
                     case home.InUse(taken=taken):

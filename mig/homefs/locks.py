@@ -33,10 +33,11 @@ Later = tuple[Callable[[], None], Callable[[], None]]
 
 
 class LockTable:
-    """All locks and waiting requests of one mount."""
+    """All locks and waiting requests of one mount.  ``dying``: see :mod:`mig.homefs.dying`."""
 
-    def __init__(self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks) -> None:
-        self._mount, self._nodes, self._handles, self._guest = mount, nodes, handles, guest
+    def __init__(self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks, dying: Callable[[], bool]) -> None:
+        self._mount, self._nodes, self._handles, self._guest, self._dying = mount, nodes, handles, guest, dying
+        self.closed = False
         self._flocks = Flocks(handles, guest)
         self._records = Records(nodes, handles, guest)
         self._waiters: dict[int, Waiter] = {}  # by the request's unique number
@@ -153,6 +154,8 @@ class LockTable:
         """FLUSH: the owner closed a descriptor of the file, which drops all its fcntl locks there."""
         if not self._records.owners and not self._flocks.holders:
             return
+        if (node, owner) in self._records.owners:
+            self._keep_if_dying()
         with self._guest.lock:
             # CRIU takes the copy's locks before it closes what it has mapped files by
             if not self._guest.arriving or self._records.is_by((node, owner), fh):
@@ -165,9 +168,21 @@ class LockTable:
         if not self._records.owners and not self._flocks.holders and not self._closing:
             return
         with self._guest.lock:
+            frees = fh in self._flocks.holders or any(fh in (o.fh, o.by) for o in self._records.owners.values())
+        if frees:
+            self._keep_if_dying()
+        with self._guest.lock:
             self._records.release(fh)
             self._flocks.release(fh)
             self._closing.discard(fh)
+
+    def _keep_if_dying(self) -> None:
+        """All its locks wait for the guest's next start then.  In a move they are held for its copy anyway."""
+        if not self._guest.arriving and self._dying():
+            with self._guest.lock:
+                self._guest.outlive(self)
+                if self.leaving:
+                    self.forget()
 
     # -- the table, and the end ------------------------------------------------------------------------------------------------------
 
@@ -213,3 +228,4 @@ class LockTable:
         with self._guest.lock:
             self.forget() if self.leaving else self.drop()
             self._guest.leave(self)
+            self.closed = True

@@ -19,6 +19,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Protocol
 
 from mig import patience, wire
@@ -28,6 +29,7 @@ from mig.homefs import protocol as p
 from mig.homefs.changes import Changes
 from mig.homefs.channel import Channel
 from mig.homefs.credentials import Groups
+from mig.homefs.dying import AskDying, is_dying, never_dying
 from mig.homefs.guest import Guest, Held, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks
@@ -73,7 +75,8 @@ class Mount:
         self.name = name
         self.nodes = NodeTable(server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.standing, server.changes)
         self.handles = HandleTable()
-        self.locks = LockTable(name, self.nodes, self.handles, server.guest_locks)
+        dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
+        self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
         self.mapped = Mapped(server.sharing.who_shares, server.ask)
         self.offered = Offered(server.services, server.offer)
         self.operations = Operations(
@@ -228,6 +231,7 @@ class HomeServer:
         secure: Callable[[socket.socket], socket.socket] | None = None,
         ask: Ask = nobody_asks,
         offer: Offer = nobody_offers,
+        ask_dying: AskDying = never_dying,
         stand_in: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
     ) -> None:
@@ -235,7 +239,7 @@ class HomeServer:
         :mod:`mig.guard.files.partial`."""
         if len(token) != p.TOKEN_SIZE:
             raise ValueError(f"the token must have {p.TOKEN_SIZE} bytes")
-        self._token, self._secure, self.ask, self.offer = token, secure, ask, offer
+        self._token, self._secure, self.ask, self.offer, self.ask_dying = token, secure, ask, offer, ask_dying
         self.services, self.parts, self.using = Files(), parts, Using()
         self.groups: Groups = {} if groups is None else groups
         self.guest = Guest()

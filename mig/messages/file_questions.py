@@ -16,7 +16,7 @@ class Answer(Message, by="the agent"):
     id: int
     comes: bool
     """To ``used``: the guest has the file mapped, so it stands still and comes home.  To ``offer``: its host has done so.  To ``lacks``:
-    look again."""
+    look again.  To ``dying``: it is so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,4 +50,11 @@ class Lacks(Message, op="lacks", by="the file server", answered=(Answer,)):
     path: str
 
 
-QUESTIONS = (Used, Offer, Lacks)
+@dataclass(frozen=True, kw_only=True)
+class Dying(Message, op="dying", by="the file server", answered=(Answer,)):
+    """A guest with checkpoints closes a file that it has locked: is its cell being killed?"""
+
+    id: int
+
+
+QUESTIONS = (Used, Offer, Lacks, Dying)

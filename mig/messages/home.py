@@ -540,6 +540,13 @@ class Mapped(Message, op="mapped?", by="the agent", answered=(Answer,)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Dying(Message, op="dying?", by="the agent", answered=(Answer,)):
+    """Is the cell being killed?"""
+
+    id: int
+
+
+@dataclass(frozen=True, kw_only=True)
 class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
     """No thread of the guest gets back to its program, because home uses memory of a file that the guest has mapped; or it goes on."""
 
@@ -627,4 +634,4 @@ QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
     AskEnds, AskRefused, AskBusy, Answer,
 )  # fmt: skip
-FROM_AGENT = (Elsewhere, Signal, Kill, MayRun, Foreground, Move, Save, Look, Offer, Mapped, StandStill, AskBound, Network, InUse)
+FROM_AGENT = (Elsewhere, Signal, Kill, MayRun, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse)

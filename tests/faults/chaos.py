@@ -280,7 +280,8 @@ class Chaos:
     def _about_to_kill(self, victim: Helper) -> None:
         if victim.kind in {*FATAL, "mig.cell.recovered"}:
             self._hit.add(victim.guest)
-        if victim.kind == "mig.agent.fileserver":  # which held the locks of its guest
+        cell_at_home = victim.node == HOME and victim.kind in ("mig.cell.keeper", "mig-cell", "mig-foster")
+        if victim.kind in ("mig.agent.fileserver", "criu") or cell_at_home:  # where docs/states.md says that its locks may be free
             self._no_locks.add(victim.guest)
         if (victim.node, victim.kind) == (HOME, "criu"):
             self._harmed.add(victim.guest)

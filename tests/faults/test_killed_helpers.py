@@ -288,3 +288,21 @@ def _runs_again(job: Job, what: str) -> bool:
     now = next((nodes for _ in range(10) if len(nodes := job.running()) < 2), None)
     assert now is not None, f"it runs twice ({what}); {job.describe()}"
     return len(now) == 1 and any(g["pid"] == job.pid and g["state"] == "running" for g in job.lab.guests(HOME))
+
+
+LOCKED = "/var/tmp/locked-by-a-saved-job"
+
+
+@pytest.mark.parametrize("call", ["lockf", pytest.param("flock", marks=pytest.mark.thorough)])
+def test_a_killed_cell_frees_no_lock_of_a_job_with_checkpoints(lab: LabUnderTest, call: str) -> None:
+    """Its processes close their files as they die, and home hears that as it hears any close."""
+    with servant(lab) as s:
+        s.do(f"import fcntl; f = open('{LOCKED}', 'w'); fcntl.{call}(f, fcntl.LOCK_EX)")
+        lab.run(HOME, f"migrate {s.pid} n2 && migrate {s.pid} --checkpoint", check=True)
+        other = lab.spawn(HOME, ["python3", "-c", f"import fcntl; fcntl.{call}(open('{LOCKED}', 'a'), fcntl.LOCK_EX)"])
+        lab.wait_for(lambda: "->" in lab.run(HOME, "cat /proc/locks").stdout, "another waits for the lock")
+        kill(lab, "n2", "mig-cell")
+        lab.wait_for(lambda: lab.events(HOME, kind="move", pid=s.pid, outcome="arrived", was="stored"), "it runs again")
+        assert lab.alive(HOME, other)
+        s.do("f.close()")
+        lab.wait_for(lambda: not lab.alive(HOME, other), "the other has the lock")
