@@ -23,7 +23,6 @@ from omdiscd.guests.registry import Guests
 log = logging.getLogger(__name__)
 
 GROUP, MOVING = "mig-guests", "mig-moving"
-"""How the cgroups of cells are named (:func:`mig.cell.house.cell_cgroup`)."""
 _MOVING_NICE = -5
 """Three times an equal share.  Seen without: 64 MiB on a node of 0.6 CPUs with four busy loops of its owner's, at idle priority the move
 was rolled back after 7 s, again and again."""
