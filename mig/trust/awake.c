@@ -2,7 +2,8 @@
  *
  * Who asks one thing after the other waits for each wake-up on the way, and to wake a process that sleeps takes up to a third of what a packet
  * costs here.  So while packets come one soon after the other, the next one is waited for without sleep, and whoever else wants this CPU has
- * it meanwhile.  Whether a CPU is idle is found out anew every two seconds, while we sleep as ever.
+ * it meanwhile.  Whether a CPU is idle is found out anew every two seconds, while we sleep as ever.  Questions that begin after a silence go
+ * by how it was in that silence: most of them are over before a new look would be.
  */
 #include "relay.h"
 #include <sched.h>
@@ -13,6 +14,10 @@ enum { AWAKE_NS = 200000, SOON = 16, LOOK_NS = 100000000, KNOWN_NS = 2000000000 
 
 static long carried; /* when the last packet was; 0: something else has happened since */
 static int soon;     /* packets in a row that came within AWAKE_NS after another */
+static struct {
+	long since;
+	double idle; /* as it was then */
+} look;
 
 static long now_ns(void)
 {
@@ -34,22 +39,27 @@ static double idle_ns(void)
 	return idle * 1e9;
 }
 
+static void look_anew(long now)
+{
+	look.since = now, look.idle = idle_ns();
+}
+
 /* An eighth of one is enough: between two machines of one host, as in a lab, the relay at the other end waits awake on another. */
 static int cpu_to_spare(long now)
 {
-	static long since, until; /* when the look began; how long it counts */
-	static double before;
-	static int spare;
+	static long until; /* there is one */
 	if (now < until)
-		return spare;
-	if (now - since >= 2 * LOOK_NS) {
-		since = now, before = idle_ns();
+		return 1;
+	if (look.since < until && now - until < LOOK_NS) /* we may have kept it busy ourselves */
+		look_anew(now);
+	long span = now - look.since;
+	double before = look.idle;
+	if (span < LOOK_NS)
 		return 0;
-	}
-	if (now - since < LOOK_NS)
-		return 0;
-	spare = idle_ns() - before > (now - since) / 8, until = now + KNOWN_NS;
-	return spare;
+	look_anew(now);
+	if (look.idle - before > span / 8)
+		until = now + KNOWN_NS;
+	return now < until;
 }
 
 void awake_carried(void)
@@ -61,6 +71,8 @@ int awake_wait(int epoll, struct epoll_event *events, int most, int timeout)
 {
 	long until = carried + AWAKE_NS;
 	int n = 0;
+	if (!look.since)
+		look_anew(now_ns());
 	if (!timeout || !carried)
 		return epoll_wait(epoll, events, most, timeout);
 	if (soon >= SOON && cpu_to_spare(carried))
