@@ -69,7 +69,7 @@ def pass_by(point: Fault) -> None:
 
 def _met(point: Fault) -> bool:
     """Die or fail as the point says; whether to stand still."""
-    if not enabled:
+    if not enabled or not (paths.FAULTS / point.value).exists():  # which needs no descriptor: a test may have taken them away
         return False
     try:
         action = (paths.FAULTS / point.value).read_text().strip()

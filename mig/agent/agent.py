@@ -33,7 +33,7 @@ from mig.criu.log import CriuKilled
 from mig.deputy import link
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.inspect.facts import gather
-from mig.kernel import pidfd, procfs
+from mig.kernel import pidfd, procfs, reserve
 from mig.messages import home, orders, watching
 from mig.messages.message import Message, read
 from mig.messages.moving import HomesNetwork, HomesPart
@@ -331,6 +331,7 @@ class Agent:
         self.board.hosts[epoch] = to.id
         hop = self._hop = Hop(k, order)  # from now on the guest's loss is an answer
         self.arrived.clear()
+        reserve.hold_back()
         try:
             await self.belongings.serve_again()  # at home it is not needed, and so not missed
             wanted = order.wanted
@@ -342,6 +343,7 @@ class Agent:
             raise MigError(f"the connection to {self.row.where} broke: {e}") from e
         finally:
             self._hop = None
+            reserve.release()
         if not answer.ok:
             self.board.drop(epoch)
             self.belongings.network.drop(epoch)
@@ -440,6 +442,8 @@ class Agent:
     async def _keeper_says(self, k: KeeperLink, m: wire.Map) -> None:
         if m.get("op") == home.Hold.op:
             self._join(k.epoch + 1)
+        elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
+            reserve.release()
         if await self.belongings.answer(k, m, self.facts, stored=self._stored):
             return
         moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -17,6 +18,8 @@ from mig.cell.start_times import StartTimes, proc_of
 from mig.homefs import ahead, mount
 from mig.kernel import cgroup, libc, netlink, procfs
 from mig.model import ProcessFacts
+
+log = logging.getLogger(__name__)
 
 LOOK_UP = 4
 """Threads that do nothing but wait for home."""
@@ -119,9 +122,14 @@ class House:
         return times
 
     def tell_start_times(self, times: dict[int, int]) -> None:
-        """The same processes go on here."""
-        if times and self.start_times is None:
+        """The same processes go on here, also where this cannot be done."""
+        if not times or self.start_times is not None:
+            return
+        try:
             self.start_times = StartTimes(self.cell.init_pid, self._proc)
+        except (OSError, RuntimeError) as e:  # the cell was killed, or no thread can be had
+            log.warning("the guest's processes seem to have been started when they came here: %s", e)
+        else:
             self.start_times.tell(times)
 
     def sync(self) -> None:

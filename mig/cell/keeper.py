@@ -58,8 +58,14 @@ class Keeper(TakingIn):
         self._source: HostSource | None = None  # of the present move, or the last one
         self._before = "running"
         self._without_files = False
+        self._kept = threading.Event()
         self.holding = False
         self.harm = Harm(lambda: self._lease.given, lambda: self.house.cell.doom())
+
+    async def _take_in(self) -> None:
+        if self.house.files is not None:  # now, when a node that can start no thread may still refuse the guest
+            threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True).start()
+        await super()._take_in()
 
     # -- the guest's life ------------------------------------------------------------------------------------------------------
 
@@ -77,9 +83,7 @@ class Keeper(TakingIn):
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()
         self._tasks.spawn(self._guest_events())
-        if self.house.files is not None:
-            watch = threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True)
-            watch.start()
+        self._kept.set()
         self._tasks.spawn(self._source_knows())
         self._tasks.spawn(lasting(self._report, 1.0))
         self._tasks.spawn(self.network.watch())
@@ -121,6 +125,7 @@ class Keeper(TakingIn):
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
         """In a thread: the connection to home's files has ended, and who needs them waits, perhaps the loop as well."""
+        self._kept.wait()
         files.wait_down()
         while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
             time.sleep(0.05)  # perhaps it is elsewhere by then

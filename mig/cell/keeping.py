@@ -22,10 +22,10 @@ from mig.agent.watchers import Reply, Watchers
 from mig.cell.agent_link import AgentLink
 from mig.errors import BadInput, MigError
 from mig.faults import Fault, reach
-from mig.kernel import pidfd, procfs
+from mig.kernel import pidfd, procfs, reserve
 from mig.messages import home, watching
 from mig.messages.message import Message
-from mig.messages.moving import Abort, Aborted, Failed, KeepersRequest, Known, Running
+from mig.messages.moving import Abort, Aborted, Failed, Go, KeepersRequest, Known, Running
 from mig.migration.journal import ABORTED, PREPARED, Journal
 from mig.model import GuestState, NodeInfo
 from mig.tasks import Tasks, lasting
@@ -88,9 +88,11 @@ class KeeperBase:
         """Follow the source up to GO or abort; then look after the guest until it ends or has moved on."""
         self.conn.setblocking(False)
         self._tasks.spawn(lasting(self._follow_addresses))
+        reserve.hold_back()
         try:
             await self._take_in()
         except Exception as e:  # whatever it is: what was not accepted must never run
+            reserve.release()
             await self._abort(e)
             return
         await self._keep()
@@ -123,6 +125,8 @@ class KeeperBase:
         if m.get("op") != due.op:
             self._told_to_abort = m.get("op") == Abort.op
             raise GivenUp(f"the source said {m.get('op')!r}")
+        if due is Go:
+            reserve.release()
         return due.from_map(m)
 
     async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:

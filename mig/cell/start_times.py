@@ -46,10 +46,14 @@ class StartTimes:
         self._orders: queue.SimpleQueue[Mapping[int, int]] = queue.SimpleQueue()
         self._done = threading.Event()
         self._ours = 0  # the device of our files
-        self._device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
-        namespace = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-        self._thread = threading.Thread(target=self._work, args=(namespace, os.dup(proc), expected), name="start times", daemon=True)
-        self._thread.start()
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(os.close, device := os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC))
+            on_failure.callback(os.close, namespace := os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC))
+            on_failure.callback(os.close, proc := os.dup(proc))
+            self._device = device
+            self._thread = threading.Thread(target=self._work, args=(namespace, proc, expected), name="start times", daemon=True)
+            self._thread.start()
+            on_failure.pop_all()
 
     def tell(self, times: Mapping[int, int]) -> None:
         """These processes, which stand still, were started at these times, in ticks.  Blocking, for a moment; once."""

@@ -28,7 +28,10 @@ def journal_path(pid: int) -> Path:
 
 
 class Journal:
-    """Callable for :func:`mig.deputy.convert.convert`: notes the state of the conversion, replacing the file as a whole."""
+    """Callable for :func:`mig.deputy.convert.convert`: notes the state of the conversion, replacing the file as a whole.
+
+    Where there is no room the conversion goes on without: the guest runs already, and needs its deputy.  The journal is empty then.
+    """
 
     def __init__(self, pid: int) -> None:
         self.path = journal_path(pid)
@@ -47,7 +50,12 @@ class Journal:
             }
         )  # fmt: skip
         new = self.path.with_suffix(".new")
-        new.write_text(text)
+        try:
+            new.write_text(text)
+        except OSError as e:
+            if e.errno != errno.ENOSPC:
+                raise
+            new.write_text("")
         new.rename(self.path)
 
 
@@ -64,6 +72,8 @@ def repair(pid: int, thaw: Callable[[], None] = nothing, freeze: Callable[[], No
         note: dict[str, Any] = json.loads(path.read_text())
     except FileNotFoundError:
         raise DeputyError(f"the converter of process {pid} died before it changed anything") from None
+    except json.JSONDecodeError:
+        raise DeputyError(f"process {pid} is parked: its converter died, and had no room for its journal", rolled_back=False) from None
     try:
         if procfs.state(pid) in (None, "Z") or procfs.stat(pid).start != note["start"]:
             raise DeputyError(f"process {pid} ended while it was made a deputy", rolled_back=False)

@@ -236,7 +236,11 @@ class PageServer:
     def _accept(self) -> None:
         while True:
             s, _ = self.listener.accept()
-            threading.Thread(target=self._answer, args=(s,), daemon=True).start()
+            try:
+                threading.Thread(target=self._answer, args=(s,), daemon=True).start()
+            except RuntimeError as e:  # the pager comes again
+                log.warning("a connection of the pager's is turned away: %s", e)
+                s.close()
 
     def _answer(self, conn: socket.socket) -> None:
         try:

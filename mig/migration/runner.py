@@ -16,6 +16,7 @@ from typing import Protocol
 from mig import patience, progress
 from mig.errors import MigError, MoveFailed
 from mig.faults import Fault, reach
+from mig.kernel import reserve
 from mig.migration import machine as m
 from mig.model import MoveResult
 from mig.records import dataclass
@@ -101,6 +102,7 @@ class Runner:
         """
         self._stretch = stretch and timeout > 0
         self._allow(timeout, f"it took longer than {timeout:g} s")
+        reserve.hold_back()
         try:
             todo = list(self.machine.handle(m.Begin()))
             while todo:
@@ -116,6 +118,8 @@ class Runner:
         self._limit = asyncio.get_running_loop().call_later(seconds, self.cancel, why) if seconds > 0 else None
 
     async def _execute(self, instruction: m.Instruction) -> list[m.Instruction]:
+        if not isinstance(instruction, m.Do):
+            reserve.release()
         match instruction:
             case m.Do(step=step):
                 return self.machine.handle(await self._do(step))

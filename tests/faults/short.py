@@ -7,7 +7,7 @@ import os
 import resource
 import stat
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from mig.kernel import procfs
@@ -17,6 +17,7 @@ from tests.cluster.test_memory_short import outside
 from .helpers import helpers
 
 STATE = "/var/lib/mig"
+Illness = Callable[[LabUnderTest, str], contextlib.AbstractContextManager[None]]
 
 
 def _servants(lab: LabUnderTest, node: str) -> set[int]:
@@ -26,15 +27,15 @@ def _servants(lab: LabUnderTest, node: str) -> set[int]:
 
 
 @contextlib.contextmanager
-def no_descriptors(lab: LabUnderTest, node: str) -> Iterator[None]:
-    """omdiscd, agents and keepers can open nothing."""
+def no_descriptors(lab: LabUnderTest, node: str, but: int = 0) -> Iterator[None]:
+    """omdiscd, agents and keepers can open nothing, ``but`` so many."""
     ours = [h.pid for h in helpers(lab) if h.node == node and h.kind in ("mig.agent.main", "mig.cell.keeper")]
     before = {}
     for pid in (outside(lab, node, lab.daemon_pid(node)), *ours):
         with contextlib.suppress(ProcessLookupError):
             before[pid] = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             used = set(map(int, os.listdir(f"/proc/{pid}/fd")))
-            resource.prlimit(pid, resource.RLIMIT_NOFILE, (min(set(range(len(used) + 1)) - used), before[pid][1]))
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (sorted(set(range(len(used) + but + 1)) - used)[but], before[pid][1]))
     try:
         yield
     finally:

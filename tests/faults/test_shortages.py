@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +19,9 @@ from tests.guests.build import Guests
 from tests.waiting import PATIENCE, some
 
 from .conftest import HOME, Job, events
-from .short import full_run, no_descriptors, no_pids, own_disk, read_only, stalled
+from .short import Illness, full_run, no_descriptors, no_pids, own_disk, read_only, stalled
 from .test_killed_helpers import kill
 
-Illness = Callable[[LabUnderTest, str], AbstractContextManager[None]]
 WORDS: dict[Illness, str] = {full_run: "full", no_descriptors: "too many files", no_pids: "too many processes", read_only: "read-only"}
 LOOKED = 2.5
 """Seconds in which each part of omdiscd has had its turn."""

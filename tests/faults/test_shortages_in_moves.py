@@ -1,0 +1,47 @@
+"""A node falls ill in the middle of a move, when the process stands still: it runs again, in one place, and can move on."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+
+from .conftest import HOME, Background, Faults, Job
+from .short import Illness, full_run, no_descriptors, no_pids
+
+TO = "n3"
+UNDECIDED = ("after_freeze", "after_dump", "before_restore", "at_barrier", "before_commit")
+DECIDED = ("after_commit", "before_running", "before_thaw")
+AT_DESTINATION = ("before_restore", "at_barrier", "before_running", "before_thaw")
+POINTS = {no_descriptors: UNDECIDED, no_pids: UNDECIDED + DECIDED, full_run: UNDECIDED + DECIDED}
+"""A helper lacks descriptors only by its own use, which leaves it a reserve for a move that is decided."""
+ILL_S = 3
+CASES = [(ill, node, at, point) for ill in POINTS for at in (HOME, "n2") for node in dict.fromkeys((at, HOME, TO)) for point in POINTS[ill]]
+EACH_KIND = (
+    (no_descriptors, "n2", "n2", "after_dump"),
+    (no_descriptors, HOME, "n2", "after_dump"),
+    (no_pids, TO, HOME, "before_thaw"),
+    (full_run, HOME, HOME, "after_commit"),
+)
+
+
+@pytest.mark.parametrize(
+    ("ill", "node", "at", "point"), [pytest.param(*c, marks=pytest.mark.thorough if c in EACH_KIND else pytest.mark.long) for c in CASES]
+)
+def test_it_runs_again(lab: LabUnderTest, job: Job, faults: Faults, ill: Illness, node: str, at: str, point: str) -> None:
+    if at != HOME:
+        job.move(at)
+    held = TO if point in AT_DESTINATION else at
+    faults.set(held, point, "hang")
+    move = Background(job, TO)
+    faults.wait(held, point)
+    with ill(lab, node):
+        faults.clear(held, point)
+        time.sleep(ILL_S)
+    said = move.wait()
+    assert said.returncode in (0, 4) and "foresee" not in said.stderr, said.stderr
+    job.runs_once(at if said.returncode else TO)
+    job.move("n2" if at == HOME else "home")
+    job.end()
