@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import GUESTS, migrate
+from tests.cluster.helpers import GUESTS, migrate, where
 from tests.cluster.outsider import Clients, Outsider
 from tests.waiting import first, some, until
 
 from .conftest import HOME, Faults
+from .short import full_run, no_descriptors, no_pids
 
 ROUTES = {"first": ("n1", "n2", "n2"), "later": ("n2", "n3", "n3"), "home": ("n2", "n1", "home")}
 """Source, destination, and what the destination is called for ``migrate``."""
@@ -63,6 +65,37 @@ def test_connections_go_on_where_the_process_stays(
         faults.set(destination, "after_go", "fail")  # it arrives, and its source has to ask for that
     migrate(lab, server, to)
     talk.all_go_on()
+    talk.end()
+
+
+ILLS = {f"{n} descriptors": partial(no_descriptors, but=n) for n in (0, 1, 2, 4, 8)} | {"no pids": no_pids, "no room": full_run}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("clients", [20], indirect=True)
+@pytest.mark.parametrize(("leg", "node"), [(leg, node) for leg, route in ROUTES.items() for node in sorted({HOME, *route[:2]})])
+def test_connections_go_on_when_a_node_runs_short(
+    lab: LabUnderTest, clients: tuple[int, Clients], faults: Faults, leg: str, node: str
+) -> None:
+    """With each number of descriptors the move gets to another place.  A first move that arrives is the last of its kind."""
+    server, talk = clients
+    source, _, to = ROUTES[leg]
+    for name, ill in ILLS.items():
+        if (where(lab, server) or HOME) != source:
+            if leg == "first":
+                break
+            migrate(lab, server, source)
+        faults.set(source, "at_gate", "hang")
+        with ThreadPoolExecutor(1) as pool:
+            moved = pool.submit(lab.run, HOME, ["migrate", str(server), to])
+            faults.wait(source, "at_gate")
+            with ill(lab, node):
+                faults.clear(source, "at_gate")
+                wait([moved], 10)
+        lab.path(source, "/run/mig/faults/at_gate.hit").unlink()
+        assert moved.result().returncode in (0, 4), (name, moved.result().stderr)
+        talk.all_go_on()
     talk.end()
 
 
