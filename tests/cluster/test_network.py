@@ -82,17 +82,20 @@ def test_clients_of_a_server_that_moves_see_a_pause_only(lab: Any, outsider: Out
 
 
 FILM = """
-ffmpeg -v error {live} -f lavfi -i testsrc=r=25:s=320x240:d=15 -flags +bitexact -fflags +bitexact -c:v mpeg2video -f mpegts {to}
+ffmpeg -v error {live} -f lavfi -i testsrc=r=25:s=320x240 -flags +bitexact -fflags +bitexact -c:v mpeg2video -f mpegts {to}
 """
 WATCH = """
-import hashlib, sys, time, urllib.request
+import hashlib, select, sys, time, urllib.request
 with urllib.request.urlopen(sys.argv[1]) as film:
-    gap, last, seen = 0, time.monotonic(), hashlib.sha256()
-    while data := film.read1(1 << 16):
+    gap, last, seen, size, more = 0, time.monotonic(), hashlib.sha256(), 0, 1 << 18
+    print(flush=True)
+    while more > 0:  # so many bytes after the end of its input
+        assert (data := film.read1(1 << 16))
         now = time.monotonic()
-        gap, last = max(gap, now - last), now
+        gap, last, size = max(gap, now - last), now, size + len(data)
         seen.update(data)
-print(seen.hexdigest(), gap)
+        more -= len(data) if select.select([0], [], [], 0)[0] else 0
+print(seen.hexdigest(), size, gap)
 """
 
 
@@ -100,15 +103,16 @@ print(seen.hexdigest(), gap)
 def test_a_film_goes_on(lab: Any, outsider: Outsider) -> None:
     """It is made while it is watched, on three machines."""
     port = next(_ports)
-    whole = lab.run("n1", ["sh", "-c", FILM.format(live="", to="- | sha256sum")], check=True).stdout.split()[0]
     address = f"http://{outsider.home}:{port}/"
     makes = lab.spawn("n1", FILM.format(live="-re", to=f"-listen 1 {address}").split())
     lab.wait_for(lambda: f":{port} " in lab.run("n1", "ss -tln").stdout, what="it listens")
     viewer = outsider.start(["python3", "-c", WATCH, address])
+    assert viewer.stdout is not None and viewer.stdout.readline() == "\n"
     for to in ("n2", "n3", "home"):
         migrate(lab, makes, to)
-    seen, gap = viewer.communicate()[0].split()
-    assert seen == whole
+    seen, size, gap = viewer.communicate()[0].split()
+    unmoved = FILM.format(live="", to=f"- | head -c {size} | sha256sum")
+    assert seen == lab.run("n1", ["sh", "-c", unmoved], check=True).stdout.split()[0]
     print(f"the longest time without a picture: {float(gap):.2f} s")
 
 
