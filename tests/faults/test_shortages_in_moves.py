@@ -7,8 +7,10 @@ import time
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
+from tests.waiting import PATIENCE
 
-from .conftest import HOME, Background, Faults, Job
+from .conftest import HOME, Background, Faults, Job, events
+from .helpers import kill
 from .short import Illness, full_run, no_descriptors, no_pids
 
 TO = "n3"
@@ -44,4 +46,25 @@ def test_it_runs_again(lab: LabUnderTest, job: Job, faults: Faults, ill: Illness
     assert said.returncode in (0, 4) and "foresee" not in said.stderr, said.stderr
     job.runs_once(at if said.returncode else TO)
     job.move("n2" if at == HOME else "home")
+    job.end()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("node", ["n2", HOME])
+@pytest.mark.parametrize("ill", POINTS)
+def test_in_the_pause_of_a_checkpoint(lab: LabUnderTest, job: Job, faults: Faults, ill: Illness, node: str) -> None:
+    job.move("n2")
+    faults.set("n2", "after_dump", "hang")
+    save = Background(job, "--checkpoint")
+    faults.wait("n2", "after_dump")
+    with ill(lab, node):
+        faults.clear("n2", "after_dump")
+        time.sleep(ILL_S)
+    assert "foresee" not in save.wait().stderr
+    job.runs_once("n2")
+    lab.ask(HOME, "save", wait=PATIENCE, pid=job.pid)
+    kill(lab, "n2", "mig-cell")
+    job.until(lambda: any(e.get("was") == "stored" and e["outcome"] == "arrived" for e in events(lab, job, "move")), "it has a host")
+    job.goes_on()
+    job.check_lines()
     job.end()
