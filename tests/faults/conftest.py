@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import mmap
 import os
 import re
 import subprocess
@@ -52,11 +53,13 @@ class Job:
             return 0
 
     def check_lines(self) -> None:
-        """Both files hold 0, 1, 2 … and nothing else; where it is just writing a line, the kernel may show a part of that."""
+        """Both files hold 0, 1, 2 … and nothing else.  The kernel writes page by page: it may show a part of the line that is just being
+        written, and leaves that where the writer is killed."""
         for name in (self.file, f"{self.file}.offset"):
             whole, _, begun = self.lab.path(HOME, name).read_text().rpartition("\n")
-            assert not begun or self.alive(), f"{name} ends with {begun!r}"
             got = whole.splitlines()
+            cut = (len(got) * LINE + len(begun)) % mmap.PAGESIZE == 0 and f"{len(got):010d}".startswith(begun)
+            assert not begun or cut or self.alive(), f"{name} ends with {begun!r}"
             wrong = [(i, x) for i, x in enumerate(got) if x != f"{i:010d}"]
             assert not wrong, f"{name}: {len(wrong)} wrong lines, first (index, text): {wrong[:3]}"
 
