@@ -73,6 +73,7 @@ def repair(pid: int, thaw: Callable[[], None] = nothing, freeze: Callable[[], No
     except FileNotFoundError:
         raise DeputyError(f"the converter of process {pid} died before it changed anything") from None
     except json.JSONDecodeError:
+        path.unlink()
         raise DeputyError(f"process {pid} is parked: its converter died, and had no room for its journal", rolled_back=False) from None
     try:
         if procfs.state(pid) in (None, "Z") or procfs.stat(pid).start != note["start"]:

@@ -235,3 +235,14 @@ def test_a_helper_killed_before_it_began(start: Start) -> None:
     assert error and "before it changed anything" in str(error) and error.rolled_back and t.group.is_frozen()
     t.group.thaw()
     assert slept(t.line())
+
+
+def test_a_converter_that_had_no_room_for_its_journal(start: Start) -> None:
+    """Nobody knows what it has changed, so the process does not count as unchanged."""
+    t = start(SLEEPER)
+    t.group.freeze()
+    convert_and_die(t, "link")
+    journal_path(t.pid).write_text("")
+    with pytest.raises(DeputyError, match="no room") as e:
+        repair(t.pid)
+    assert not e.value.rolled_back and not journal_path(t.pid).exists()
