@@ -44,6 +44,14 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
         def error(self, message: str) -> NoReturn:
             super().error(names.shown(_shorter(message)))
 
+        def _match_arguments_partial(self, actions: Sequence[argparse.Action], arg_strings_pattern: str) -> list[int]:
+            """Let an optional positional argument follow an option.  Python 3.11 takes it as absent at the first option ("O")."""
+            counts = super()._match_arguments_partial(actions, arg_strings_pattern)
+            if arg_strings_pattern[sum(counts) :].startswith("O"):
+                while counts and not counts[-1]:
+                    counts.pop()
+            return counts
+
     p = Parser(prog=prog, description=description, epilog=status, formatter_class=Formatter)
     p.add_argument("--version", action="version", version=f"{prog} {__version__}")
     return p
