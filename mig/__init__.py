@@ -4,4 +4,4 @@ Layout: a pure middle (``migration.machine``, ``economy``, ``inspect.reasons``) 
 adapters around it (``kernel``, ``criu``, ``deputy``, ``cell``, ``channels``, ``homefs``).  ``docs/architecture.md`` has the picture.
 """
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
