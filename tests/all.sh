@@ -1,7 +1,7 @@
 #!/bin/sh
 # The whole suite, by several runs side by side that take the test files from one heap: tests wait more than they compute.
-# The output of the others follows the first one's.  Up to five failed tests are run once more when nothing else runs: what passes then has
-# failed for its company alone, which is told at the end and does not fail the whole.
+# The output of the others follows the first one's.  Any failed test fails the run.  As a diagnosis, up to five failed tests are run
+# once more on the idle machine: one that passes then points to a race.
 # Usage: tests/all.sh PYTHON [MARKER], for the tests with that marker only
 cd "$(dirname "$0")/.." || exit 1
 python=$1
@@ -28,11 +28,10 @@ for run in "" $others; do
 done
 cat "$output"/*
 again=$(sort -u "$MIG_TEST_HEAP/failed" 2>/dev/null)
-if [ $failed = 1 ] && [ -n "$again" ] && [ ! -e "$MIG_TEST_HEAP/left" ] && [ "$(echo "$again" | wc -l)" -le 5 ]; then
+if [ $failed = 1 ] && [ -n "$again" ] && [ "$(echo "$again" | wc -l)" -le 5 ]; then
     printf '\nOnce more, alone:\n%s\n' "$again"
     if echo "$again" | MIG_TEST_HEAP= xargs -d '\n' "$python" -m pytest "$@"; then
-        failed=0
-        printf '\nFAILED BESIDE OTHERS, PASSED ALONE (see above; mend the test or what it tests):\n%s\n' "$again"
+        printf '\nFAILED under load, passed alone (look for a race in the test or in what it tests):\n%s\n' "$again"
     fi
 fi
 clean

@@ -76,12 +76,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_collectreport(report: pytest.CollectReport) -> None:
     if report.failed:
-        sharing.note("failed", report.nodeid)
+        sharing.note_failure(report.nodeid)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed:
-        sharing.note("failed", report.nodeid)
+        sharing.note_failure(report.nodeid)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -100,8 +100,6 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     elif not sharing.heap():  # of runs that share their tests the last one looks
         config.stash[_report] += [f"(perhaps another run's) {x}" for x in perhaps]
     config.stash[_report] += certain
-    for line in certain if session.testsfailed == 0 else ():  # else a failed test has broken off in the middle
-        sharing.note("left", line)
     if certain and session.exitstatus == pytest.ExitCode.OK:
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 

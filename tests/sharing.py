@@ -55,11 +55,11 @@ def _mine(session: pytest.Session, taken: Path) -> Iterator[pytest.Item]:
         yield from tests
 
 
-def note(file: str, line: str) -> None:
-    """Add a line to what the runs tell whoever started them: ``failed`` tests, and what was ``left`` behind."""
+def note_failure(test: str) -> None:
+    """Tell ``tests/all.sh`` which test to run again as a diagnosis."""
     if heap():
-        with Path(heap(), file).open("a") as f:
-            f.write(f"{line}\n")
+        with Path(heap(), "failed").open("a") as f:
+            f.write(f"{test}\n")
 
 
 def run(session: pytest.Session) -> bool | None:
