@@ -27,7 +27,7 @@ FAULTS = RUN / "faults"
 OWN_SOCKETS = RUN / "own-sockets"
 """One file for each process whose named unix sockets are for its own tree (see mig.inspect.own_sockets)."""
 LOGS = RUN / "log"
-"""stderr of agents and keepers."""
+"""stderr of agents and keepers; it names users' files."""
 TRUST = RUN / "trust"
 """This node's private key, and whose certificate is whose (mig.trust.store); for root alone."""
 
@@ -71,8 +71,9 @@ def libexec() -> Path:
 
 
 def make_run_dirs() -> None:
-    """Create the run-time tree, readable by all (sockets have their own modes), writable by root."""
-    for d in (RUN, AGENTS, KEEPERS, JOURNAL, WORK, FAULTS, LOGS):
+    """Create the run-time tree.  Directories that hold users' data or keys are for root alone; sockets have their own modes."""
+    for d in (RUN, AGENTS, KEEPERS, FAULTS):
         d.mkdir(mode=0o755, parents=True, exist_ok=True)
-    TRUST.mkdir(mode=0o700, exist_ok=True)
-    LOGINS.mkdir(mode=0o700, exist_ok=True)
+    for d in (JOURNAL, WORK, LOGS, TRUST, LOGINS):
+        d.mkdir(mode=0o700, exist_ok=True)
+        d.chmod(0o700)  # version 0.1.0 made some of them readable by all, and an upgrade does not empty /run

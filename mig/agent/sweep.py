@@ -25,18 +25,15 @@ from mig.model import ProcessId
 log = logging.getLogger(__name__)
 
 
-_IMAGES = (*workdir.CANDIDATES, workdir.DISK)
-"""Where directories of images are."""
 _FORGOTTEN_S = 10.0
 """Age of an empty cell without a directory from which on nobody is about to use it."""
 
 
 def litter() -> bool:
     """Whether there is anything to look at.  As a rule there is not, and a thread for :func:`sweep` would cost more than this look."""
-    for place in (*_IMAGES, paths.JOURNAL):
-        with contextlib.suppress(FileNotFoundError):
-            if os.listdir(place):
-                return True
+    with contextlib.suppress(FileNotFoundError):
+        if workdir.existing() or os.listdir(paths.JOURNAL):
+            return True
     return any(n.startswith((holding.PREFIX, paths.CELL_GROUP)) for n in os.listdir(_root()))
 
 
@@ -49,11 +46,10 @@ def _root() -> Path:
 def sweep() -> list[str]:
     """Remove all of it; returns what was removed.  Blocking, milliseconds as a rule."""
     removed = []
-    for base in _IMAGES:
-        for d in sorted(base.iterdir()) if base.is_dir() else ():
-            if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
-                _drop(d)
-                removed.append(d.name)
+    for d in workdir.existing():
+        if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
+            _drop(d)
+            removed.append(d.name)
     for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
         with contextlib.suppress(FileNotFoundError):
             if _forgotten(group):
@@ -89,7 +85,7 @@ def _drop(d: Path) -> None:
 def _forgotten(cell: Path) -> bool:
     """Whether its keeper has gone, and could not remove it: what was killed there did not end in time."""
     name = f"{cell.name.removeprefix(paths.CELL_GROUP)}.destination"
-    if any((base / name).exists() for base in _IMAGES):
+    if any(d.name == name for d in workdir.existing()):
         return False
     return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not Cgroup(cell).populated()
 

@@ -15,7 +15,7 @@ class Synthetic:
 
     def __init__(self, root_fd: int) -> None:
         self.fds: dict[tuple[tuple[int, int], bytes], int] = {}
-        work = f"/tmp/.mig-homefs-{os.getpid()}"
+        work = f"/tmp/.mig-homefs-{os.urandom(12).hex()}"  # another user could take a predictable name first
         os.mkdir(work, 0o755)
         try:
             directory = os.open(work, os.O_PATH | os.O_CLOEXEC)

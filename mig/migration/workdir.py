@@ -1,9 +1,11 @@
-"""Where the images of one move are put: a directory in memory with room for them."""
+"""The work directory of one move.  Its images hold the memory of a process and are restored as root, so only root may reach them."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import stat
 from pathlib import Path
 
 from mig import paths
@@ -11,8 +13,10 @@ from mig.errors import MoveFailed
 from mig.kernel import pidfd
 from mig.model import ProcessId
 
-CANDIDATES = (paths.WORK, Path("/dev/shm/mig"), Path("/var/tmp/mig"))
-"""In this order: /run and /dev/shm are memory; /var/tmp is slower and roomy."""
+CANDIDATES = (paths.WORK, Path("/dev/shm/mig"), paths.STATE / "work")
+"""In order of preference: /run and /dev/shm are memory; the disk is slower and larger."""
+_LEGACY = Path("/var/tmp/mig")
+"""Used by helpers of version 0.1.0, which outlive an upgrade."""
 DISK = paths.STATE / "stored"
 """Where the images of stored guests are put; of no use after a boot, since the home agent and the process at home are gone then."""
 LEFT_ON_DISK = 0.05
@@ -24,14 +28,41 @@ _OWNER = "owner"
 
 def make(mid: str, side: str, need: int) -> Path:
     """A new directory for ``need`` bytes of images; raises :class:`MoveFailed` when no place has the room."""
+    tried = []
     for base in CANDIDATES:
-        base.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            base.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            with contextlib.suppress(FileExistsError):
+                base.mkdir(mode=0o700)
+        except OSError as e:
+            tried.append(f"{base} ({e.strerror})")
+            continue
+        if not _trusted(base):
+            tried.append(f"{base} (not used: another user controls it)")
+            continue
         v = os.statvfs(base)
         if v.f_bavail * v.f_frsize >= need + MARGIN:
             return _made(base / f"{mid}.{side}")
-    places = ", ".join(str(c) for c in CANDIDATES)
+        tried.append(str(base))
     hint = "free some memory, or enlarge /run (mount -o remount,size=...)"
-    raise MoveFailed(f"no room for {need >> 20} MiB of images in any of {places}", hint=hint)
+    raise MoveFailed(f"no room for {need >> 20} MiB of images in any of {', '.join(tried)}", hint=hint)
+
+
+def existing() -> list[Path]:
+    """All work directories of this node, of living and of dead helpers."""
+    return [d for base in (*CANDIDATES, _LEGACY, DISK) if _trusted(base) for d in sorted(base.iterdir())]
+
+
+def _trusted(base: Path) -> bool:
+    """Whether ``base`` is a directory that no other user has made, can write to, or can replace."""
+    try:
+        own, parent = base.lstat(), base.parent.stat()
+    except FileNotFoundError:
+        return False
+    writable = stat.S_IWGRP | stat.S_IWOTH
+    if not stat.S_ISDIR(own.st_mode) or own.st_uid != os.geteuid() or own.st_mode & writable:
+        return False
+    return parent.st_uid in (0, os.geteuid()) and (not parent.st_mode & writable or bool(parent.st_mode & stat.S_ISVTX))
 
 
 def make_on_disk(mid: str, need: int) -> Path:
@@ -50,7 +81,8 @@ def room_on_disk(place: Path, need: int) -> None:
 
 def _made(d: Path) -> Path:
     shutil.rmtree(d, ignore_errors=True)
-    (d / "img").mkdir(parents=True)
+    d.mkdir(mode=0o700)  # CRIU writes its images with mode 0644
+    (d / "img").mkdir()
     me = pidfd.identity(os.getpid())
     (d / _OWNER).write_text(f"{me.pid} {me.start} {me.boot}")
     return d
