@@ -110,7 +110,7 @@ class Membership:
         """The sessions that matter to the rules."""
         if self.rules.leave_on == "never":
             return []
-        mine = [s for s in sessions if s.service not in self.rules.ignored]
+        mine = [s for s in sessions if s.person and s.service not in self.rules.ignored]
         return [s for s in mine if s.console] if self.rules.leave_on == "console-login" else mine
 
     def step(self, f: Facts) -> list[Instruction]:

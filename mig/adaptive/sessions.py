@@ -16,8 +16,10 @@ from mig.records import dataclass
 _UTMP = struct.Struct("<hxxi32s4s32s256shhiii16s20x")
 """``struct utmp`` of glibc on x86-64: type, pid, line, id, user, host, exit, session, seconds, microseconds, address.  384 bytes."""
 _USER_PROCESS = 7
-_PEOPLE = ("user", "user-early", "user-light", "user-incomplete")
-"""Classes of logind's sessions behind which a person is; not ``greeter``, ``lock-screen``, ``background``, ``manager``."""
+_PEOPLE = "user"
+"""Prefix of the session classes of people (``user-early``, …); not ``greeter``, ``lock-screen``, ``background``, ``manager``."""
+_GREETERS = frozenset({"gdm-launch-environment", "gdm-welcome", "lightdm-greeter", "sddm-greeter", "plasmalogin-greeter", "greetd-greeter"})
+"""PAM services of login screens, for a display manager that sets no class."""
 _TEXT = 200
 
 
@@ -35,6 +37,12 @@ class Session:
     source: str = "pam"  # pam | utmp | logind
     ident: str = ""  # logind's id
     seat: str = ""
+    kind: str = ""  # XDG_SESSION_CLASS, where the login program has set it
+
+    @property
+    def person(self) -> bool:
+        """Whether a person may be behind it: not behind a login screen, or a session that its program declares as background."""
+        return self.service not in _GREETERS and (self.kind or _PEOPLE).startswith(_PEOPLE)
 
     @property
     def console(self) -> bool:
@@ -60,7 +68,7 @@ def note(pid: int, text: str) -> Session:
     if not {"start", "since", "service", "user"} <= f.keys() or any(len(v) > _TEXT for v in f.values()) or not f["user"]:
         raise ValueError("not a note of mospam")
     tty = f.get("tty", "").removeprefix("/dev/")
-    return Session(pid, f["user"], f["service"], tty, f.get("host", ""), int(f["start"]), float(f["since"]))
+    return Session(pid, f["user"], f["service"], tty, f.get("host", ""), int(f["start"]), float(f["since"]), kind=f.get("class", ""))
 
 
 def utmp(data: bytes, *, boot: float = 0.0) -> list[Session]:
@@ -83,7 +91,7 @@ def logind(ident: str, text: str) -> Session | None:
     """A file of /run/systemd/sessions, as libsystemd reads it; None for one behind which there is no person (greeter, closing)."""
     f = dict(line.partition("=")[::2] for line in text.splitlines() if "=" in line and not line.startswith("#"))
     leader = f.get("LEADER", "")
-    if f.get("CLASS", "user") not in _PEOPLE or f.get("STATE") == "closing" or not leader.isdigit() or not f.get("USER"):
+    if not f.get("CLASS", _PEOPLE).startswith(_PEOPLE) or f.get("STATE") == "closing" or not leader.isdigit() or not f.get("USER"):
         return None
     since = int(f["MONOTONIC"]) / 1e6 if f.get("MONOTONIC", "").isdigit() else 0.0
     host = f.get("REMOTE_HOST", "") or ("?" if f.get("REMOTE") == "1" else "")

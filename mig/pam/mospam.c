@@ -32,10 +32,24 @@ enum { NOT_PERMITTED = 6, BAD_INPUT = 2 };
 static const char USAGE[] =
 	"usage: mospam [--run DIR]    (started by pam_exec when a session opens or closes; see mospam(8))\n";
 
+/* 0, or the errno. */
+static int write_all(int fd, const char *text, size_t n)
+{
+	while (n) {
+		ssize_t written = write(fd, text, n);
+		if (written < 0 && errno == EINTR)
+			continue;
+		if (written <= 0)
+			return written ? errno : EIO;
+		text += written;
+		n -= written;
+	}
+	return 0;
+}
+
 static void put(int fd, const char *text, size_t n)
 {
-	if (write(fd, text, n) < 0)
-		return; /* nobody reads: there is nobody else to tell */
+	write_all(fd, text, n); /* on an error there is nobody else to tell */
 }
 
 /* One line to the system's log and to stderr, which pam_exec shows or drops.  Neither may hold us up. */
@@ -137,7 +151,7 @@ static int note(const char *path, const char *text, int n)
 	int fd = open(fresh, O_WRONLY | O_CREAT | O_TRUNC | O_NOFOLLOW | O_CLOEXEC, 0600);
 	if (fd < 0)
 		return errno;
-	int error = write(fd, text, n) == n ? 0 : errno ? errno : EIO;
+	int error = write_all(fd, text, n);
 	close(fd);
 	if (!error && rename(fresh, path) < 0)
 		error = errno;
@@ -188,10 +202,12 @@ int main(int argc, char **argv)
 	snprintf(path, sizeof path, "%s/%d", directory, (int)caller);
 	int error = 0;
 	if (opens) {
+		char class[LONGEST + 1]; /* display managers put it into PAM's environment for pam_systemd: "greeter" for the login screen */
+		value("XDG_SESSION_CLASS", class); /* one that makes no sense is none */
 		struct timespec now;
 		clock_gettime(CLOCK_BOOTTIME, &now);
-		int n = snprintf(text, sizeof text, "start=%llu\nsince=%lld\nservice=%s\nuser=%s\ntty=%s\nhost=%s\n", started(caller),
-				 (long long)now.tv_sec, service, user, tty, host);
+		int n = snprintf(text, sizeof text, "start=%llu\nsince=%lld\nclass=%s\nservice=%s\nuser=%s\ntty=%s\nhost=%s\n", started(caller),
+				 (long long)now.tv_sec, class, service, user, tty, host);
 		if ((error = note(path, text, n)))
 			tell("the login of %s (%s) cannot be noted in %s: %s", user, service, directory, strerror(error));
 	} else if (unlink(path) < 0 && errno != ENOENT) {

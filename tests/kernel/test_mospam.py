@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes.util
+import math
 import os
 import socket
 import subprocess
@@ -17,6 +18,8 @@ from omdiscd.owner.bell import Bell
 from omdiscd.owner.presence import Presence
 
 from mig import paths
+from mig.adaptive.membership import Membership
+from mig.adaptive.rules import Rules
 from mig.kernel import procfs
 from tests.waiting import PATIENCE
 
@@ -82,6 +85,29 @@ def test_a_note_lives_from_open_to_close(run: Path, caller: Caller) -> None:
     assert (s.pid, s.user, s.host) == (caller.p.pid, "ann", "10.0.0.9")
     assert caller.call("close_session").startswith("0 ")
     assert noted(run) == []
+
+
+@pytest.mark.parametrize(
+    ("session", "counts"),
+    [
+        ("PAM_SERVICE=gdm-launch-environment", False), ("PAM_SERVICE=lightdm-greeter", False), ("PAM_SERVICE=sddm-greeter", False),
+        ("PAM_SERVICE=greetd XDG_SESSION_CLASS=greeter", False), ("PAM_SERVICE=greetd XDG_SESSION_CLASS=user", True),
+        ("PAM_SERVICE=gdm-password", True),
+    ],
+)  # fmt: skip
+def test_a_login_screen_is_no_person(caller: Caller, session: str, counts: bool) -> None:
+    caller.call(f"open_session PAM_TTY=/dev/tty1 PAM_RHOST= {session}")
+    (s,) = [s for s in presence().sessions() if s.source == "pam"]
+    for leave_on in ("login", "console-login"):
+        assert Membership(Rules(leave_on)).counted((s,)) == ([s] if counts else [])
+
+
+def test_a_session_that_does_not_count_is_no_touch(caller: Caller) -> None:
+    p = presence()
+    caller.call("open_session PAM_SERVICE=cron")
+    assert [s.service for s in p.sessions() if s.source == "pam"] == ["cron"]
+    p.idle_s(())
+    assert p._changed == -math.inf
 
 
 def test_a_close_that_never_comes_heals_by_the_end_of_its_process(run: Path, caller: Caller) -> None:

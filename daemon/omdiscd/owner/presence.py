@@ -53,15 +53,16 @@ class Presence:
             self._others = _utmp(), _logind()
         found = [[s for s in source if procfs.state(s.pid) not in (None, "Z", "X")] for source in (_notes(), *self._others)]
         ancestors = {s.pid: _ancestors(s.pid) for source in found for s in source}
-        merged = tuple(parse.merge(found, ancestors))
-        pids = frozenset(s.pid for s in merged)
-        if pids != self._known:
-            self._known, self._changed = pids, time.clock_gettime(time.CLOCK_BOOTTIME)
-        return merged
+        return tuple(parse.merge(found, ancestors))
 
     def idle_s(self, sessions: tuple[Session, ...]) -> float:
-        """Seconds since somebody touched a terminal or display here, logged in or out; inf when that was never seen."""
+        """Seconds since somebody touched a terminal or display here, logged in or out; inf when that was never seen.
+
+        ``sessions``: those that count.  A cron job or a login screen that comes or goes is no touch.
+        """
         boot = time.clock_gettime(time.CLOCK_BOOTTIME)
+        if (pids := frozenset(s.pid for s in sessions)) != self._known:
+            self._known, self._changed = pids, boot
         touched = [self._changed, *(s.since for s in sessions), *(self.hints.get(s.ident, -math.inf) for s in sessions)]
         wall = time.time()
         touched += [boot - max(0.0, wall - t) for t in _terminals()]
