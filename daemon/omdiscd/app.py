@@ -52,7 +52,7 @@ from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
 from omdiscd.moves.shelf import Shelf
 from omdiscd.moves.targets import Targets
-from omdiscd.owner import by_hand
+from omdiscd.owner import by_hand, shutdown
 from omdiscd.owner.by_hand import ByHand
 from omdiscd.owner.doors import Doors
 from omdiscd.owner.owner import Owner
@@ -199,6 +199,7 @@ class Daemon:
             done, _ = await asyncio.wait([*tasks, waiting], return_when=asyncio.FIRST_COMPLETED)
             for t in done - {waiting}:
                 t.result()  # a part never ends by itself: this raises what ended it
+            await shutdown.drain(self.doors, self.evictor, self.peers.coming)
         finally:
             if self.anew:
                 starting_anew()  # after STOPPING=1 systemd would wait for our end, and kill who started anew after 90 s

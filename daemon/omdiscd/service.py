@@ -19,7 +19,8 @@ UNIT = """\
 Description=openMosix node daemon
 Documentation=man:omdiscd(8) man:omdiscd.toml(5)
 Wants=network-online.target
-After=network-online.target time-sync.target
+# At a shutdown this also stops omdiscd before the network, and it sends its guests away first.
+After=network.target network-online.target time-sync.target
 
 [Service]
 Type=notify
@@ -92,6 +93,11 @@ def ready() -> None:
     """Tell that all is in place, and that systemd is to wait for signs of life as long as the unit says."""
     interval = watchdog_interval()
     notify("READY=1" + (f"\nWATCHDOG_USEC={interval * 2e6:.0f}" if interval else ""))
+
+
+def draining(guests: int) -> None:
+    """Tell that the stop takes longer, because guests are being sent away."""
+    notify(f"STOPPING=1\nSTATUS=sending guests away, {guests} left\nEXTEND_TIMEOUT_USEC={60 * patience.factor() * 1e6:.0f}")
 
 
 def watchdog_interval() -> float:

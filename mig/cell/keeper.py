@@ -196,6 +196,8 @@ class Keeper(TakingIn):
             case Shelve() | Unshelve() as order:
                 await self._shelve(isinstance(order, Shelve))
                 await reply(Shelved(on=self._shelved))
+            case End(why=str(why)):
+                await self._end_lost(why)
             case End():
                 log.warning("the guard of %s goes on with the guest: this copy is ended", self.home.name)
                 self.over.set()

@@ -30,7 +30,10 @@ class Unshelve(Message, op="unshelve", by="omdiscd", answered=(Shelved,)):
 
 @dataclass(frozen=True, kw_only=True)
 class End(Message, op="end", by="omdiscd"):
-    """The guest's home is gone, and its guard goes on with it: nobody wants this copy any more.  No answer."""
+    """End the guest.  No answer."""
+
+    why: str | None = None
+    """Why it is lost, which its home is told.  Missing: its home is gone and its guard goes on with it, so nobody wants this copy."""
 
 
 ORDERS = (Shelve, Unshelve, End, Look)

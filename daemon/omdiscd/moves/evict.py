@@ -1,5 +1,5 @@
 """Sends guests away from a node that leaves the pool: by price, else home, else onto home's disk; whom not even that can take stands frozen
-here.  None is ever killed.
+here.  None is killed, unless the machine is shutting down: then its home is told why, while the network is still up.
 
 Level-triggered: while somebody wants the node empty, every guest that runs here is sent away, also one that comes late; when nobody does
 any more, frozen ones go on.  So a restarted omdiscd, a lost message or a failed attempt need no care of their own.
@@ -22,7 +22,7 @@ from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
 from mig.kernel import procfs
 from mig.memory.ladder import LEAVING
 from mig.messages.control import Gone
-from mig.messages.keeper_orders import Shelve, Unshelve
+from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.model import GuestState, NodeInfo
 from mig.tasks import Tasks
 from omdiscd.events import Events
@@ -44,8 +44,10 @@ ASKED = 3
 """Nodes that are asked before a guest goes home."""
 _SETTLE = 3.0
 """Seconds in which the keeper of a guest whose move has failed says that it runs again."""
-ADMINISTRATOR = "administrator"
-_GOING_ON = ("moving", "in-doubt", "settling")
+RETRIED = 15.0
+"""Seconds for which a shutdown waits for a guest whose moves fail: the obstacle may be a short-lived child or connection."""
+ADMINISTRATOR, SHUTDOWN = "administrator", "shutdown"
+_GOING_ON = ("moving", "in-doubt", "settling", "holding")
 
 News = Callable[[Gone], None]
 
@@ -63,6 +65,7 @@ class Evictor:
         self.listeners: list[News] = []
         self._busy: set[int] = set()
         self._tried: dict[int, float] = {}
+        self._failing_since: dict[int, float] = {}
         self._wake = asyncio.Event()
         self._tasks = Tasks()
         self._flag = paths.RUN / "expelled"
@@ -158,7 +161,7 @@ class Evictor:
             try:
                 subject = self.mover.subject(state.host_pid)
                 # a lock or a list of nodes keeps it from going just anywhere, never from going home
-                memory = LEAVING if store or ADMINISTRATOR in self.wanted else "auto"
+                memory = LEAVING if store or self.wanted.keys() & {ADMINISTRATOR, SHUTDOWN} else "auto"
                 reason = f"{why}; {'; '.join(failures)}: it is stored" if store else why
                 await self.mover.move(subject, to, reason=reason, auto=to.name != state.home, memory=memory, store=store)
             except BadInput as e:
@@ -182,6 +185,10 @@ class Evictor:
         if not await _settled(k):
             return  # somebody else moves it, or it has ended
         assert k.state is not None
+        if SHUTDOWN in self.wanted:  # not frozen: only a guest that runs can get rid of what holds it
+            if time.monotonic() - self._failing_since.setdefault(state.host_pid, time.monotonic()) >= RETRIED * patience.factor():
+                await self.end(k, failures or [f"its home {state.home} cannot be reached"])
+            return
         if k.state.state != "frozen":
             await self._hold(k, True)
             log.warning("process %d (%s) of %s could not leave and stands frozen: %s", state.pid, state.comm, state.home, failures)
@@ -190,6 +197,16 @@ class Evictor:
                 reason="nobody can take it: " + "; ".join(failures), **{"from": me},
             )  # fmt: skip
         self._tell(state, "frozen", reasons=failures)
+
+    async def end(self, k: Link, reasons: list[str]) -> None:
+        """End a guest that cannot leave before the shutdown.  Its home reports the loss, or restarts it from its checkpoint."""
+        assert k.state is not None
+        why = f"{self.targets.me().name} was shut down, and it could not leave: {'; '.join(reasons)}"
+        log.error("process %d (%s) of %s is ended: %s", k.state.pid, k.state.comm, k.state.home, why)
+        try:
+            await k.send(End(why=why))
+        except OSError as e:
+            log.warning("the keeper %s does not take the order: %s", k.path.stem, e)
 
     async def _places(self, state: GuestState, failures: list[str]) -> AsyncIterator[tuple[NodeInfo, bool]]:
         """Where it may go, the best first, and whether to be stored there: nodes of the pool by price, then home if it has the memory, then

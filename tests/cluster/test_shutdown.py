@@ -1,0 +1,76 @@
+"""An orderly shutdown of a host that systemd has booted: see booted.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tests.cluster.booted import Booted
+from tests.cluster.conftest import LabUnderTest
+from tests.cluster.helpers import COUNT, PYTHON, numbers, where
+
+# As networkd and NetworkManager do, it takes the address away once network.target has stopped.
+NETWORK = """systemd-run -q --unit=network-manager -p Type=oneshot -p RemainAfterExit=yes -p Before=network.target -p Wants=network.target \
+-p 'ExecStop=ip address flush dev eth0' true"""
+ORPHAN = """import os, time
+while not os.path.exists("/tmp/fork"): time.sleep(0.05)
+if (child := os.fork()) == 0:
+    os.fork() or time.sleep(1000)
+    os._exit(0)
+os.waitpid(child, 0)
+print("forked", flush=True)
+time.sleep(1000)"""
+
+
+def booted(own_lab: Callable[..., LabUnderTest]) -> tuple[Any, Booted]:
+    lab = own_lab("--no-wait", nodes=2)
+    machine = Booted(lab)
+    machine.sh(NETWORK)
+    return lab, machine
+
+
+def guest(lab: Any, command: str | list[str], started: Callable[[int], object]) -> int:
+    """A process of an ordinary user of n2, moved to the machine."""
+    pid: int = lab.spawn("n2", command, 1000)
+    lab.wait_for(lambda: started(pid), "it runs")
+    lab.run("n2", ["migrate", str(pid), "n1"], 1000, check=True)
+    return pid
+
+
+def shut_down(lab: Any, machine: Booted) -> None:
+    machine.run("systemctl", "exit", check=False)
+    lab.wait_for(lambda: not lab.alive("n1", machine.pid), "systemd has ended")
+
+
+def counted(lab: Any, pid: int) -> int:
+    return numbers(lab.output("n2", pid).partition("\n")[2].rpartition("\n")[0] + "\n") if "\n1\n" in lab.output("n2", pid) else 0
+
+
+def test_guests_leave_before_the_network_goes_but_not_when_only_omdiscd_restarts(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab, machine = booted(own_lab)
+    pid = guest(lab, f"exec {COUNT} 0.05 7 /tmp/end", lambda pid: counted(lab, pid))
+    machine.run("systemctl", "restart", "omdiscd")
+    assert where(lab, pid, "n2") == "n1"
+    lab.wait_for(lambda: machine.peers() == {"n1", "n2"}, "it sees the other node")
+    shut_down(lab, machine)
+    lab.wait_for(lambda: where(lab, pid, "n2") == "n2", "it is at home")
+    assert "n1 is to be empty: it is shutting down" in lab.events("n2", kind="move", pid=pid, outcome="arrived")[-1]["reason"]
+    before = counted(lab, pid)
+    lab.wait_for(lambda: counted(lab, pid) > before, "it goes on")
+    lab.run("n2", "touch /tmp/end")
+    (end,) = lab.wait_for(lambda: lab.events("n2", kind="end", pid=pid), "it has ended")
+    assert end["status"] == 7 << 8
+
+
+@pytest.mark.thorough
+def test_a_guest_that_cannot_move_is_reported_at_home_with_the_reason(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab, machine = booted(own_lab)
+    pid = guest(lab, [*PYTHON.split(), "-c", f"print('up', flush=True)\n{ORPHAN}"], lambda pid: lab.output("n2", pid))
+    lab.run("n2", "touch /tmp/fork")
+    lab.wait_for(lambda: "forked" in lab.output("n2", pid), "it has a process without a parent")
+    shut_down(lab, machine)
+    (lost,) = lab.wait_for(lambda: lab.events("n2", kind="lost", pid=pid), "home knows")
+    assert "n1 was shut down, and it could not leave" in lost["reason"] and "has lost its parent" in lost["reason"]
+    lab.wait_for(lambda: not lab.alive("n2", pid), "its deputy has ended")
