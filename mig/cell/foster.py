@@ -20,7 +20,7 @@ from mig.cell.connections import Connections
 from mig.cell.opened_once import OpenedOnce
 from mig.cell.ptys import Terminals
 from mig.cell.spec import CellError, CellSpec
-from mig.criu import options, rehearsal, ttys, unix_ends
+from mig.criu import options, rehearsal, ttys, unix_ends, unlinked
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
@@ -100,6 +100,7 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     shared.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
     if spec.mode == "remote":  # at home opening a file asks nobody
         once.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(word.same_mapped))
+        unlinked.to_cell(f"/proc/self/fd/{spec.img_fd}")
     connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
         terminals.make()

@@ -10,13 +10,16 @@ import stat
 from pathlib import Path
 
 from mig.cell.spec import CellError, CellSpec
+from mig.criu import unlinked
+from mig.homefs import syscalls
 from mig.kernel import libc
 
 KDAT = "/run/criu.kdat"
 """CRIU's cache of what the kernel can do: without it each restore looks again (22 ms)."""
 
 TOOLBOX = "/.cell"
-"""On a host: ``criu/``, ``cg/`` (the cgroup of the guest), ``tmp/`` and ``dev/`` (home's).  Home's file server hides it from listings."""
+"""On a host: ``criu/``, ``cg/`` (the cgroup of the guest), ``tmp/``, ``dev/`` (home's) and ``shm/`` (:mod:`mig.criu.unlinked`).  Home's
+file server hides it from listings."""
 
 _NODES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
 _LINKS = (
@@ -43,12 +46,17 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     root = spec.root
     if not os.path.ismount(root):
         raise CellError("mounts", f"{root} is not a mount point: home's files are not there")
+    shm = _homes_shm(root)
     libc.mount("proc", root + "/proc", "proc")
     if any(e.x11 for e in spec.facts.externals):
         _no_segments(root + "/proc")
     _hide(root + "/proc")
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
     _devices(root + "/dev", root + TOOLBOX)
+    os.mkdir(root + unlinked.LOCAL, 0o700)
+    if shm is not None:
+        libc.mount(f"/proc/self/fd/{shm}", root + "/dev/shm", None, libc.MS_BIND)
+        os.close(shm)
     if os.path.exists(KDAT):  # CRIU makes it only where /run is a tmpfs
         libc.mount(KDAT, root + KDAT, None, libc.MS_BIND)
     # pid 1 works with the cell's processes before the root changes
@@ -81,7 +89,18 @@ def _devices(dev: str, toolbox: str) -> None:
     os.mkdir(dev + "/pts")
     os.mkdir(dev + "/shm")
     libc.mount("devpts", dev + "/pts", "devpts", libc.MS_NOSUID | libc.MS_NOEXEC, _DEVPTS)
-    libc.mount("tmpfs", dev + "/shm", "tmpfs", libc.MS_NOSUID | libc.MS_NODEV, "mode=1777")
+
+
+def _homes_shm(root: str) -> int | None:
+    """A descriptor of home's /dev/shm, None if it has none.  Call it before anything is mounted below ``root``: then no symbolic link of
+    home's leads to a directory of this node."""
+    top = os.open(root, os.O_PATH | os.O_CLOEXEC)
+    try:
+        return syscalls.open_in_root(top, "/dev/shm", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    finally:
+        os.close(top)
 
 
 def _system_log(dev: str, toolbox: str) -> str:

@@ -13,7 +13,9 @@ import socket
 from collections.abc import Iterable, Mapping
 
 from mig import wire
+from mig.criu import unlinked
 from mig.homefs import syscalls
+from mig.kernel.fullio import pwrite_all
 from mig.messages.moving import Ahead
 from mig.migration.shared_ahead import MOST
 
@@ -34,7 +36,8 @@ class Shared:
 
     def _make(self, m: Ahead, root: str) -> int:
         if m.file:  # CRIU gives it a name
-            return os.open(f"{root}/dev/shm", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
+            at_home = not os.path.isdir(root + unlinked.LOCAL)
+            return os.open(root + (unlinked.SHM if at_home else unlinked.LOCAL), os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
         return os.memfd_create(m.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
 
     async def take(self, sock: socket.socket, m: Ahead, root: str = "") -> None:
@@ -56,9 +59,7 @@ class Shared:
                 n = await loop.sock_recv_into(sock, view[: end - start])
                 if not n:
                     raise EOFError("the source closed the connection in the middle of shared memory")
-                at = 0
-                while at < n:
-                    at += os.pwrite(fd, view[at:n], start + at)
+                pwrite_all(fd, view[:n], start)
                 start += n
 
     def whole(self, areas: Iterable[tuple[str, int, int]]) -> dict[str, int]:

@@ -10,8 +10,8 @@ from mig.criu import layout
 
 LOG = "MIG_CRIU_LOG"
 """Environment: how much CRIU writes into its log, 1 (errors) to 4.  All of it would be a tenth of the pause of a large tree."""
-GHOST_LIMIT = 64 << 20
-"""Bytes of a deleted but open file that travel inside the images."""
+GHOST_LIMIT = (1 << 32) - 1
+"""Bytes of a deleted but open file that travel inside the images: the most that CRIU's RPC can say.  :mod:`mig.inspect` allows less."""
 
 
 def common(opts: Any, img_fd: int, log_file: str) -> None:

@@ -21,7 +21,7 @@ MOST = 32 << 20
 
 NAMES = 1000
 """Files that are looked up; CRIU asks for more by itself."""
-_OWN = ("/dev/", "/proc/")
+_OWN = ("/dev/", "/proc/", "/.cell/")
 """What a cell does not have from home."""
 
 Pieces = list[tuple[str, list[tuple[int, int]]]]
@@ -74,7 +74,7 @@ def opened(targets: procfs.Targets) -> list[str]:
 
 def is_homes(name: str) -> bool:
     """Whether a cell on another node has from home what has this name."""
-    return name.startswith("/") and not name.startswith(_OWN)
+    return name.startswith("/dev/shm/") or (name.startswith("/") and not name.startswith(_OWN))
 
 
 def look_up(root: str, names: Iterable[str]) -> None:

@@ -6,7 +6,7 @@ import os
 import stat
 from collections.abc import Collection, Iterator
 
-from mig.inspect.scene import Holder, Mapping, Member, OpenFile
+from mig.inspect.scene import Holder, Member, OpenFile, Place
 from mig.kernel import epolls, libc, mounts, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
@@ -15,21 +15,22 @@ class Around:
     """Holders outside of a tree; see :class:`~mig.inspect.scene.Scene` for the maps."""
 
     def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
-        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares mapped files only."""
+        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares memory only."""
         self.held: dict[str, list[Holder]] = {}
         self.same: dict[tuple[int, int], list[Holder]] = {}
-        self.mapped: dict[tuple[tuple[int, int], int], list[Holder]] = {}
+        self.mapped: dict[Place, list[Holder]] = {}
         self._inside = set(inside)
         self._tree = [m.pid for m in members]
         self._by_name: dict[str, OpenFile | None] = {}  # targets of which any holder counts
         self._by_file: dict[str, list[tuple[int, OpenFile]]] = {}  # targets of which holders of the same description count
         self._ptys: dict[str, int] = {}  # slaves of the tree's masters: name -> their file system
-        self._memory: dict[bytes, Mapping] = {}
+        self._memory: set[Place] = set()  # files of which any mapping counts
+        self._unlinked: dict[str, set[Place]] = {}  # by target: files that would be copied, of which any descriptor counts too
         for m in members:
             self._want_memory(m)
             if not guest:
                 self._want_files(m)
-        if self._by_name or self._by_file:
+        if self._by_name or self._by_file or self._unlinked:
             self._scan_descriptors()
         if self._memory:
             self._scan_maps()
@@ -55,7 +56,13 @@ class Around:
     def _want_memory(self, m: Member) -> None:
         for v in m.mappings:
             if v.shared and v.ino and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/"))):
-                self._memory[b"%02x:%02x %d " % (*v.dev, v.ino)] = v
+                self._memory.add((v.dev, v.ino))
+                if v.path.endswith(" (deleted)"):
+                    self._unlinked.setdefault(v.path, set()).add((v.dev, v.ino))
+        for f in m.files:
+            if f.target.startswith(("/memfd:", "/dev/shm/")) and f.target.endswith(" (deleted)") and not f.nlink:
+                self._memory.add(f.place)
+                self._unlinked.setdefault(f.target, set()).add(f.place)
 
     def _outside(self) -> Iterator[int]:
         for name in os.listdir("/proc"):
@@ -72,6 +79,8 @@ class Around:
             for fd in fds:
                 try:
                     target = os.readlink(f"{directory}/{fd}")
+                    if target in self._unlinked:
+                        self._found_unlinked(pid, int(fd), target)
                     if target in self._by_name:
                         self._found_name(pid, int(fd), target)
                     elif target in self._by_file:
@@ -80,6 +89,11 @@ class Around:
                     continue  # closed meanwhile
             if self._ptys:
                 self._found_terminal(pid)
+
+    def _found_unlinked(self, pid: int, fd: int, target: str) -> None:
+        device, ino = libc.identity(f"/proc/{pid}/fd/{fd}")
+        if (place := ((os.major(device), os.minor(device)), ino)) in self._unlinked[target]:
+            self.mapped.setdefault(place, []).append(Holder(pid, procfs.comm(pid), fd))
 
     def _found_name(self, pid: int, fd: int, target: str) -> None:
         link = f"/proc/{pid}/fd/{fd}"
@@ -116,9 +130,9 @@ class Around:
             try:
                 with open(f"/proc/{pid}/maps", "rb") as f:
                     text = f.read()
-                for pattern, v in self._memory.items():
-                    if pattern in text:
-                        self.mapped.setdefault((v.dev, v.ino), []).append(Holder(pid, procfs.comm(pid)))
+                for device, ino in self._memory:
+                    if b"%02x:%02x %d " % (*device, ino) in text:
+                        self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
             except OSError:
                 continue  # it ended, or is not ours to look at
 

@@ -12,6 +12,9 @@ from functools import cached_property
 from mig.kernel.tty_devices import DEV_PTMX
 from mig.records import dataclass
 
+Place = tuple[tuple[int, int], int]
+"""A file as /proc/PID/maps tells it: (major, minor), inode."""
+
 
 @dataclass(frozen=True)
 class Socket:
@@ -54,6 +57,11 @@ class OpenFile:
     ring: bool = False  # an io_uring that can go along
     own_memory: bool = False  # /proc/PID/mem: it shows the memory that its holder has now
     filesystem: int = 0  # f_type as in statfs(2), looked up where the name tells no directory
+
+    @property
+    def place(self) -> Place:
+        """The file behind it."""
+        return (os.major(self.dev), os.minor(self.dev)), self.ino
 
 
 @dataclass(frozen=True)
@@ -112,13 +120,13 @@ class Scene:
 
     ``held`` maps a descriptor's target (``pipe:[7]``, ``/a/fifo``, ``socket:[9]``) to its holders outside; ``same`` maps a member's
     (pid, fd) to those outside that have the same open file description; ``mapped`` maps (device, inode) of shared mappings to those
-    that map it too; ``mounts`` are the mount ids that exist in the tree's mount namespace, None when unknown.
+    that map it too, or have it open if it is unlinked; ``mounts`` are the mount ids of the tree's mount namespace, None when unknown.
     """
 
     members: tuple[Member, ...]
     held: dict[str, list[Holder]] = field(default_factory=dict)
     same: dict[tuple[int, int], list[Holder]] = field(default_factory=dict)
-    mapped: dict[tuple[tuple[int, int], int], list[Holder]] = field(default_factory=dict)
+    mapped: dict[Place, list[Holder]] = field(default_factory=dict)
     mounts: frozenset[int] | None = None
     hugetlbfs: tuple[str, ...] = ()  # mount points
     guest: bool = False

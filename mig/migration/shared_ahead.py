@@ -15,8 +15,9 @@ import socket
 from collections.abc import Iterable, Iterator
 
 from mig import wire
-from mig.criu import layout
-from mig.kernel import libc, procfs
+from mig.criu import layout, unlinked
+from mig.kernel import libc, openers, procfs
+from mig.kernel.fullio import pread_all
 from mig.memory.frames import PAGE
 from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source.fingerprints import Fingerprints, Part
@@ -32,7 +33,9 @@ MOST = 200
 """Areas: the destination hands their files on in one message, which holds 253."""
 _PART = 16 << 20
 """Bytes that one thread compares."""
-_ANONYMOUS, _MEMORY, _FILES, _DELETED = "/dev/zero", "/memfd:", "/dev/shm/", " (deleted)"
+_ANONYMOUS, _MEMORY, _DELETED = "/dev/zero", "/memfd:", " (deleted)"
+_FILES = (unlinked.SHM, unlinked.LOCAL)
+_TMPFS = 0x01021994
 _POPULATE_READ = 22
 """MADV_POPULATE_READ"""
 
@@ -210,8 +213,8 @@ def _find(pids: Iterable[int]) -> list[_Area]:
     for link in links.values():
         with contextlib.suppress(FileNotFoundError):
             fd = os.open(link, os.O_RDONLY | os.O_CLOEXEC)
-            # neither of huge pages, nor with another name
-            if len(areas) < MOST and os.fstat(fd).st_size >= SMALL and os.fstatvfs(fd).f_bsize == PAGE and not os.fstat(fd).st_nlink:
+            # not of huge pages, not with another name, and not served by home, whose SEEK_DATA does not know this node's dirty pages
+            if len(areas) < MOST and os.fstat(fd).st_size >= SMALL and openers.filesystem(fd) == _TMPFS and not os.fstat(fd).st_nlink:
                 areas.append(_Area(len(areas), fd, os.readlink(f"/proc/self/fd/{fd}")))
             else:
                 os.close(fd)
@@ -219,7 +222,7 @@ def _find(pids: Iterable[int]) -> list[_Area]:
 
 
 def _fits(path: str) -> bool:
-    return path.endswith(_DELETED) and path.startswith((_ANONYMOUS, _MEMORY, _FILES))
+    return path.endswith(_DELETED) and path.startswith((_ANONYMOUS, _MEMORY, *_FILES))
 
 
 def _data(fd: int) -> Iterator[tuple[int, int]]:
@@ -238,9 +241,9 @@ def _data(fd: int) -> Iterator[tuple[int, int]]:
 
 def _read(fd: int, at: int, size: int) -> bytes:
     """Whole pages; less where it is shorter by now."""
-    contents = os.pread(fd, size, at)
+    contents = pread_all(fd, size, at)
     return contents.ljust((len(contents) + PAGE - 1) // PAGE * PAGE, b"\0")
 
 
 def _read_all(fd: int, parts: Ranges) -> bytes:
-    return b"".join(os.pread(fd, end - start, start) for start, end in parts)
+    return b"".join(pread_all(fd, end - start, start) for start, end in parts)

@@ -20,7 +20,7 @@ from typing import Any
 from mig import native, patience, progress
 from mig.cpu import alike, frames, programs
 from mig.cpu.abilities import Abilities
-from mig.criu import build_ids, features, hide, images, layout, links, rehearsal, rings, settings, unix_ends, vdso
+from mig.criu import build_ids, features, hide, images, layout, links, rehearsal, rings, settings, unix_ends, unlinked, vdso
 from mig.criu.dumper import Dumper
 from mig.criu.settings import Setting, Settings
 from mig.deputy import mend, writes
@@ -264,6 +264,8 @@ class SourceBase:
             chosen.set_result(places)
 
     async def _carry_files(self) -> None:
+        if not self.at_home:
+            unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, self._builds)
 
     async def meanwhile(self) -> None:

@@ -174,8 +174,6 @@ OBSTACLES = [
      " os.set_inheritable(f, True); os.execv(sys.executable, sys.orig_argv)", ["/mem open"]),  # that of the program before this one
     ("libc.shmat.restype = ctypes.c_long; i = libc.shmget(0, 4096, 0o1600); assert libc.shmat(i, None, 0) != -1; libc.shmctl(i, 0, None)",
      ["System V shared memory"]),
-    ("n = '/dev/shm/mig-test-%d' % os.getpid(); f = open(n, 'w+'); f.truncate(4096); m = mmap.mmap(f.fileno(), 4096)\n"
-     "if os.fork() == 0:\n os.set_inheritable(0, True); libc.prctl(1, 9); time.sleep(600)", ["named shared memory"]),
     ("f = open('/tmp/mig-test-ghost-%d' % os.getpid(), 'w+'); os.posix_fallocate(f.fileno(), 0, 65 << 20); os.unlink(f.name)",
      ["of 65 MiB"]),
 ]  # fmt: skip
@@ -184,11 +182,7 @@ OBSTACLES = [
 @pytest.mark.parametrize(("code", "words"), OBSTACLES, ids=[w[0].split("(")[0].strip() for _, w in OBSTACLES])
 def test_obstacles_are_found(code: str, words: list[str]) -> None:
     with running(code) as p:
-        try:
-            reasons = gather(p.pid).reasons
-        finally:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(f"/dev/shm/mig-test-{p.pid}")
+        reasons = gather(p.pid).reasons
     assert reasons and all(all(w in r for w in words) for r in reasons), reasons
     assert all(f"({p.pid})" in r for r in reasons[:1])
 

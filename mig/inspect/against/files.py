@@ -8,11 +8,14 @@ import stat
 from collections.abc import Iterator
 
 from mig import kernel_files
+from mig.criu import unlinked
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.scene import Member, OpenFile, Scene
 
 GHOST_LIMIT = 64 << 20
-"""Bytes of a deleted file that travel inside the image (CRIU's --ghost-limit as we set it)."""
+"""Bytes of a deleted file that travel inside the image."""
+SHM_GHOST_LIMIT = 4000 << 20
+"""The same for a file of /dev/shm, which is memory; just below the highest --ghost-limit of CRIU's RPC."""
 SAFE_DEVICES = {os.makedev(1, n) for n in (3, 5, 7, 8, 9)}
 """null, zero, full, random, urandom: the same on every machine."""
 GPU_PATHS = ("/dev/nvidia", "/dev/dri/", "/dev/kfd", "/dev/accel/", "/dev/mali")
@@ -25,7 +28,7 @@ KINDS = {
         "CRIU finds files by mount and path, and this one has no path in the process's file tree.",
     ),
     "ghost": Kind(
-        "{who} uses the deleted file {what} ({fd}) of {other} MiB; up to 64 MiB of deleted files travel along",
+        "{who} uses the deleted file {what} ({fd}) of {other} MiB; up to 64 MiB of a deleted file travel along, 4000 MiB in /dev/shm",
         "let it close that file, or run it at home; if it is a program or library that was replaced, start it again",
         "Another node cannot open a deleted file by name, so its content has to travel with the process.",
     ),
@@ -58,6 +61,11 @@ KINDS = {
 }
 
 
+def ghost_limit(path: str) -> int:
+    """Bytes up to which the deleted file that had this path travels along."""
+    return SHM_GHOST_LIMIT if path.startswith((unlinked.SHM, unlinked.LOCAL)) else GHOST_LIMIT
+
+
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """A file of the file system."""
     of_process = OF_A_PROCESS.match(f.target)
@@ -70,11 +78,9 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         return
     elif not f.target.startswith("/") or (f.target.startswith("/proc/") and not kernel_files.go_along(f.target, f.flags, scene.pids)):
         yield Obstacle("kernel-file", m, f.target, fd=f.fd)
-    elif f.target.startswith("/dev/shm/") and stat.S_ISREG(f.mode) and not gone:
-        yield Obstacle("named-memory", m, f.target, fd=f.fd)
-    elif gone and stat.S_ISREG(f.mode) and f.disk > GHOST_LIMIT:
+    elif gone and stat.S_ISREG(f.mode) and f.disk > ghost_limit(f.target):
         yield Obstacle("ghost", m, f.target.removesuffix(" (deleted)"), str(f.disk >> 20), f.fd)
-    elif gone and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target)):
+    elif gone and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target) or scene.mapped.get(f.place)):
         yield Obstacle("shared-deleted", m, f.target.removesuffix(" (deleted)"), named(others), f.fd)
 
 

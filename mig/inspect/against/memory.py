@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from mig.inspect.against.files import GHOST_LIMIT, GPU_PATHS
+from mig.inspect.against.files import GPU_PATHS, ghost_limit
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.scene import Mapping, Member, OpenFile, Scene
 
@@ -15,13 +15,8 @@ _SECRET = "/secretmem (deleted)"
 KINDS = {
     "shared-memory": Kind(
         "{who} shares memory ({what}) with {other}, which would stay",
-        "move the parent of both as one tree, or run it at home",
+        "move the parent of both as one tree, wait until the other has let go of it, or run it at home",
         "Keeping memory equal that two machines write at once would be too slow.",
-    ),
-    "named-memory": Kind(
-        "{who} uses the named shared memory {what} ({fd})",
-        "let the program unlink the name when all have it open, or run it at home",
-        "Every process of this machine may open /dev/shm by name; other nodes have one of their own.",
     ),
     "sysv-memory": Kind(
         "{who} has System V shared memory attached ({what})",
@@ -50,7 +45,7 @@ def memfd(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Memory with a descriptor."""
     if f.target == _SECRET:
         yield Obstacle("secret-memory", m, fd=f.fd)
-    elif others := scene.held.get(f.target):
+    elif others := scene.held.get(f.target) or scene.mapped.get(f.place):
         yield Obstacle("shared-memory", m, f.target, named(others), f.fd)
 
 
@@ -74,8 +69,7 @@ _BY_PATH: tuple[tuple[Callable[[Scene, Mapping], bool], str], ...] = (
     (lambda s, v: v.path == _SECRET, "secret-memory"),
     (lambda s, v: v.sealed, "sealed-memory"),
     (lambda s, v: v.path.startswith("anon_inode:"), "kernel-object"),
-    (lambda s, v: v.path.startswith("/dev/shm/") and not v.path.endswith(" (deleted)"), "named-memory"),
     (lambda s, v: v.path.startswith(GPU_PATHS), "gpu"),
     (lambda s, v: v.path.startswith("/dev/") and not v.path.startswith(("/dev/shm/", "/dev/zero", "/dev/null")), "device"),
-    (lambda s, v: v.disk > GHOST_LIMIT and not v.shared, "ghost"),
+    (lambda s, v: v.disk > ghost_limit(v.path) and not v.shared, "ghost"),
 )

@@ -4,7 +4,7 @@ import ctypes
 import os
 import stat
 
-from .common import Stops, child, directory, moves, refused, same, syscall
+from .common import Stops, child, directory, moves, same, syscall
 
 
 def _new(content: bytes = b"", flags: int = 0) -> tuple[str, int]:
@@ -223,7 +223,7 @@ def fifo() -> Stops:
         same(os.read(fd, 99), b"unread")
 
 
-@refused("named file in shared memory (/dev/shm)", "named-memory")
+@moves("named file in shared memory (/dev/shm)")
 def shared_memory_file() -> Stops:
     path = f"/dev/shm/object-{os.getpid()}"
     fd = os.open(path, os.O_RDWR | os.O_CREAT)

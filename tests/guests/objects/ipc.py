@@ -9,6 +9,8 @@ from .common import Stops, call, child, moves, refused, same
 
 _shmat = ctypes.CDLL(None, use_errno=True).shmat
 _shmat.restype = ctypes.c_void_p
+_sem_open = ctypes.CDLL(None, use_errno=True).sem_open
+_sem_open.restype = ctypes.c_void_p
 
 
 @refused("System V shared memory that is attached", "sysv-memory")
@@ -82,7 +84,18 @@ def unnamed_semaphore() -> Stops:
         call("sem_wait", address)
 
 
-@refused("POSIX shared memory with a name (shm_open(3))", "named-memory")
+@moves("POSIX semaphore with a name (sem_open(3))")
+def named_semaphore() -> Stops:
+    name = f"/object-{os.getpid()}".encode()
+    first = ctypes.c_void_p(_sem_open(name, os.O_CREAT | os.O_EXCL, 0o600, 0))
+    while True:
+        call("sem_post", first)
+        yield
+        same(_sem_open(name, 0), first.value)  # by device and inode glibc finds the mapping that it has
+        call("sem_trywait", first)
+
+
+@moves("POSIX shared memory with a name (shm_open(3))")
 def posix_memory() -> Stops:
     name = f"/object-{os.getpid()}".encode()
     fd = call("shm_open", name, os.O_RDWR | os.O_CREAT, 0o600)
@@ -90,8 +103,10 @@ def posix_memory() -> Stops:
     memory = mmap.mmap(fd, 5000)
     os.close(fd)
     while True:
+        memory[:8] = word = os.urandom(8)
         yield
-        same(memory[0], 0)
+        with open(b"/dev/shm" + name, "rb") as f:
+            same((memory[:8], f.read(8)), (word, word))
 
 
 @moves("POSIX shared memory whose name is gone (shm_unlink(3))")
