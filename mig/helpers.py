@@ -17,7 +17,7 @@ SOURCES = {
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
-    "relay": ("trust/relay.c", "trust/awake.c", "trust/lasting.c", "trust/records.c", "trust/tunnel.c", "trust/relay.h", "trust/tls.h"),
+    "relay": tuple(f"trust/{f}" for f in ("relay.c", "awake.c", "confine.c", "lasting.c", "stream.c", "tunnel.c", "relay.h", "tls.h")),
 }
 """Name in libexec -> files of the package ``mig``, of which the compiler gets those that end in ``.c``."""
 

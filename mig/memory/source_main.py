@@ -49,6 +49,8 @@ SWITCH = 0.0002
 AHEAD = 512 << 10
 """Bytes of what was written last that go beside the restore: the guest needs them at once.  More would keep the images from their way:
 these take 4 ms at 1 Gbit/s."""
+_HANDSHAKES = 64
+"""Connections that may be about to prove who they are; each has a thread."""
 _ZERO = bytes(PAGE)
 _ROOM = 1.5
 """For a copy of what is written until a pause: times what was written before."""
@@ -74,6 +76,7 @@ class PageServer:
         self.tracker: precopy.Tracker = precopy.NoTracking()
         self.todo = Todo(())
         self.lock = threading.Lock()
+        self.handshakes = threading.Semaphore(_HANDSHAKES)
         self.ready = threading.Event()
         self.marked = threading.Event()
         self.current: list[Range] = []  # of the store, told to the destination
@@ -235,21 +238,25 @@ class PageServer:
 
     def _accept(self) -> None:
         while True:
+            self.handshakes.acquire()  # the others wait in the backlog
             s, _ = self.listener.accept()
             try:
                 threading.Thread(target=self._answer, args=(s,), daemon=True).start()
             except RuntimeError as e:  # the pager comes again
                 log.warning("a connection of the pager's is turned away: %s", e)
+                self.handshakes.release()
                 s.close()
 
     def _answer(self, conn: socket.socket) -> None:
         try:
             conn.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, EARLY_BUFFER)
-            s, _ = direct.answer(conn, dead_after=patience.SILENCE())
+            s, _ = direct.accept(conn, dead_after=patience.SILENCE())
         except OSError as e:
             log.info("no connection of the pager's: %s", e)
-        else:
-            self._serve(s)
+            return
+        finally:
+            self.handshakes.release()
+        self._serve(s)
 
     def _serve(self, s: Connection) -> None:
         try:

@@ -6,12 +6,15 @@
  * by how it was in that silence: most of them are over before a new look would be.
  */
 #include "relay.h"
+#include <fcntl.h>
 #include <sched.h>
 #include <stdio.h>
 #include <time.h>
+#include <unistd.h>
 
 enum { AWAKE_NS = 200000, SOON = 16, LOOK_NS = 100000000, KNOWN_NS = 2000000000 };
 
+static int uptime = -1;
 static long carried; /* when the last packet was; 0: something else has happened since */
 static int soon;     /* packets in a row that came within AWAKE_NS after another */
 static struct {
@@ -29,14 +32,14 @@ static long now_ns(void)
 /* Nanoseconds for which CPUs had nothing to do, all together; 0: not known. */
 static double idle_ns(void)
 {
-	double up, idle = 0;
-	FILE *f = fopen("/proc/uptime", "re");
-	if (!f)
-		return 0;
-	if (fscanf(f, "%lf %lf", &up, &idle) != 2)
-		idle = 0;
-	fclose(f);
-	return idle * 1e9;
+	char text[64] = "";
+	double up, idle;
+	return pread(uptime, text, sizeof text - 1, 0) > 0 && sscanf(text, "%lf %lf", &up, &idle) == 2 ? idle * 1e9 : 0;
+}
+
+void awake_prepare(void)
+{
+	uptime = open("/proc/uptime", O_RDONLY | O_CLOEXEC);
 }
 
 static void look_anew(long now)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from mig import native, patience, wire
-from mig.trust import links, store
+from mig.trust import links, listening, store
 from mig.trust.store import Peer
 
 
@@ -150,6 +150,19 @@ def dial(node: int | None, addr: str, port: int, *, timeout: float, dead_after: 
     except BaseException:
         s.close()
         raise
+
+
+def accept(conn: socket.socket, *, dead_after: float = 300) -> tuple[Connection, Peer]:
+    """As :func:`answer` for a connection from the address of a node, else as :func:`mig.trust.links.answer`.
+
+    The caller is root, so what anybody else sends is left to the relay, which has no privileges.  A node behind NAT is served that way too.
+    """
+    try:
+        member = links.addresses().has(listening.plain(conn.getpeername()[0]))
+    except BaseException:
+        conn.close()
+        raise
+    return answer(conn, dead_after=dead_after) if member else links.answer(conn, dead_after=dead_after)
 
 
 def answer(conn: socket.socket, *, dead_after: float = 300) -> tuple[Direct, Peer]:

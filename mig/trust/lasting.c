@@ -14,7 +14,6 @@
  */
 #include "relay.h"
 #include <errno.h>
-#include <openssl/err.h>
 #include <openssl/rand.h>
 #include <openssl/x509.h>
 #include <poll.h>
@@ -352,11 +351,11 @@ static int go_on(struct conn *c, struct conn *fresh, uint64_t arrived)
 		if (o->heir_to == c)
 			o->heir_to = NULL, o->dead = 1;
 	forget(c->tcp);
-	SSL_free(c->ssl);
 	close(c->tcp);
-	c->ssl = fresh->ssl, c->records = fresh->records, c->tcp = fresh->tcp, c->tcp_in = PERHAPS;
+	tls_move(c, fresh);
+	c->tcp = fresh->tcp;
 	hand_over(c->tcp, c);
-	fresh->ssl = NULL, fresh->records = NULL, fresh->tcp = -1, fresh->dead = 1;
+	fresh->tcp = -1, fresh->dead = 1;
 	return 1;
 }
 
@@ -409,21 +408,19 @@ static void inherit(struct conn *heir)
 {
 	struct lasting *l = heir->lasting;
 	struct conn *c = heir->heir_to;
-	int r, why;
+	int r;
 	if (!heir->shaken) {
 		struct pollfd p = {.fd = heir->tcp, .events = POLLOUT};
 		if (poll(&p, 1, 0) != 1)
 			return;
-		ERR_clear_error();
-		if ((r = SSL_do_handshake(heir->ssl)) != 1) {
-			why = SSL_get_error(heir->ssl, r);
-			if (why != SSL_ERROR_WANT_READ && why != SSL_ERROR_WANT_WRITE)
+		if ((r = tls_handshake(heir)) <= 0) {
+			if (r < 0)
 				give_up(heir);
 			return;
 		}
 		heir->shaken = 1;
 		digest(heir->ssl, l->digest);
-		if (!records_begin(heir) || !speaks(heir->ssl, again_name) || memcmp(l->digest, c->lasting->digest, DIGEST)) { /* somebody else has the address */
+		if (!speaks(heir->ssl, again_name) || memcmp(l->digest, c->lasting->digest, DIGEST)) { /* somebody else has the address */
 			give_up(heir);
 			return;
 		}
@@ -510,9 +507,8 @@ static void begin_heir(struct conn *c)
 	static const int tcp_options[] = {TCP_NODELAY, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT, TCP_RTO_MAX_MS, TCP_RTO_MIN_US, TCP_DELACK_MAX_US};
 	struct lasting *l = c->lasting, *own = calloc(1, sizeof *own);
 	struct conn *heir = calloc(1, sizeof *heir);
-	SSL *ssl = SSL_new(context);
 	int s = socket(l->home.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-	if (!own || !heir || !ssl || s < 0 || !SSL_set_fd(ssl, s) || SSL_set_alpn_protos(ssl, again_name, sizeof again_name - 1))
+	if (!own || !heir || s < 0 || !tls_begin(heir, 0) || SSL_set_alpn_protos(heir->ssl, again_name, sizeof again_name - 1))
 		goto none;
 	copy_option(c->tcp, s, SOL_SOCKET, SO_KEEPALIVE);
 	for (size_t i = 0; i < sizeof tcp_options / sizeof *tcp_options; i++)
@@ -521,8 +517,7 @@ static void begin_heir(struct conn *c)
 		setsockopt(s, IPPROTO_TCP, TCP_RTO_MAX_MS, &c->often, sizeof c->often);
 	if (connect(s, (struct sockaddr *)&l->home, l->home_size) && errno != EINPROGRESS)
 		goto none;
-	SSL_set_connect_state(ssl);
-	heir->tcp = s, heir->plain = heir->down = -1, heir->ssl = ssl, heir->lasting = own, heir->heir_to = c;
+	heir->tcp = s, heir->plain = heir->down = -1, heir->lasting = own, heir->heir_to = c;
 	own->begun = now_ms();
 	l->heir = heir;
 	heir->next = all;
@@ -530,7 +525,8 @@ static void begin_heir(struct conn *c)
 	add(s, heir);
 	return;
 none:
-	SSL_free(ssl);
+	if (heir)
+		tls_free(heir);
 	if (s >= 0)
 		close(s);
 	free(heir);

@@ -31,6 +31,7 @@ from mig.records import dataclass
 from mig.trust import store
 from mig.trust.addresses import Addresses
 from mig.trust.store import Peer
+from mig.trust.verdicts import Verdicts
 
 _DIGEST, _TEXT = 32, 127
 HEADER = 1 + _DIGEST + _TEXT
@@ -77,9 +78,16 @@ class _Relay:
 
     process: subprocess.Popen[bytes]
     control: socket.socket
+    verdicts: Verdicts | None = None
+    """From its first netfilter queue on."""
 
     def alive(self) -> bool:
         return self.process.poll() is None
+
+    def close(self) -> None:
+        if self.verdicts is not None:
+            self.control.shutdown(socket.SHUT_RDWR)  # their thread has a duplicate
+        self.control.close()
 
 
 _relay: _Relay | None = None
@@ -116,7 +124,7 @@ def stop() -> None:
     global _relay
     with _lock:
         if _relay is not None:
-            _relay.control.close()
+            _relay.close()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 _relay.process.wait(0.2)
         _relay = None
@@ -143,7 +151,7 @@ def _running() -> _Relay:
     global _relay
     if _relay is None or not _relay.alive():
         if _relay is not None:
-            _relay.control.close()
+            _relay.close()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             argv = [str(paths.libexec() / "relay"), "--serve", str(store.pem()), "--control", str(theirs.fileno())]
@@ -203,6 +211,9 @@ def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mt
     """As :func:`carry_fuse`, for the packets of the netfilter queue ``number``, which are not read before :func:`pause` says so; what the
     other end sends leaves by the ``raw`` sockets for IPv4 and IPv6, and a third if there is one (:mod:`mig.network.large`).  ``mtu``: of
     the other end's device."""
+    with _lock:
+        relay = _running()
+        relay.verdicts = relay.verdicts or Verdicts(relay.control)
     return _carry(ours, _PACKETS.pack(_number(ours), _QUEUE, 1, number, mtu), [queue, *raw])
 
 
@@ -213,7 +224,8 @@ def change_queue(connection: int, queue: int, number: int, raw: list[int], mtu: 
 
 
 def pause(number: int, on: bool) -> None:
-    """Nothing is read of what carries packets here, or it is again; a TUN device takes nothing either.  Returns when that is so.
+    """Nothing is read of what carries packets here, or it is again; a TUN device takes nothing either.  Returns when that is so, and a
+    queue holds no packet any more that was forwarded.
 
     Blocking, for some 50 us.
     """
@@ -222,10 +234,13 @@ def pause(number: int, on: bool) -> None:
         with _lock:
             if _relay is None or not _relay.alive():
                 return
+            if verdicts := _relay.verdicts:
+                verdicts.flush()  # room for the last report
             socket.send_fds(_relay.control, [_ORDER.pack(number, _PAUSE if on else _RESUME)], [bell])
-        if readable(bell, seconds=patience.PROOF()):
-            return
-        raise TimeoutError("the relay does not answer")
+        if not readable(bell, seconds=patience.PROOF()):
+            raise TimeoutError("the relay does not answer")
+        if verdicts:
+            verdicts.flush()
     finally:
         os.close(bell)
 

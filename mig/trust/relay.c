@@ -18,7 +18,10 @@
  * When N is closed the process ends with its last connection, so it outlives an owner that has handed connections on to others; but
  * connections of /dev/fuse and those that carry packets end with their owner: nobody else has the mount, or the guest.
  *
- * It knows no policy and checks no names: certificates only carry keys, and whose they are is known to the owner (mig.trust.store).
+ * The only messages in the other direction are reports of forwarded packets (tunnel.c).
+ *
+ * It serves without privileges (confine.c).  It knows no policy and checks no names: certificates only carry keys, and whose they are is known
+ * to the owner (mig.trust.store).
  */
 #include "relay.h"
 #include "tls.h"
@@ -27,6 +30,7 @@
 #include <openssl/err.h>
 #include <openssl/evp.h>
 #include <openssl/pem.h>
+#include <openssl/rand.h>
 #include <openssl/x509.h>
 #include <poll.h>
 #include <signal.h>
@@ -50,6 +54,7 @@ enum { DESCRIPTORS = 4 };
 
 SSL_CTX *context;
 struct conn *all;
+int control;
 static int epoll;
 
 static void die(const char *what)
@@ -77,18 +82,23 @@ static void make(const char *path)
 	FILE *f = fd < 0 ? NULL : fdopen(fd, "w");
 	if (!f)
 		die(path);
-	if (!PEM_write_PrivateKey(f, key, NULL, NULL, 0, NULL, NULL) || !PEM_write_X509(f, cert) || fflush(f) || fsync(fd))
+	if (!PEM_write_PrivateKey(f, key, NULL, NULL, 0, NULL, NULL) || !PEM_write_X509(f, cert) || fflush(f) || fsync(fd) || fclose(f))
 		die(path);
-	fclose(f);
+	X509_free(cert);
+	EVP_PKEY_free(key);
 }
 
 static void prepare(const char *path)
 {
 	if (!(context = tls_context(path)))
 		die(path);
-	SSL_CTX_set_mode(context, SSL_MODE_RELEASE_BUFFERS);
-	records_prepare();
+	if (!tls_prepare() || RAND_status() != 1) /* seeded while files can still be opened */
+		die("no TLS");
 	lasting_prepare();
+	awake_prepare();
+	ERR_clear_error();
+	if (!confine())
+		die("cannot drop privileges");
 }
 
 /* Edge-triggered: each wake-up goes on until nothing moves any more.  Of room on our side we hear only when there was none: a unix socket tells
@@ -134,21 +144,19 @@ void tell_owner(struct conn *c, int what, const char *text)
 static int shake(struct conn *c)
 {
 	char text[TEXT];
-	ERR_clear_error();
-	errno = 0;
-	int r = SSL_do_handshake(c->ssl), why = SSL_get_error(c->ssl, r);
-	if (r != 1 && (why == SSL_ERROR_WANT_READ || why == SSL_ERROR_WANT_WRITE))
+	int r = tls_handshake(c);
+	if (!r)
 		return 0;
 	c->shaken = 1;
-	if (r == 1 && records_begin(c)) {
+	if (r > 0) {
 		if (!lasting_met(c))
 			tell_owner(c, PROVED, SSL_get_cipher(c->ssl));
 		return 1;
 	}
 	int saved = errno;
 	unsigned long e = ERR_get_error();
-	const char *reason = r == 1 ? "the peer agreed to another cipher than ours" : e ? ERR_reason_error_string(e) : NULL;
-	int hung_up = r == 1 ? 0 : ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
+	const char *reason = e ? ERR_reason_error_string(e) : NULL;
+	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
 	snprintf(text, sizeof text, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
 	tell_owner(c, !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(c->ssl)) ? HUNG_UP : SILENT, text);
 	free(c->lasting);
@@ -214,7 +222,7 @@ static int upwards(struct conn *c)
 		else
 			b->from += n;
 	}
-	tunnel_taken(c);
+	tunnel_report(c, REPORT_EVERY);
 	if (c->broken)
 		b->from = b->to;
 	if (c->plain_end && b->from == b->to && !c->told_tls && (!c->lasting || c->broken) && (c->broken || tls_close(c))) {
@@ -370,7 +378,8 @@ static void bury(void)
 			continue;
 		}
 		*p = c->next;
-		SSL_free(c->ssl);
+		tls_free(c);
+		tunnel_close(c);
 		for (int i = 0; i < 2; i++) {
 			int fd = i ? c->tcp : c->plain;
 			if (fd >= 0) {
@@ -378,7 +387,6 @@ static void bury(void)
 				close(fd);
 			}
 		}
-		tunnel_close(c);
 		if (c->down >= 0)
 			ring(c->down);
 		free(c->up.data);
@@ -433,9 +441,9 @@ static void carry_packets(struct conn *c, const struct order *order, const int *
 {
 	int kind = order->what == 'T' ? TUN : QUEUE;
 	if (c && c->fuse == QUEUE && kind == QUEUE && n >= 3) { /* another queue */
+		tunnel_close(c);
 		forget(c->plain);
 		close(c->plain);
-		tunnel_close(c);
 		c->fuse = 0, c->plain = -1;
 	}
 	if ((kind == TUN ? n != 1 : n < 3) || !carry(c, kind, fds[0])) {
@@ -455,12 +463,13 @@ static void pause_packets(struct conn *c, int on, int bell)
 		c->paused = on;
 		c->plain_in = c->plain_in ? c->plain_in : PERHAPS;
 		pump(c);
+		tunnel_report(c, 1);
 	}
 	ring(bell);
 }
 
 /* One more order; 0 when the owner has closed the control socket. */
-static int obey(int control)
+static int obey(void)
 {
 	struct {
 		struct order order;
@@ -512,10 +521,9 @@ static int obey(int control)
 		return 1;
 	}
 	struct conn *c = calloc(1, sizeof *c);
-	SSL *ssl = c ? SSL_new(context) : NULL;
-	if (!ssl || !SSL_set_fd(ssl, fds[0]) || !make_room(&c->up, BUFFER) || !make_room(&c->back, BUFFER)) {
-		SSL_free(ssl);
+	if (!c || !tls_begin(c, order.what == 'S') || !make_room(&c->up, BUFFER) || !make_room(&c->back, BUFFER)) {
 		if (c) {
+			tls_free(c);
 			free(c->up.data);
 			free(c->back.data);
 		}
@@ -524,7 +532,7 @@ static int obey(int control)
 		close(fds[1]);
 		return 1;
 	}
-	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = -1, c->ssl = ssl, c->plain_in = PERHAPS;
+	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = -1, c->plain_in = PERHAPS;
 	if (order.what == 'L' && !lasting_begin(c)) {
 		free(c->lasting);
 		c->lasting = NULL;
@@ -532,7 +540,6 @@ static int obey(int control)
 	fcntl(c->tcp, F_SETFL, O_NONBLOCK);
 	fcntl(c->plain, F_SETFL, O_NONBLOCK);
 	setsockopt(c->plain, SOL_SOCKET, SO_SNDBUF, &(int){SOCKET_BUFFER}, sizeof(int));
-	(order.what == 'S' ? SSL_set_accept_state : SSL_set_connect_state)(ssl);
 	c->next = all;
 	all = c;
 	add(c->tcp, c);
@@ -572,15 +579,14 @@ long now_ms(void)
 	return t.tv_sec * 1000L + t.tv_nsec / 1000000;
 }
 
-static void serve(int control)
+static void serve(void)
 {
 	long looked = now_ms(), soon = LOOK_MS;
 	struct epoll_event events[EVENTS], e = {.events = EPOLLIN, .data.ptr = NULL};
-	int open = 1;
 	epoll = epoll_create1(EPOLL_CLOEXEC);
 	if (epoll < 0 || epoll_ctl(epoll, EPOLL_CTL_ADD, control, &e))
 		die("epoll");
-	while (open || all) {
+	while (control >= 0 || all) {
 		int again = 0;
 		for (struct conn *c = all; c; c = c->next)
 			again |= c->again;
@@ -597,9 +603,9 @@ static void serve(int control)
 				if (c->fuse > FUSE)
 					awake_carried();
 			}
-			if (!c && !obey(control)) {
+			if (!c && !obey()) {
 				close(control);
-				open = 0;
+				control = -1;
 				for (c = all; c; c = c->next)
 					c->dead |= c->fuse;
 			}
@@ -609,9 +615,11 @@ static void serve(int control)
 				pump(c);
 		if (now_ms() - looked >= soon) {
 			looked = now_ms(), soon = LOOK_MS;
-			for (struct conn *c = all; c; c = c->next)
+			for (struct conn *c = all; c; c = c->next) {
+				tunnel_report(c, 1);
 				if (!c->dead && look_after(c))
 					soon = DOUBTFUL_LOOK_MS;
+			}
 			for (struct conn *c = all; c; c = c->next)
 				if (!c->dead && c->lasting)
 					lasting_look(c);
@@ -635,6 +643,7 @@ int main(int argc, char **argv)
 	signal(SIGHUP, SIG_IGN);
 	prctl(PR_SET_NAME, "mig-relay");
 	prepare(argv[2]);
-	serve(atoi(argv[4]));
+	control = atoi(argv[4]);
+	serve();
 	return 0;
 }

@@ -25,7 +25,6 @@ struct buffer {
 };
 
 struct lasting;
-struct records;
 
 struct conn {
 	uint64_t number;
@@ -34,10 +33,10 @@ struct conn {
 	int raw[3], ways;         /* QUEUE: so many sockets by which packets go out: of IPv4, of IPv6, large ones */
 	int paused;               /* TUN, QUEUE: see tunnel.c */
 	uint16_t queue, mtu;
-	uint32_t taken;           /* QUEUE: the number of the last packet that was read there and not dropped yet; 0: none */
+	uint32_t taken, undropped; /* QUEUE: the id of the last packet that was read there; how many were read and not reported yet */
 	int alone;                /* TUN: packets come one at a time */
-	SSL *ssl;                 /* for the handshake, and whose certificate that was */
-	struct records *records;  /* from then on; ssl's */
+	SSL *ssl;
+	struct buffer out;        /* records that the kernel has not taken yet */
 	int shaken;               /* the handshake is over, well or not */
 	int plain_end, tls_end;   /* nothing more comes from there */
 	int plain_gone;           /* nobody takes what we write there */
@@ -55,6 +54,7 @@ struct conn {
 
 extern SSL_CTX *context;
 extern struct conn *all;
+extern int control; /* the socket to the owner; -1 once that has closed it */
 
 int would_block(void);
 int deserted(struct conn *c);
@@ -66,14 +66,21 @@ void tell_owner(struct conn *c, int what, const char *text);
 void pump(struct conn *c);
 long now_ms(void);
 
+/* confine.c */
+int confine(void); /* 0: some privilege could not be dropped; see errno */
+
 /* awake.c */
+void awake_prepare(void); /* before confine */
 void awake_carried(void); /* a packet has come: the next may soon */
 int awake_wait(int epoll, struct epoll_event *events, int most, int timeout); /* as epoll_wait */
 
-/* records.c */
+/* stream.c */
 enum { TLS_CLOSED = -2 };
-void records_prepare(void);
-int records_begin(struct conn *c); /* after the handshake; 0: that cannot be */
+int tls_prepare(void);
+int tls_begin(struct conn *c, int server); /* 0: no memory */
+void tls_free(struct conn *c);
+void tls_move(struct conn *to, struct conn *from); /* the session of one connection replaces that of another */
+int tls_handshake(struct conn *c); /* 1: complete; 0: not yet; < 0: failed, see errno and OpenSSL's error queue */
 int tls_in(struct conn *c);        /* whether tls_read may have something */
 int tls_read(struct conn *c, unsigned char *to, size_t room);        /* 0: nothing yet; < 0: nothing any more, TLS_CLOSED if the peer has said so */
 int tls_write(struct conn *c, const unsigned char *data, size_t n);  /* how much of it was taken; < 0: the connection is broken */
@@ -84,8 +91,9 @@ int tls_close(struct conn *c);     /* say that nothing more comes; the same */
 enum { FUSE = 1, TUN, QUEUE };
 ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room);
 int tunnel_answer(struct conn *c);
-void tunnel_close(struct conn *c); /* its ways out */
-void tunnel_taken(struct conn *c); /* drop from the queue what was read there; nothing may release it before that */
+void tunnel_close(struct conn *c); /* its ways out; before its queue is closed */
+void tunnel_report(struct conn *c, uint32_t least); /* have the owner drop what was read from the queue, if that is so many packets */
+enum { REPORT_EVERY = 64 };
 
 /* lasting.c */
 void lasting_prepare(void);

@@ -3,7 +3,7 @@
  * In the stream each packet is a struct virtio_net_hdr (10 bytes) and the IP packet, whose own length says where it ends.
  * At home packets come from a netfilter queue, in which those for the guest wait where home would have received them, and go out by a raw
  * socket, as if home had sent them; large segments of TCP go whole where there is a way (mig/network/large.py), and are cut here else.
- * What has been taken from the queue is dropped there; while nobody reads, it waits.
+ * The owner drops from the queue what was read there; while nobody reads, it waits.
  *
  * Somebody waits for the answer to a small packet that comes alone: it is sent on before anything else is done.
  *
@@ -126,23 +126,20 @@ static ssize_t read_tun(struct conn *c, unsigned char *to, size_t room)
 
 /* -- the queue at home -------------------------------------------------------------------------------------------------------- */
 
-void tunnel_taken(struct conn *c)
+/* A verdict needs CAP_NET_ADMIN, so the owner gives it (verdicts.py).  If the report cannot be sent now, the next one covers it. */
+void tunnel_report(struct conn *c, uint32_t least)
 {
-	if (!c->taken)
+	if (!c->undropped || c->undropped < least)
 		return;
-	struct {
-		struct nlmsghdr h;
-		struct nfgenmsg g;
-		struct nlattr a;
-		struct nfqnl_msg_verdict_hdr v;
-	} m = {
-		{sizeof m, NFNL_SUBSYS_QUEUE << 8 | NFQNL_MSG_VERDICT_BATCH, NLM_F_REQUEST, 0, 0},
-		{AF_UNSPEC, NFNETLINK_V0, htons(c->queue)},
-		{sizeof m.a + sizeof m.v, NFQA_VERDICT_HDR},
-		{htonl(NF_DROP), htonl(c->taken)},
-	};
-	send(c->plain, &m, sizeof m, 0); /* if it fails: with the next */
-	c->taken = 0;
+	union {
+		struct cmsghdr h;
+		char space[CMSG_SPACE(sizeof(int))];
+	} u = {.h = {CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS}};
+	struct iovec v[] = {{&c->taken, sizeof c->taken}, {&c->queue, sizeof c->queue}};
+	struct msghdr m = {.msg_iov = v, .msg_iovlen = 2, .msg_control = u.space, .msg_controllen = sizeof u.space};
+	memcpy(CMSG_DATA(&u.h), &c->plain, sizeof(int));
+	if (sendmsg(control, &m, MSG_DONTWAIT | MSG_NOSIGNAL) > 0)
+		c->undropped = 0;
 }
 
 static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
@@ -186,7 +183,7 @@ static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsign
 			memcpy(&word, a + NLA_HDRLEN, 4);
 		switch (t->nla_type & NLA_TYPE_MASK) {
 		case NFQA_PACKET_HDR:
-			c->taken = ntohl(word);
+			c->taken = ntohl(word), c->undropped++;
 			break;
 		case NFQA_SKB_INFO:
 			info = ntohl(word);
@@ -391,6 +388,8 @@ static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 
 void tunnel_close(struct conn *c)
 {
+	tunnel_report(c, 1);
+	c->undropped = 0;
 	while (c->ways)
 		close(c->raw[--c->ways]);
 }

@@ -201,3 +201,18 @@ def test_a_stream_that_lies_or_breaks_is_refused(lie: bytes) -> None:
         kept.read(0, addr, memoryview(contents))
         assert contents == letter * PAGE
     kept.close()
+
+
+@pytest.mark.parametrize("member", [True, False])
+def test_root_speaks_tls_only_with_addresses_of_the_pool(member: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "_addresses", None)
+    links.addresses().write([(1, "127.0.0.1" if member else "127.0.0.2")])
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
+        accepted = other.submit(lambda: direct.accept(listener.accept()[0]))
+        ours = direct.dial(1, *listener.getsockname(), timeout=10)
+        theirs, _ = accepted.result()
+    assert isinstance(theirs, Direct) == member
+    theirs.sendall(b"pages")
+    assert wire.recv_exact(ours, 5) == b"pages"
+    theirs.close()
+    ours.close()

@@ -18,6 +18,7 @@ import pytest
 from mig import paths, wire
 from mig.homefs.guest import Guest
 from mig.trust import links, store
+from tests.kernel.relays import both_builds
 from tests.waiting import PATIENCE, until
 
 HOST = """
@@ -97,7 +98,7 @@ class Pool:
 
 
 @pytest.fixture
-def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pool]:
+def pool(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pool]:
     monkeypatch.setattr(paths, "TRUST", tmp_path / "trust")
     monkeypatch.setattr(links, "_store", None)
     links.known().write([(1, "n1", store.make_identity())])
@@ -114,6 +115,7 @@ def gone(pid: int) -> bool:
 
 
 @pytest.mark.thorough
+@both_builds
 def test_files_are_read_written_and_made(pool: Pool) -> None:
     digest = f"repr(__import__('hashlib').sha256(open({str(pool.at / 'big')!r}, 'rb').read()).hexdigest())"
     assert pool.ask(digest) == hashlib.sha256((pool.home / "big").read_bytes()).hexdigest()
@@ -123,6 +125,7 @@ def test_files_are_read_written_and_made(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("end", ["relay", "server"])
+@both_builds
 def test_everything_fails_when_one_end_is_gone(pool: Pool, end: str) -> None:
     assert pool.ask(f"os.path.exists({str(pool.at / 'big')!r})") is True
     os.kill(pool.relay if end == "relay" else pool.server.pid, signal.SIGKILL)

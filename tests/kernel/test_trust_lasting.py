@@ -22,6 +22,7 @@ from mig.kernel import libc
 from mig.tasks import Tasks
 from mig.trust import links, store
 from tests.kernel.channels_lab import until
+from tests.kernel.relays import both_builds
 from tests.waiting import PATIENCE
 
 HERE, THERE = "10.77.0.2", "10.77.0.1"
@@ -81,7 +82,7 @@ Test = Callable[[Line], Awaitable[None]]
 
 
 @pytest.fixture(autouse=True)
-def me(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def me(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """This process is node 1, and knows itself; its fingerprint."""
     monkeypatch.setattr(paths, "TRUST", tmp_path / "trust")
     monkeypatch.setattr(links, "_store", None)
@@ -152,6 +153,7 @@ async def both_ways(a: socket.socket, b: socket.socket, text: str) -> None:
 
 
 @pytest.mark.thorough
+@both_builds
 def test_either_end_has_another_address() -> None:
     async def test(line: Line) -> None:
         a, b = await pair(line)
@@ -287,6 +289,7 @@ def test_one_that_asks_and_hears_no_answer_asks_again_and_the_late_answer_does_n
     run(test)
 
 
+@both_builds
 def test_what_other_programs_say_to_go_on_is_refused_and_harms_nobody() -> None:
     """They have a certificate of ours, but no connection: the worst that a node of the pool can do."""
 

@@ -19,14 +19,15 @@ import pytest
 from mig import paths, patience, wire
 from mig.trust import links, store
 from mig.trust.strangers import Strangers
+from tests.kernel.relays import both_builds
 from tests.waiting import PATIENCE
 
-RELAY = Path(sys.prefix) / "libexec/mig/relay"
+pytestmark = both_builds
 T = TypeVar("T")
 
 
 @pytest.fixture(autouse=True)
-def me(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def me(relay_build: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """This process is node 1, and knows itself; its fingerprint."""
     monkeypatch.setattr(paths, "TRUST", tmp_path / "trust")
     monkeypatch.setattr(links, "_store", None)

@@ -26,11 +26,10 @@ int __wrap_clock_gettime(clockid_t clock, struct timespec *t)
 	return 0;
 }
 
-FILE *__wrap_fopen(const char *path, const char *mode)
+ssize_t __wrap_pread(int fd, void *to, size_t room, off_t offset)
 {
-	static char uptime[64];
-	(void)path, (void)mode;
-	return fmemopen(uptime, snprintf(uptime, sizeof uptime, "%.2f %.2f\n", now / 1e9, idle / 1e9), "r");
+	(void)fd, (void)offset;
+	return snprintf(to, room, "%.2f %.2f\n", now / 1e9, idle / 1e9);
 }
 
 int __wrap_sched_yield(void)

@@ -18,7 +18,7 @@ def awake(tmp_path_factory):
     """For periods of (milliseconds, time between packets, idle CPUs): the share of each one's packets that find the relay awake."""
     program = tmp_path_factory.mktemp("awake") / "questions"
     source = next(f for f in helpers.sources("relay") if f.name == "awake.c")
-    wrapped = [f"-Wl,--wrap={name}" for name in ("clock_gettime", "fopen", "sched_yield", "epoll_wait")]
+    wrapped = [f"-Wl,--wrap={name}" for name in ("clock_gettime", "pread", "sched_yield", "epoll_wait")]
     subprocess.run(["gcc", "-I", source.parent, *wrapped, "-o", program, source, Path(__file__).with_name("awake_questions.c")], check=True)
 
     def shares(*periods):

@@ -1,0 +1,36 @@
+"""Fixtures of more than one file of this tier."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from mig import helpers
+
+
+@pytest.fixture(scope="session")
+def sanitized_libexec(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    libexec = tmp_path_factory.mktemp("sanitized")
+    # -no-pie: gcc 12's runtime crashes at random where vm.mmap_rnd_bits is 32
+    options = ["-O1", "-g", "-no-pie", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    sources = [f for f in helpers.sources("relay") if f.suffix == ".c"]
+    subprocess.run(["gcc", *options, "-o", libexec / "relay", *sources, "-lssl", "-lcrypto"], check=True)
+    return libexec
+
+
+@pytest.fixture
+def relay_build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Which relay is started (``tests.kernel.relays.both_builds``); a sanitizer's report fails the test."""
+    build = getattr(request, "param", "installed")
+    if build == "installed":
+        yield build
+        return
+    monkeypatch.setenv("MIG_LIBEXEC", str(request.getfixturevalue("sanitized_libexec")))
+    monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0")  # LeakSanitizer needs ptrace, which the relay has given up
+    output = request.getfixturevalue("capfd")
+    yield build
+    errors = output.readouterr().err
+    assert "Sanitizer" not in errors and "runtime error" not in errors, errors
