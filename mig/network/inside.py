@@ -10,6 +10,7 @@ from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, 
 from mig.messages.moving import HomesNetwork
 from mig.network import loopback6, nft
 from mig.network.cell import has_loopback6
+from mig.network.rules import CRIU
 
 _TCP, _UDP = b"\x06", b"\x11"
 _PROTOCOLS = {"tcp": _TCP, "udp": _UDP}
@@ -65,7 +66,10 @@ class Inside:
         dumb = t.rule("out", nft.meta(nft.L4PROTO), nft.among("deaf"), nft.verdict(nft.DROP))
         chains = t.chain("into", nft.INPUT, _FIRST), t.chain("out", nft.OUTPUT, _FIRST)
         let_in = loopback6.let_in(t, device) if self._loopback6 else []
-        t.make([t.table(), t.set("deaf", 1, (1,), (12,)), *chains, deaf, dumb, *let_in])
+        # datagrams that are put back after a dump (mig.network.datagrams)
+        ours = nft.meta(nft.L4PROTO), nft.compare(nft.EQ, _UDP), nft.meta(nft.MARK), nft.compare(nft.EQ, CRIU.to_bytes(4, "little"))
+        put_back = [t.rule(chain, *ours, nft.verdict(nft.ACCEPT)) for chain in ("into", "out")]
+        t.make([t.table(), t.set("deaf", 1, (1,), (12,)), *chains, *put_back, deaf, dumb, *let_in])
         self.keep(home)
 
     def deafen(self, on: bool) -> None:

@@ -7,6 +7,7 @@ import os
 import socket
 import struct
 from collections.abc import Container, Iterable, Iterator
+from typing import NamedTuple
 
 from mig.kernel import libc, netlink, procfs
 from mig.network.rules import Connection
@@ -15,7 +16,8 @@ from mig.unforeseen import shortage
 ESTABLISHED, SYN_SENT, SYN_RECV, CLOSE, LISTEN = 1, 2, 3, 7, 10
 REPAIR, REPAIR_OFF = 19, -1
 """The option of TCP by which a connection is taken out and put in, and how that ends without a packet."""
-_SO_DOMAIN, _SO_PROTOCOL = 39, 38
+_SO_PROTOCOL, _SO_MEMINFO = 38, 55
+_MEMORY = struct.Struct("=I16xII")
 _MAPPED = "::ffff:"
 _BY_FAMILY, _DESTROY = 20, 21
 _LAST_WORDS = 1 << 4 | 1 << 9 | 1 << 11
@@ -26,6 +28,21 @@ _ENDS = ((8, 4), (24, 6))
 _BACKLOG_AT = 24
 """Where ``struct tcp_info`` tells, of a listening socket, how many connections wait to be accepted."""
 _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+
+
+class Memory(NamedTuple):
+    """Bytes that the kernel charges to a socket (``SO_MEMINFO``), its own overhead included."""
+
+    unread: int
+    unsent: int
+    """Of TCP: what is not acknowledged yet."""
+    attached: int
+    """Filters, keys, multicast memberships and the like."""
+
+    @classmethod
+    def of(cls, s: socket.socket) -> Memory:
+        """Raises ``OSError``."""
+        return cls._make(_MEMORY.unpack(s.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)))
 
 
 class Inet:
@@ -53,9 +70,9 @@ class Inet:
             other = None  # it has no other end, or none any more
         if (now := (state, self.sock.getsockname(), other)) == self._was:
             return
-        self._was, self.state, self.local = now, state, _address(now[1])
+        self._was, self.state, self.local = now, state, plain_address(now[1])
         if other is not None:
-            self.remote = _address(other)
+            self.remote = plain_address(other)
         # without a remote port the other end has closed it: the kernel tells its name no more
         self.connection = Connection(self.protocol, self.local, self.remote) if state not in (CLOSE, LISTEN) and self.remote[1] else None
 
@@ -71,7 +88,8 @@ class Inet:
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
 
 
-def _address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, int]:
+def plain_address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, int]:
+    """Address and port as packets have them: without a scope, and IPv4 for an IPv4-mapped address."""
     host = name[0].partition("%")[0]
     return (host[len(_MAPPED) :] if host.startswith(_MAPPED) else host), name[1]
 
@@ -180,7 +198,7 @@ def _nobodys(pid: int, states: int) -> list[Connection]:
         for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
             for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, states)):
                 if not int.from_bytes(m[68:72], "little"):  # no inode
-                    ends = [_address((socket.inet_ntop(family, m[at : at + size]), int.from_bytes(m[p : p + 2], "big"))) for at, p in _ENDS]
+                    ends = [plain_address((socket.inet_ntop(family, m[at : at + size]), int.from_bytes(m[p : p + 2], "big"))) for at, p in _ENDS]
                     found.append(Connection("tcp", *ends))
     finally:
         link.close()
@@ -234,7 +252,7 @@ def _listening(pid: int) -> Iterator[tuple[str, int]]:
     try:
         for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
             for _, answer in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, 1 << LISTEN)):
-                yield _address((socket.inet_ntop(family, answer[8 : 8 + size]), int.from_bytes(answer[4:6], "big")))
+                yield plain_address((socket.inet_ntop(family, answer[8 : 8 + size]), int.from_bytes(answer[4:6], "big")))
     finally:
         link.close()
 
@@ -246,7 +264,7 @@ def _datagrams(pid: int) -> Iterator[tuple[str, int]]:
             for line in f:
                 host, _, port = line.split()[1].partition(":")
                 raw = b"".join(int(host[i : i + 8], 16).to_bytes(4, "little") for i in range(0, len(host), 8))
-                yield _address((socket.inet_ntop(family, raw), int(port, 16)))
+                yield plain_address((socket.inet_ntop(family, raw), int(port, 16)))
 
 
 def half_open(pid: int, ports: Iterable[int]) -> bool:

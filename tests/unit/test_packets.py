@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mig.kernel.netlink import attribute, attributes
-from mig.network import carried
+from mig.network import datagrams
 from mig.network.ports import about
 from mig.network.queue import Packet
 
@@ -36,7 +36,7 @@ def _sum(data: bytes) -> int:
 @given(_ends, st.binary(max_size=40), st.booleans())
 def test_a_datagram_tells_who_speaks_to_whom(ends: Any, data: bytes, leaves: bool) -> None:
     family, sender, from_port, to, port = ends
-    packet = carried._packet(family, (sender, from_port), (to, port), data)
+    packet = datagrams._packet(family, (sender, from_port), (to, port), data)
     local, remote = ((sender, from_port), (to, port)) if leaves else ((to, port), (sender, from_port))
     assert about(Packet(1, leaves, packet)) == ("udp", local, remote)
     assert packet.endswith(data)

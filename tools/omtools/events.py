@@ -55,4 +55,5 @@ def line(e: dict[str, Any]) -> str:
         words.append(output.size(float(e["bytes"])))
     because = f"  because: {e['reason']}" if e.get("reason") else ""
     failed = f"  failed: {e['error']}" if e.get("error") else ""
-    return output.plain("  ".join(words) + because + failed)
+    details = "".join(f"; {reason}" for reason in e.get("reasons") or ())
+    return output.plain("  ".join(words) + because + failed + details)
