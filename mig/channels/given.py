@@ -11,6 +11,8 @@ import logging
 import os
 import tempfile
 
+from mig.kernel.fullio import pread_all, pwrite_all
+
 log = logging.getLogger(__name__)
 
 CHUNK = 256 << 10
@@ -88,7 +90,9 @@ class Given:
         number, offset = divmod(self._at, CHUNK)
         n = min(most, self.left, CHUNK - offset)
         where = self._chunks[number]
-        data = bytes(where[offset : offset + n]) if isinstance(where, bytearray) else os.pread(self._file, n, where * CHUNK + offset)
+        data = bytes(where[offset : offset + n]) if isinstance(where, bytearray) else pread_all(self._file, n, where * CHUNK + offset)
+        if len(data) != n:
+            raise OSError(errno.EIO, "the input that was saved for a restart is incomplete")
         self._at += n
         if not self._marks:
             self._drop(self._at)
@@ -110,9 +114,7 @@ class Given:
         if isinstance(where, bytearray):
             where += piece
             return
-        while piece:
-            n = os.pwrite(self._file, piece, where * CHUNK + offset)
-            piece, offset = piece[n:], offset + n
+        pwrite_all(self._file, piece, where * CHUNK + offset)
 
     def _room(self) -> bytearray | int:
         if sum(isinstance(c, bytearray) for c in self._chunks.values()) < IN_MEMORY // CHUNK:

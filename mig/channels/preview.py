@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 from collections.abc import Callable
 
 from mig.channels.relay import reopen
@@ -165,7 +166,12 @@ class HomePreview:
             duplicated = libc.tee(self._fd, w, n, libc.SPLICE_F_NONBLOCK)
         except BlockingIOError:
             return None
-        return os.read(r, duplicated) if duplicated else b""
+        if duplicated:
+            return os.read(r, duplicated)
+        # tee(2) also returns 0 when another reader empties the pipe during the call
+        poll = select.poll()
+        poll.register(self._fd, select.POLLIN)
+        return b"" if poll.poll(0) == [(self._fd, select.POLLHUP)] else None
 
 
 def empty_pipe(reference: int) -> bytes:

@@ -7,6 +7,8 @@ arrived*: a guest that gets a lock, finds a flag file or opens something therefo
 from __future__ import annotations
 
 import logging
+import os
+import select
 import threading
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -15,6 +17,9 @@ from mig.homefs.guest import Key
 from mig.kernel import inotify, openers
 
 log = logging.getLogger(__name__)
+
+MOUNT_TABLE = "/proc/self/mountinfo"
+"""Reports POLLPRI once, to each open file, after a mount or unmount."""
 
 
 class Told(Protocol):
@@ -35,6 +40,8 @@ class Changes:
         self._heard: set[Key] = set()
         self._lock = threading.Lock()
         self._watcher: inotify.Watcher | None = None
+        self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
+        self._mounted.register(self._mount_table, select.POLLPRI)
         try:
             self._watcher = inotify.Watcher()
         except OSError as e:
@@ -80,6 +87,9 @@ class Changes:
         if self._watcher is None:
             return
         with self._lock:  # also waits for another thread that has read something and not told it yet
+            if self._mounted.poll(0):  # inotify reports nothing for a mount point
+                for mount in self._mounts():
+                    mount.tell(mount.all_stale())
             while self._watcher.pending():
                 messages: dict[Told, list[bytes]] = {m: [] for m in self._mounts()}
                 for event in self._watcher.read():
@@ -101,3 +111,7 @@ class Changes:
             if self._watcher is not None:
                 self._watcher.close()
                 self._watcher = None
+            if self._mount_table >= 0:
+                self._mounted.unregister(self._mount_table)
+                os.close(self._mount_table)
+                self._mount_table = -1

@@ -27,11 +27,21 @@ class OpenFile:
     key: Key
     close: Callable[[int, bool], None] = close
     duplicated: bool = False
+    generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
 
     def duplicate(self) -> int:
         """Another descriptor of it, ours to close, which may outlast this one."""
         self.duplicated = True
         return os.dup(self.fd)
+
+    def read_into(self, buffer: memoryview, offset: int) -> int:
+        """Fill ``buffer``, up to the end of the file: the host's page cache takes a short count for that end."""
+        done = 0
+        while done < len(buffer) and (n := os.preadv(self.fd, [buffer[done:]], offset + done)):
+            done += n
+            if self.generated:  # bypasses the page cache, and another read may block
+                break
+        return done
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,12 +114,18 @@ class NodeTable:
         node = self._by_key.get(key)
         return node is not None and not node.lent
 
-    def lookup(self, parent: int, name: bytes) -> bytes:
-        """LOOKUP: the entry of ``name``; counts one lookup."""
+    def lookup(self, parent: int, name: bytes, *, automount: bool = False) -> bytes:
+        """LOOKUP: the entry of ``name``; counts one lookup.  ``automount``: a directory may be an autofs trigger, which only
+        O_DIRECTORY sets off."""
         above = self.directory(parent)
         if name in self._names and (fd := self._synthetic.fds.get((above.key, name))) is not None:
             return self.adopt(os.dup(fd), parent, name, pinned=True)
-        return self.adopt(os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd), parent, name)
+        flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+        try:
+            fd = os.open(name, flags | os.O_DIRECTORY * automount, dir_fd=above.fd)
+        except NotADirectoryError:
+            fd = os.open(name, flags, dir_fd=above.fd)
+        return self.adopt(fd, parent, name)
 
     def lend(self, parent: int, name: bytes, may: Callable[[tuple[int, int]], bool | None]) -> bytes | None:
         """LOOKUP where the guest may not search, called with root's privileges.  ``may`` tells of a file whether the guest holds it (True)

@@ -23,9 +23,10 @@ from mig.homefs.mapped import Mapped
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.offered import Offered
-from mig.homefs.sharing import Revoke, Sharing
+from mig.homefs.sharing import REMOTE, Revoke, Sharing
 from mig.homefs.synthetic import Synthetic
 from mig.homefs.use import Standing
+from mig.kernel import openers
 
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
 """Flags of open(2) that the host's kernel has dealt with, or that would change how the server itself reads and writes."""
@@ -107,7 +108,7 @@ class Operations:
 
     def lookup(self, r: Request) -> bytes | Later:
         self.nodes.confirms(r.node, name := _name(r.body))
-        entry = self.nodes.lookup(r.node, name)
+        entry = self.nodes.lookup(r.node, name, automount=True)
         node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
         if node is None or not node.socket:
             return entry
@@ -328,11 +329,13 @@ class Operations:
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # past the host's page cache, which would file the data where *it* thinks the end is; home's other writers know better
             reply = p.FOPEN_DIRECT_IO
+        if generated := node.regular and _is_generated(node, fd, flags):
+            reply = p.FOPEN_DIRECT_IO  # the page cache reads no further than the size
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # to close it ends no lock
             self._ahead[node.id] = settled(version(os.fstat(fd)))
         ends = self._sharing.close if node.regular else close
-        return p.OPEN_OUT.pack(self.handles.add(OpenFile(fd, r.node, flags, r.pid, node.key, close=ends)), reply, 0)
+        return p.OPEN_OUT.pack(self.handles.add(OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, generated=generated)), reply, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """The guest stands frozen.  Nodes that its next host has opened before, and will not open again: those that are as they were, and
@@ -357,7 +360,7 @@ class Operations:
         if self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
             answer = partial(self._mapped.answer, f.key, f.fd, min(size, p.MAX_WRITE), offset)
             return Later(partial(self._mapped.touched, f.key, f.fd), answer)
-        return os.preadv(f.fd, [r.data[:size]], offset)
+        return f.read_into(r.data[:size], offset)
 
     def write(self, r: Request) -> bytes:
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
@@ -456,6 +459,15 @@ UNLOCKED = frozenset((p.OPEN, p.OPENDIR, p.GETATTR, p.READLINK, p.ACCESS, p.GETX
 """Opcodes for which the host's kernel holds no lock on the file or directory, for which its forgetting of names there would wait."""
 AS_ROOT = frozenset((p.GETLK, p.READDIR))
 """Opcodes that open something of the server's own, which the guest's permissions must not hinder; the others do not care."""
+
+
+def _is_generated(node: Node, fd: int, flags: int) -> bool:
+    """Whether a regular file lies in sysfs, a cgroup file system or another one that stores nothing."""
+    if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks or (kind := openers.filesystem(fd)) in openers.OWN:
+        return False
+    if kind in REMOTE and (st.st_size or flags & os.O_ACCMODE):
+        return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
+    return not os.fstatvfs(fd).f_blocks
 
 
 def _name(body: memoryview, offset: int = 0) -> bytes:

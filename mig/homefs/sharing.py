@@ -5,13 +5,15 @@ opens the file in a way that matters waits until the host has dropped what it ke
 the host asks before each read, until the file is the guest's alone again.
 
 While the guest only reads a file, a read lease tells of writers.  While it writes, home's readers matter as well (they would not see what
-the guest wrote into mapped memory), and permission events tell of both.
+the guest wrote into mapped memory), and permission events tell of both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files have
+permission events beside it, which come first; programs and libraries, which everybody opens and nobody rewrites, have only the lease.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import re
 import select
 import threading
 import time
@@ -19,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 
 from mig import patience
-from mig.homefs.changes import Changes
+from mig.homefs.changes import MOUNT_TABLE, Changes
 from mig.homefs.guest import Key
 from mig.homefs.looker import Found, Looker
 from mig.homefs.use import UNKNOWN, Standing, Use
@@ -43,6 +45,8 @@ REMOTE = {
     0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
 }  # fmt: skip
 """File systems that other machines change too, of which this kernel hears nothing (statfs(2), f_type)."""
+_INSTALLED = re.compile(r"/(usr|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
+"""Paths of programs and libraries."""
 
 Revoke = Callable[[Key, Callable[[], None]], None]
 """Have every host drop what it kept of a file; the second argument is called when all have, in any thread."""
@@ -193,11 +197,16 @@ class Sharing:
         try:
             self._watch(use, probe, maybe_others=lambda: not self._has_no_writer(probe))
             with self._lock:
-                if use.lease >= 0 and openers.has_lease(use.lease):
-                    openers.drop_lease(use.lease)  # or we would wait for ourselves; where somebody else waits, _broken lets go of it
-                    use.lease = -1
+                self._give_up_lease(use)  # or we would wait for ourselves
         finally:
             os.close(probe)
+
+    @staticmethod
+    def _give_up_lease(use: Use) -> None:
+        """Where somebody waits for it already, :meth:`_broken` does that."""
+        if use.lease >= 0 and openers.has_lease(use.lease):
+            openers.drop_lease(use.lease)
+            use.lease = -1
 
     @staticmethod
     def _has_no_writer(fd: int) -> bool:
@@ -257,7 +266,11 @@ class Sharing:
         try:
             if openers.take_lease(fd, named=len(self._fds) > FEW):
                 use.lease = fd
-                self._forget(use, fd)
+                if _INSTALLED.match(os.readlink(f"/proc/self/fd/{fd}")):
+                    self._forget(use, fd)
+                else:
+                    use.writing = use.found = 0
+                    self._watch(use, fd, maybe_others=lambda: False)
             else:
                 self._watch(use, fd, maybe_others=lambda: True)
         except OSError as e:
@@ -295,6 +308,7 @@ class Sharing:
         for fd in (self._end, self._signals, self._events.fd if self._events else -1, self._changes.fd):
             if fd >= 0:
                 poll.register(fd, select.POLLIN)
+        poll.register(mount_table := os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)
         deaf_until = 0.0  # to changes
         while True:
             self._waiting = [(until, go_on) for until, go_on in self._waiting if not go_on.made]
@@ -313,6 +327,8 @@ class Sharing:
                 self._changes.catch_up()
                 poll.unregister(self._changes.fd)
                 deaf_until = time.monotonic() + BETWEEN_S
+            if mount_table in ready:
+                self._changes.catch_up()
             if self._signals in ready:
                 self._broken(*openers.broken(self._signals))
             for until, go_on in self._waiting:
@@ -322,6 +338,7 @@ class Sharing:
         for _, go_on in self._waiting:
             go_on()
         os.close(self._signals)
+        os.close(mount_table)
         if self._events is not None:
             self._events.close()
 
@@ -366,6 +383,7 @@ class Sharing:
         if writes:
             with self._lock:
                 use.opened_for_writing(e.pid, time.monotonic())
+                self._give_up_lease(use)
         if not writes and not use.writers:
             events.allow(e.fd)  # two readers
             return

@@ -21,6 +21,7 @@ from mig.homefs.guest import Key
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Later, Request
 from mig.kernel import pidfd
+from mig.kernel.fullio import write_all
 
 Do = Callable[[Request], bytes | int | Later]
 Table = dict[int, Do]
@@ -40,8 +41,12 @@ class Using:
         fresh, earlier = f"{file}.new", [_record(key, path) for key, path in _read(file)]
         with self._lock:
             fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
-            os.write(fd, msgpack.packb(pidfd.boot_id()) + b"".join([*earlier, *self._known.values()]))
-            os.rename(fresh, file)
+            try:
+                write_all(fd, msgpack.packb(pidfd.boot_id()) + b"".join([*earlier, *self._known.values()]))
+                os.rename(fresh, file)
+            except OSError:
+                os.close(fd)
+                raise
             if self._fd >= 0:
                 os.close(self._fd)
             self._fd, self._file, self.on = fd, file, True
@@ -65,9 +70,14 @@ class Using:
             path = os.readlink(f"/proc/self/fd/{fd}")
         record = _record(key, os.fsencode(path))
         with self._lock:
-            self._known[key] = record
             if self._fd >= 0:
-                os.write(self._fd, record)
+                size = os.fstat(self._fd).st_size
+                try:
+                    write_all(self._fd, record)
+                except OSError:
+                    os.ftruncate(self._fd, size)  # a partial record would hide all later ones
+                    raise
+            self._known[key] = record
 
     def close(self) -> None:
         if self._fd >= 0:

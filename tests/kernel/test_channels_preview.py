@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from mig.channels import preview
 from mig.channels.cell_pipe import CellPipe, cell_pipe
 from mig.channels.home_pipe import HomePipe, home_pipe
+from mig.channels.relay import reopen
 from mig.channels.tty_modes import unread
 from tests.kernel.channels_lab import connection, in_loop, until
 from tests.kernel.test_channels_terminal import Stage
@@ -260,3 +261,27 @@ async def test_a_key_that_another_process_of_the_job_may_read_is_not_given_to_a_
         assert unread(stage.slave) == 0 and unread(stage.home_slave) == 2
         stage.tell(b"o\n")
         await holds(stage.slave, 2)
+
+
+@in_loop
+async def test_another_reader_does_not_make_a_pipe_seem_ended() -> None:
+    """tee(2) returns 0 when the pipe is emptied during the call."""
+    r, w = os.pipe()
+    churn = "import os\nwhile True: os.write(1, b'x'); os.read(0, 1)"
+    other = subprocess.Popen([sys.executable, "-S", "-c", churn], stdin=r, stdout=w)
+    os.close(w)
+    own = reopen(r, os.O_RDONLY)
+    home = preview.HomePreview(own, lambda: None)
+    try:
+        await until(lambda: home.take(1) == b"x")
+        assert b"" not in {home.take(1) for _ in range(30_000)}
+        other.kill()
+        other.wait()
+        os.read(own, 1)
+        assert home.take(1) == b""
+    finally:
+        other.kill()
+        other.wait()
+        home.close()
+        os.close(own)
+        os.close(r)

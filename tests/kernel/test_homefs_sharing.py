@@ -124,3 +124,15 @@ def test_what_only_the_guest_uses_is_kept(home: Home, host: Host) -> None:
     finally:
         os.kill(home.pid, 18)
     guest.end()
+
+
+def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home, host: Host) -> None:
+    """As truncate(1) and touch(1) do; a read lease alone fails them with EWOULDBLOCK."""
+    home.run('open("file", "w").write("old text")')
+    guest = host.start("""
+        fd = os.open("file", os.O_RDONLY); say(os.pread(fd, 100, 0).decode()); sys.stdin.readline()
+        assert os.pread(fd, 100, 0) == b"new text"
+    """)
+    assert guest.line() == "old text"
+    home.run('os.write(os.open("file", os.O_WRONLY | os.O_NONBLOCK), b"new")')
+    guest.end()
