@@ -13,16 +13,14 @@ from mig.kernel import libc, netlink, procfs
 from mig.network.rules import Connection
 from mig.unforeseen import shortage
 
-ESTABLISHED, SYN_SENT, SYN_RECV, CLOSE, LISTEN = 1, 2, 3, 7, 10
+ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING = range(1, 12)
 REPAIR, REPAIR_OFF = 19, -1
 """The option of TCP by which a connection is taken out and put in, and how that ends without a packet."""
-_SO_PROTOCOL, _SO_MEMINFO = 38, 55
+_SO_PEERNAME, _SO_PROTOCOL, _SO_MEMINFO = 28, 38, 55
 _MEMORY = struct.Struct("=I16xII")
 _MAPPED = "::ffff:"
 _BY_FAMILY, _DESTROY = 20, 21
-_LAST_WORDS = 1 << 4 | 1 << 9 | 1 << 11
-"""FIN_WAIT1, LAST_ACK, CLOSING"""
-_TIME_WAIT = 1 << 6
+_LAST_WORDS = 1 << FIN_WAIT1 | 1 << LAST_ACK | 1 << CLOSING
 _ENDS = ((8, 4), (24, 6))
 """Where a message of sock_diag has the address and port of each end."""
 _BACKLOG_AT = 24
@@ -67,14 +65,26 @@ class Inet:
         try:
             other = self.sock.getpeername()
         except OSError:
-            other = None  # it has no other end, or none any more
+            other = _connects_to(self.sock) if state == SYN_SENT else None  # else it has no other end, or none any more
         if (now := (state, self.sock.getsockname(), other)) == self._was:
             return
         self._was, self.state, self.local = now, state, plain_address(now[1])
         if other is not None:
             self.remote = plain_address(other)
+        elif self.protocol == "udp":
+            self.remote = ("", 0)
         # without a remote port the other end has closed it: the kernel tells its name no more
         self.connection = Connection(self.protocol, self.local, self.remote) if state not in (CLOSE, LISTEN) and self.remote[1] else None
+
+    @property
+    def has_local_peer(self) -> bool:
+        """Whether the other end is on the same machine, as far as the addresses tell."""
+        return self.remote[0] in (self.local[0], "::1") or self.remote[0].startswith("127.")
+
+    @property
+    def peer(self) -> str:
+        """The other end, for a message."""
+        return f"{self.remote[0]} port {self.remote[1]}"
 
     def unaccepted(self) -> int:
         """Connections that a listening socket has and its program has not taken."""
@@ -86,6 +96,16 @@ class Inet:
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, 1)
             libc.disconnect(self.sock.fileno())
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
+
+
+def _connects_to(s: socket.socket) -> tuple[str, int] | None:
+    """The other end of a connection in SYN_SENT, which getpeername(2) does not tell."""
+    length, address = (16, slice(4, 8)) if s.family == socket.AF_INET else (28, slice(8, 24))
+    try:
+        name = s.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, length)
+    except OSError:  # it was refused just now
+        return None
+    return socket.inet_ntop(s.family, name[address]), int.from_bytes(name[2:4], "big")
 
 
 def plain_address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, int]:
@@ -187,22 +207,51 @@ def closing(pid: int) -> list[Connection]:
 
     Some milliseconds where anybody has a connection there.
     """
-    return _nobodys(pid, _LAST_WORDS) if in_use(pid, "TCP") else []
+    return [o.connection for o in _orphans(pid, _LAST_WORDS)] if in_use(pid, "TCP") else []
 
 
-def _nobodys(pid: int, states: int) -> list[Connection]:
-    """Those in one of these states, a mask."""
-    link = netlink.Netlink(netlink.SOCK_DIAG, pid)
-    found = []
-    try:
-        for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-            for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, states)):
-                if not int.from_bytes(m[68:72], "little"):  # no inode
-                    ends = [plain_address((socket.inet_ntop(family, m[at : at + size]), int.from_bytes(m[p : p + 2], "big"))) for at, p in _ENDS]
-                    found.append(Connection("tcp", *ends))
-    finally:
-        link.close()
-    return found
+def undelivered(pid: int) -> list[Connection]:
+    """Those of :func:`closing` with data that the other end has not acknowledged."""
+    return [o.connection for o in _orphans(pid, _LAST_WORDS) if o.unsent > 1] if in_use(pid, "TCP") else []  # the FIN counts as 1
+
+
+class Diagnosed(NamedTuple):
+    """A TCP socket as sock_diag(7) reports it."""
+
+    connection: Connection
+    state: int
+    unsent: int
+    """Bytes that are not acknowledged yet."""
+    inode: int
+    """0: no process has it."""
+
+    @classmethod
+    def of(cls, m: bytes) -> Diagnosed:
+        """From a ``struct inet_diag_msg``."""
+        size = 4 if m[0] == socket.AF_INET else 16
+        ends = [plain_address((socket.inet_ntop(m[0], m[at : at + size]), int.from_bytes(m[p : p + 2], "big"))) for at, p in _ENDS]
+        return cls(Connection("tcp", *ends), m[1], int.from_bytes(m[60:64], "little"), int.from_bytes(m[68:72], "little"))
+
+
+def _orphans(pid: int, states: int) -> list[Diagnosed]:
+    """Those without a process in one of these states, a mask."""
+    with contextlib.closing(netlink.Netlink(netlink.SOCK_DIAG, pid)) as link:
+        requests = [struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, states) for family in (socket.AF_INET, socket.AF_INET6)]
+        return [d for request in requests for _, m in link.dump(_BY_FAMILY, request) if not (d := Diagnosed.of(m)).inode]
+
+
+def look_up(link: socket.socket, c: Connection) -> Diagnosed | None:
+    """The socket that gets the packets of this connection, asked by a sock_diag connection; no search of the whole table."""
+    link.send(netlink.packed([(_BY_FAMILY, netlink.REQUEST, _request_for(c))]))
+    answer = link.recv(8192)
+    return None if int.from_bytes(answer[4:6], "little") == netlink.ERROR else Diagnosed.of(answer[16:])
+
+
+def _request_for(c: Connection) -> bytes:
+    family, size = (socket.AF_INET6, 16) if ":" in c.local[0] else (socket.AF_INET, 4)
+    ends = [socket.inet_pton(family, host) + bytes(16 - size) for host, _ in (c.local, c.remote)]
+    which = struct.pack(">HH", c.local[1], c.remote[1]) + b"".join(ends) + bytes(4) + b"\xff" * 8
+    return struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF) + which
 
 
 def bury(own: Iterable[Connection], ports: Container[int]) -> None:
@@ -212,18 +261,14 @@ def bury(own: Iterable[Connection], ports: Container[int]) -> None:
     The rules let none of their last words out (:mod:`mig.network.rules`).
     """
     pid = os.getpid()
-    left = set(closing(pid)).intersection(own) | {c for c in _nobodys(pid, _TIME_WAIT) if c.local[1] in ports}
+    left = set(closing(pid)).intersection(own) | {o.connection for o in _orphans(pid, 1 << TIME_WAIT) if o.connection.local[1] in ports}
     if not left:
         return
     link = netlink.Netlink(netlink.SOCK_DIAG)
     try:
         for c in left:
-            family, size = (socket.AF_INET6, 16) if ":" in c.local[0] else (socket.AF_INET, 4)
-            ends = [socket.inet_pton(family, host) + bytes(16 - size) for host, _ in (c.local, c.remote)]
-            which = struct.pack(">HH", c.local[1], c.remote[1]) + b"".join(ends) + bytes(4) + b"\xff" * 8
-            request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF) + which
             with contextlib.suppress(OSError):  # gone by now, or a kernel that cannot
-                link.change([(_DESTROY, netlink.REQUEST | netlink.ACK, request)], "a socket")
+                link.change([(_DESTROY, netlink.REQUEST | netlink.ACK, _request_for(c))], "a socket")
     finally:
         link.close()
 
