@@ -55,9 +55,10 @@ async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> 
 
 
 class Tasks:
-    """A set of running tasks; ``spawn`` needs a running loop."""
+    """A set of running tasks; ``spawn`` needs a running loop.  ``on_error`` is called with the exception of a task that fails."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_error: Callable[[BaseException], None] | None = None) -> None:
+        self._on_error = on_error
         self._running: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Awaitable[Any]) -> asyncio.Future[Any]:
@@ -69,8 +70,10 @@ class Tasks:
 
     def _done(self, t: asyncio.Task[Any]) -> None:
         self._running.discard(t)
-        if not t.cancelled() and t.exception() is not None:
-            log.error("a background task failed", exc_info=t.exception())
+        if not t.cancelled() and (error := t.exception()) is not None:
+            log.error("a background task failed", exc_info=error)
+            if self._on_error is not None:
+                self._on_error(error)
 
     def cancel(self) -> None:
         """Cancel all but the task that calls this."""

@@ -12,12 +12,15 @@ import logging
 import os
 import signal
 import time
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 from mig import paths, patience, wire
 from mig.agent import address, keeper_link, unneeded
 from mig.agent.belongings import Belongings
+from mig.agent.clocks import caught_up
+from mig.agent.ending import Ending
 from mig.agent.externals import Externals
 from mig.agent.home_source import PLAN, Home, HomeSource
 from mig.agent.hop import Hop
@@ -25,6 +28,7 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.move_order import MoveOrder
 from mig.agent.services import Services
 from mig.agent.stand_in import StandIn
+from mig.agent.standing import Cause, Standing
 from mig.agent.survival import Survival
 from mig.agent.switchboard import Switchboard
 from mig.agent.together import Together
@@ -33,7 +37,7 @@ from mig.criu.log import CriuKilled
 from mig.deputy import link
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.inspect.facts import gather
-from mig.kernel import pidfd, procfs, reserve
+from mig.kernel import clocks, pidfd, procfs, reserve
 from mig.messages import home, orders, watching
 from mig.messages.message import Message, read
 from mig.messages.moving import HomesNetwork, HomesPart
@@ -86,11 +90,13 @@ class Agent:
         self._stored = False  # its images lie on this node's disk: it runs nowhere
         self.late: list[tuple[int, bool]] = []  # signals for when it runs again, and whether they are its group's
         self._source: HomeSource | None = None  # of the first move, until it has served all memory
-        self.tasks = Tasks()
+        self.tasks = Tasks(self._report_error)
         self.row = GuestState(
             role="agent", pid=pid, home=node.name, where=node.name, state="running", uid=self.facts.uid, comm=self.facts.comm,
             start=self.who.start, since=time.time(), helper=os.getpid(), rss=self.facts.rss, cpu_s=self.facts.cpu_s, uses=self.facts.uses,
         )  # fmt: skip
+        self.standing = Standing(self.row)
+        self.ending = Ending(pid, self.standing)
         self.watchers = Watchers(paths.AGENTS / f"{pid}.sock", lambda: self.row, self._obey)
         self.survival = Survival(self)
 
@@ -103,9 +109,11 @@ class Agent:
         self.tasks.spawn(unneeded.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
         await self.ended.wait()
         self.tasks.cancel()
-        if self._source is not None:
-            await self._source.close()
-        await self.stand_in.end_members()
+        with self._reported():
+            if self._source is not None:
+                await self._source.close()
+        with self._reported():
+            await self.stand_in.end_members()
         self.externals.close()
         self.board.close()
         self.services.close()
@@ -188,6 +196,7 @@ class Agent:
         result |= {"pid": self.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
         if was_stored:
             result["was"] = "stored"
+            self.standing.set(Cause.PLACE, "; ".join([error.message, *error.reasons]) if error is not None and self._stored else "")
         await self._say_moved(order, error, result)
         await order.answer(error, result)
         if self.epoch == 0 and not self._over:
@@ -203,6 +212,20 @@ class Agent:
     async def event(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> None:
         about = {"t": time.time(), "kind": kind, "pid": self.pid, "comm": self.facts.comm, "home": self.node.name}
         await self.watchers.event(**(about | {"outcome": outcome, "reason": reason} | more))
+
+    def _report_error(self, e: BaseException) -> None:
+        """Make an error that nobody handles an event."""
+        error = failure(f"the home agent of {self.facts.comm} ({self.pid}) met an error", e)
+        self.tasks.spawn(self.event("error", "failed", error=error.message, reason="; ".join(error.reasons)))
+
+    @contextlib.contextmanager
+    def _reported(self) -> Iterator[None]:
+        """Around a step whose failure must not skip the following ones."""
+        try:
+            yield
+        except Exception as e:
+            log.exception("a step failed")
+            self._report_error(e)
 
     def new_move(self) -> str:
         """The number of a move that begins."""
@@ -292,7 +315,8 @@ class Agent:
             log.info("all memory has arrived: %d bytes", source.bytes + moved.bytes)
         except MigError as e:
             log.error("the memory of the original is lost: %s", e.message)  # its guest is ended by its keeper, which says why
-        await self.stand_in.let_go()
+        with self._reported():
+            await self.stand_in.let_go()
         self.row.holder = 0
         self._source = None
         await source.close()
@@ -378,6 +402,7 @@ class Agent:
         if epoch > self.epoch:
             self.epoch = epoch
             self._shelved, self._stored = False, stored
+            self.standing.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
             if stored:
                 self.is_at(self.node)
             elif self._order is not None:  # what its new keeper tells next is about that place
@@ -427,8 +452,11 @@ class Agent:
                     if k.epoch > self.epoch:
                         raise  # its move fails at once
                     log.warning("the keeper gets no answer to %s: %r", m.get("op"), e)  # the guest may have ended, which it says next
-                except Exception:  # who stopped listening would hear of no move and no end of the guest any more
+                    if not isinstance(e, (EOFError, ConnectionError, ProcessLookupError)):
+                        self._report_error(e)
+                except Exception as e:  # who stopped listening would hear of no move and no end of the guest any more
                     log.exception("what the keeper says (%s) could not be done", m.get("op"))
+                    self._report_error(e)
         except (EOFError, OSError):
             pass
         k.close()
@@ -448,7 +476,14 @@ class Agent:
             return
         moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one
         match read(m, *home.NEWS):
-            case home.AskMayRun():
+            case home.Ping(sent=sent, guest=guest):
+                k.stamped(sent)
+                self.belongings.ahead = caught_up(self.belongings.ahead, guest, clocks.now())
+                with contextlib.suppress(OSError):  # the reader of this link reports its end
+                    await k.send(home.Pong(cut_off=self.survival.cut_off))
+            case home.AskMayRun(sent=sent):
+                if sent is not None:
+                    k.stamped(sent)
                 await self.survival.permitting.permit(k)
             case home.Accepted() if k.epoch > self.epoch:
                 self.belongings.network.goes_on(k.epoch)
@@ -482,7 +517,9 @@ class Agent:
             case home.Moved() as moved if moves:
                 self.answer_hop(moved)
             case home.Stats() as stats:
-                self.change(**vars(stats))
+                self.change(**{name: value for name, value in vars(stats).items() if name != "stands"})
+                if k.epoch == self.epoch:
+                    self.standing.set(Cause.KEEPER, stats.stands)
             case home.Shelved(on=on, state=state) if k.epoch == self.epoch:
                 self._shelved = on
                 if self.row.state in ("running", "stopped", "frozen"):
@@ -528,24 +565,34 @@ class Agent:
     # -- the end ---------------------------------------------------------------------------------------------------------------
 
     async def _guest_ended(self, status: int, positions: dict[int, int]) -> None:
-        """The guest ended: its output first, then the deputy ends in the same way."""
+        """The guest ended: its output first, then the deputy ends in the same way, whatever fails in between."""
         self._over = True
-        await self.stand_in.end_members()  # they hold the ends of pipes whose readers wait for the end of the file
+        self.survival.stop_saving()
+        with self._reported():
+            await self.stand_in.end_members()  # they hold the ends of pipes whose readers wait for the end of the file
         if not self.arrived.is_set():
             e = MoveFailed(f"{self.facts.comm} ({self.pid}) ended on {self.row.where} before it was moved")
             self.answer_hop(home.Moved(ok=False, error=e.to_wire()))
         while self.moving.locked():  # a move that has just ended is reported before the end
             await asyncio.sleep(0.005)
         try:
-            await asyncio.wait_for(self.externals.finished(), patience.OUTPUT())
-        except TimeoutError:
-            log.warning("a reader at home does not take the guest's last output")
-        self.externals.set_positions(positions)
-        self.externals.close()
-        await self.survival.checkpoints.let_go(status)
-        self.survival.ended(status)
+            status = await self.ending.flush(self.externals.finished()) or status
+            self.externals.set_positions(positions)
+        except Exception as e:
+            log.exception("its last output was not delivered")
+            self._report_error(e)
+            self.ending.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        own, status = status, self.ending.status(status)
+        with self._reported():
+            await self.survival.checkpoints.let_go(own)
+        with self._reported():
+            self.survival.ended(own, reported=status)
+        self.ending.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=not self.survival.checkpoints.there)
+        with self._reported():
+            self.externals.close()
         await self.event("end", "ended", status=status)
-        await self._end_deputy(status)
+        with self._reported():
+            await self._end_deputy(status)
         self.finish()
 
     async def lost(self, why: str) -> None:
@@ -556,14 +603,19 @@ class Agent:
             why = await self.survival.start_again(why)
             if not why or self._over:
                 return
+            self.ending.warn(why, unreliable=True)
         self._over = True
         log.error("the guest is lost: %s", why)
-        self.survival.checkpoints.lost()
+        with self._reported():
+            self.survival.checkpoints.lost()
         e = MigError(f"{self.facts.comm} ({self.pid}) is lost: {why}")
         self.answer_hop(home.Moved(ok=False, error=e.to_wire()))
         await self.event("lost", "lost", reason=f"the guest is lost: {why}", **{"from": self.row.where})
-        await self.stand_in.end_members()
-        await self._end_deputy(signal.SIGKILL)
+        self.ending.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=False)
+        with self._reported():
+            await self.stand_in.end_members()
+        with self._reported():
+            await self._end_deputy(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # who has ordered a move that was under way hears what became of it
             async with asyncio.timeout(patience.OUTPUT()), self.moving:
                 pass
@@ -609,6 +661,7 @@ class Agent:
         self.tasks.spawn(self.watchers.changed())
 
     def _deputy_signal(self, s: link.Signal) -> None:
+        self.ending.interrupt(s.sig)
         terminal = self.externals.terminal
         if terminal is not None and s.sig == signal.SIGWINCH and s.code == link.SI_KERNEL:
             terminal.winsize_changed()  # the cell's terminal makes the signal by itself
@@ -626,6 +679,7 @@ class Agent:
 
     def _deputy_died(self) -> None:
         """Somebody killed the deputy with SIGKILL: that was meant for the guest."""
+        self.ending.interrupt(signal.SIGKILL)
         if not self._over and not self.survival.ends_with_home(signal.SIGKILL):
             self._over = True
             self.survival.ended(signal.SIGKILL)

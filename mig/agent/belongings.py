@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from collections.abc import Callable
 
 from mig import wire
@@ -17,7 +16,7 @@ from mig.agent.keeper_link import KeeperLink
 from mig.agent.together import Together
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
-from mig.kernel import procfs
+from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.messages.message import read
@@ -44,6 +43,8 @@ class Belongings:
         """The copy of another home's files that the guest has in the place of ours (:mod:`mig.guard`); to be said before :meth:`open`."""
         self.used = ""
         """Where it is noted what the guest uses of home's files, for the guard of its job; to be said before :meth:`open`."""
+        self.ahead: clocks.Pair = (0, 0)
+        """By how much the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
         self._files: FileServer | None = None
         self._kept = 0
         self._tasks = Tasks()
@@ -159,7 +160,8 @@ class Belongings:
                 await self.files.give_up_locks()
                 await k.send(home.Relocked())
             case home.AskClocks():
-                await k.send(home.Clocks(monotonic=time.monotonic_ns(), boottime=time.clock_gettime_ns(time.CLOCK_BOOTTIME)))
+                k.told_ahead, (monotonic, boottime) = self.ahead[0], clocks.now(self.ahead)
+                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.ahead))
             case home.AskEnds():
                 fds = self.externals.numbers()
                 await k.send(home.Ends(pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights))

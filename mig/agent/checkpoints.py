@@ -21,6 +21,7 @@ from typing import Any, Protocol
 
 from mig import patience
 from mig.agent.belongings import Belongings
+from mig.agent.clocks import resumed
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.stored_keeper import StoredKeeper
 from mig.agent.switchboard import Switchboard
@@ -32,7 +33,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetching
 from mig.guard.notes import Guarded
 from mig.homefs.guest import CHANGES
-from mig.kernel import procfs
+from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId, SaveResult
@@ -138,7 +139,7 @@ class Checkpoints:
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
-        arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss)
+        arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss, lambda: a.belongings.ahead)
         coming: asyncio.Task[int] | None = None
         try:
             async with self.busy:
@@ -356,6 +357,7 @@ class Checkpoints:
             raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
         if not about.root and (lacking := [f"{path} is not there any more" for path in await asyncio.to_thread(_lacking, img)]):
             raise CannotMove(f"checkpoint {name} cannot go on here", reasons=lacking)
+        a.belongings.ahead = resumed(state, about, a.who.boot, clocks.now(), time.time())
         about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
         self.every, self.wanted, self._opened = about.every, True, True
         self.keep(about.keep)

@@ -81,6 +81,7 @@ class Members:
         """Move them, frozen as they are, into the group.  Raises ``OSError``."""
         me = pidfd.identity(os.getpid())
         self.group = Cgroup(cgroup.root() / f"{PREFIX}{me.pid}-{me.start}")
+        self._ending: asyncio.Future[None] | None = None
         self.group.create()
         self.group.freeze()
         for p in pids:
@@ -88,9 +89,10 @@ class Members:
                 self.group.add(p)
 
     async def end(self) -> None:
-        """Kill them; idempotent."""
-        if self.group.exists():
-            await asyncio.to_thread(end_group, self.group)
+        """Kill them; idempotent, and callers may overlap: all wait for the same kill."""
+        if self._ending is None:
+            self._ending = asyncio.ensure_future(asyncio.to_thread(end_group, self.group))
+        await asyncio.shield(self._ending)
 
 
 def end_group(group: Cgroup) -> None:

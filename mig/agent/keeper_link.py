@@ -24,6 +24,17 @@ class KeeperLink:
         self._lock = asyncio.Lock()
         self._looked: asyncio.Future[wire.Map] | None = None
         self._heard = time.monotonic()
+        self._clock_ahead: int | None = None
+        self.told_ahead = 0
+        """Nanoseconds by which the monotonic clock that it was told (:class:`mig.messages.home.Clocks`) is ahead of ours."""
+
+    def stamped(self, sent: int) -> None:
+        """A message has just come that it sent at this time of its own clock."""
+        self._clock_ahead = sent - time.monotonic_ns()
+
+    def its_time(self, ours: int) -> int | None:
+        """A time of our monotonic clock by its own clock: early by the delay of its last message, never late.  None: it sends no times."""
+        return None if self._clock_ahead is None else ours + self._clock_ahead
 
     @property
     def silent_s(self) -> float:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 LEASE_S = 5.0
 MARGIN_S = 0.5
-"""Beyond the last permission: clocks differ by some milliseconds, and a keeper looks four times a second."""
+"""Beyond the last permission: clocks drift by some milliseconds in a lease, and a keeper looks four times a second."""
 SILENT_S = 5.0
 """Since the guest's keeper was heard last, which says something each second."""
 DOUBT_S = 15.0

@@ -13,6 +13,7 @@ from mig.agent import lease
 from mig.agent.checkpoints import Checkpoints
 from mig.agent.guarding import Guarding
 from mig.agent.keeper_link import KeeperLink
+from mig.agent.standing import Cause, Standing
 from mig.agent.together import Together
 from mig.messages import home
 from mig.model import GuestState
@@ -28,6 +29,7 @@ class Owner(Protocol):
     row: GuestState
     host_dead: bool
     together: Together
+    standing: Standing
     tasks: Tasks
 
     def present(self) -> tuple[int, KeeperLink | None]: ...
@@ -59,7 +61,7 @@ class Permitting:
             self._permits, k.epoch, time.monotonic(), silent_s=k.silent_s, guard_s=self._guarding.left_s, slow=patience.factor()
         )
         with contextlib.suppress(OSError):  # the reader of this link reports its end
-            await k.send(home.MayRun(until=int(until * 1e9)))
+            await k.send(home.MayRun(until=int(until * 1e9) + k.told_ahead, expires=k.its_time(int(until * 1e9))))
 
     def ended(self, epoch: int) -> None:
         """As :func:`mig.agent.lease.ended`."""
@@ -79,7 +81,8 @@ class Permitting:
     def _tell_standing(self) -> None:
         """The guest stands still, or goes on, by what others permit."""
         a, why = self._agent, self._guarding.standing
-        a.change(stands=why or a.together.waits_for)
+        a.standing.set(Cause.GUARD, why)
+        a.standing.set(Cause.FILE, a.together.waits_for)
         if bool(why) != self._stands:
             self._stands = bool(why)
             told = ("stands still", why) if why else ("goes on", "it is permitted again")
@@ -92,5 +95,8 @@ class Permitting:
             now, k = time.monotonic(), a.present()[1]
             sure = sure if a.row.state == "in-doubt" else now
             silent = k.silent_s if k is not None else 0.0
+            expired = silent > lease.LEASE_S * patience.factor() and a.row.where != a.row.home  # a stored guest's keeper is quiet
+            waits = f"its host {a.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
+            a.standing.set(Cause.SILENT_HOST, waits if expired else "")
             if lease.given_up(dead=a.host_dead, silent_s=silent, doubt_s=now - sure, slow=patience.factor()) and self._checkpoints.there:
                 a.tasks.spawn(a.lost(f"{a.row.where if a.host_dead else 'the node to which it was moved'} is silent"))

@@ -106,9 +106,11 @@ class StandIn:
 
     async def let_go(self) -> None:
         """The guest has all of its memory, or never will: nothing is held for it."""
-        await self.end_members()
-        await holding.let_go(self.holder, self._deputy)
-        self.holder = 0
+        try:
+            await self.end_members()
+        finally:
+            await holding.let_go(self.holder, self._deputy)
+            self.holder = 0
 
     async def reach(self, to: int | bytes, kind: int) -> socket.socket:
         """See :meth:`DeputyLink.reach`.  The guest runs, and may connect, before its deputy is made."""
@@ -141,7 +143,8 @@ class StandIn:
                 await asyncio.wait_for(self._deputy.gone.wait(), patience.DEPUTY_ENDED())
             except TimeoutError:
                 log.warning("the deputy is not ended by status %#x; it is killed", status)
-                os.kill(self.pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self.pid, signal.SIGKILL)
         elif self._frozen is not None:
             self._frozen.kill()
             self._frozen.remove()

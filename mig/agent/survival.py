@@ -13,6 +13,7 @@ from typing import Protocol
 from mig import patience
 from mig.agent import checkpoints, permitting, revival
 from mig.agent.checkpoints import RUNS, Checkpoints
+from mig.agent.ending import Ending
 from mig.agent.guarding import Guarding
 from mig.agent.home_source import Home
 from mig.agent.keeper_link import KeeperLink
@@ -20,6 +21,7 @@ from mig.agent.lease import stands_after
 from mig.agent.permitting import RENEWED_S, Permitting
 from mig.agent.revival import Revival
 from mig.agent.stand_in import StandIn
+from mig.agent.standing import Cause
 from mig.agent.together import lacking
 from mig.agent.watchers import Reply, Watchers
 from mig.checkpoints import CUT_OFF, disk
@@ -54,6 +56,7 @@ class Agent(checkpoints.Owner, permitting.Owner, Protocol):
     moving: asyncio.Lock
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
+    ending: Ending
     stand_in: StandIn
     watchers: Watchers
 
@@ -72,6 +75,8 @@ class Survival:
         self.guarding = Guarding(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
         self.permitting = Permitting(agent, self.checkpoints, self.guarding)
         self.starting_again = False
+        self.cut_off: list[int] | None = None
+        """Input pipes whose writer was lost when home restarted, by their ids."""
         agent.together.lacks = self._lacks
         self._saving: asyncio.Future[None] | None = None
         self._why_not = ""
@@ -139,12 +144,17 @@ class Survival:
             await self.checkpoints.stop()
             self.guarding.over()
 
-    def ended(self, status: int | None = None) -> None:
-        """The guest has ended by itself, or stays an ordinary process of this machine."""
-        if (root := self.agent.belongings.root) and status is not None:
-            notes.note_end(root, status)  # its home will ask for that
+    def stop_saving(self) -> None:
+        """Take no more regular checkpoints."""
         if self._saving is not None:
             self._saving.cancel()
+
+    def ended(self, status: int | None = None, *, reported: int = 0) -> None:
+        """The guest has ended by itself, or stays an ordinary process of this machine.  ``reported``: the status that its user gets, if
+        that is another."""
+        if (root := self.agent.belongings.root) and status is not None:
+            notes.note_end(root, reported or status)  # its home will ask for that
+        self.stop_saving()
         self.checkpoints.ended(status)
         self.guarding.over()
 
@@ -184,8 +194,7 @@ class Survival:
         a.answer_hop(home.Moved(ok=False, error=e.to_wire()))
         a.change(state="settling")
         try:
-            if self._saving is not None:
-                self._saving.cancel()
+            self.stop_saving()
             self.checkpoints.gone()
             for k in list(a.links.values()):
                 k.hang_up()  # whatever it still says comes from a copy that does not count any more
@@ -193,13 +202,16 @@ class Survival:
             a.board.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
             stands = time.monotonic() + self.permitting.stands_in()
             async with a.moving:
+                a.standing.set(Cause.GUARD, self.guarding.standing)
                 await self.guarding.permitted()
+                a.standing.clear(Cause.GUARD)
                 taken = await self._store(stands)
             a.late = self.checkpoints.signals()
             self._due = time.monotonic() + self._next_in()
-            a.change(state=a.idle_state(), stands="")
+            a.change(state=a.idle_state())
+            a.standing.clear(Cause.RESTART)
             a.is_at(a.node)
-        except (MigError, OSError, EOFError, TimeoutError) as error:
+        except Exception as error:  # whatever it is, the deputy must not wait for ever
             log.exception("it cannot be started again")
             a.change(state=a.idle_state())  # who ends the deputy waits while it settles
             reasons = "; ".join([str(error) or type(error).__name__, *getattr(error, "reasons", [])])
@@ -233,7 +245,7 @@ class Survival:
                 log.exception("it could not be stored; once more in %g s", wait)
                 error = failure(f"{a.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {a.pid}")
             await self.checkpoints.drop_stored()
-            a.change(stands=error.message)
+            a.standing.set(Cause.RESTART, error.message)
             if error.message != said:
                 said = error.message
                 await a.event("recover", "waits", reason="; ".join(filter(None, [said, *error.reasons, error.hint])))
@@ -252,6 +264,9 @@ class Survival:
         e = next((e for e in a.facts.externals if e.id == external), None)
         what = f"its output to {e.key if e else external} is another from byte {at} after its checkpoint on: {text}"
         a.tasks.spawn(a.event("differs", "ended" if self.checkpoints.strict else "goes on", reason=what))
+        # Programs read pipes and would take the spliced output for a result; people read terminals and standard error.
+        is_result = e is None or (e.kind == "pipe" and any(fd != 2 for _, fd in e.holders))
+        a.ending.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
         if self.checkpoints.strict:
             self.checkpoints.give_up()
             a.tasks.spawn(a.lost(what))
@@ -280,10 +295,10 @@ class Survival:
             k.hang_up()
         a.links.clear()
         async with a.moving:
-            if self._saving is not None:
-                self._saving.cancel()
+            self.stop_saving()
             await a.belongings.stop()
             a.is_at(guard)
+            a.standing.clear(*Cause)
             a.change(state="running")
         await a.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
         kept = self.checkpoints.kept
@@ -350,7 +365,8 @@ class Survival:
             a.finish()
             return
         await a.event("recover", "stored", reason=f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago")
-        if any(e.kind == "pipe" and e.dir == "r" and not e.ended for e in a.facts.externals):
+        self.cut_off = [e.id for e in a.facts.externals if e.kind == "pipe" and e.dir == "r" and not e.ended] or None
+        if self.cut_off:
             await a.event("recover", "cut off", reason=CUT_OFF)
         await reply(orders.Moved(ok=True, result={"pid": a.pid, "to": a.node.name}))
 

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from mig import patience, wire
 from mig.criu.opened import opened, sockets
+from mig.kernel import clocks
 from mig.messages.home import AskClocks, AskRefused, Clocks, Hello, Refused
 from mig.messages.message import Message
 from mig.messages.moving import HomesPart
@@ -69,12 +70,14 @@ class AgentLink:
         files = [f"{path}: a file that it may not open so" for path in answer.files]
         return files + [f"{name}: a network socket that is not its own" for name in answer.sockets]
 
-    async def compare_clocks(self) -> tuple[int, int]:
-        """Nanoseconds by which home's monotonic and boot clocks are ahead of ours; while nobody reads.
+    async def compare_clocks(self, *, at_home: bool) -> clocks.Pair:
+        """Nanoseconds by which the guest's monotonic and boot clocks are to be ahead of ours; while nobody reads.
 
         Of some answers the quickest is the most exact.  Errors of many moves add up in a guest's clock, so a busy node, where an answer
         takes long, is asked more often.
         """
+        if at_home:
+            return (await self.talk(AskClocks(), Clocks)).ahead
         best, found = 1 << 62, (0, 0)
         for i in range(_MOST_LOOKS):
             if i >= _LOOKS and best < _QUICK_NS:
@@ -83,7 +86,7 @@ class AgentLink:
             m = await self.talk(AskClocks(), Clocks)
             took = time.monotonic_ns() - sent
             if took < best:
-                now = (time.monotonic_ns(), time.clock_gettime_ns(time.CLOCK_BOOTTIME))
+                now = clocks.now()
                 best, found = took, (m.monotonic + took // 2 - now[0], m.boottime + took // 2 - now[1])
         return found
 

@@ -30,7 +30,7 @@ from mig.cell.processes import fork_as
 from mig.cell.spec import CellSpec
 from mig.cell.worker import Launch
 from mig.criu.session import Worker
-from mig.kernel import libc
+from mig.kernel import clocks, libc
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as messages
@@ -59,9 +59,9 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             os.close(spec.network)
         remote = libc.CLONE_NEWUTS | libc.CLONE_NEWIPC if spec.mode == "remote" else 0
         libc.unshare(libc.CLONE_NEWNS | libc.CLONE_NEWPID | remote)
-        # At home too, with no difference: a thread frozen inside the vdso of a time namespace is in the middle of reading a page that
+        # Also without an offset: a thread frozen inside the vdso of a time namespace is in the middle of reading a page that
         # only processes of time namespaces have, and would get SIGBUS elsewhere.  The other way round the vdso notices and starts again.
-        _home_time(spec.clocks if spec.mode == "remote" else (0, 0))
+        clocks.offset_children(spec.clocks)
         alive, never = os.pipe()
         pid = os.fork()
         if pid:
@@ -82,15 +82,6 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         Init(spec, guest.path, control, desk).run()
     except Exception as e:
         report(control, step, e)
-
-
-def _home_time(ahead: tuple[int, int]) -> None:
-    """Monotonic and boot clock of what is forked from now on are home's; a kernel without time namespaces goes on with its own."""
-    offsets = Path("/proc/self/timens_offsets")
-    if offsets.exists():
-        libc.unshare(libc.CLONE_NEWTIME)
-        lines = [f"{clock} {ns // 10**9} {ns % 10**9}\n" for clock, ns in zip(("monotonic", "boottime"), ahead, strict=True)]
-        offsets.write_text("".join(lines))
 
 
 def _close_others(spec: CellSpec, control: socket.socket, desk: socket.socket) -> None:

@@ -19,17 +19,19 @@ import threading
 import time
 
 from mig import faults, logs, paths, patience, wire
+from mig.agent.lease import SILENT_S
 from mig.agent.watchers import Reply
-from mig.cell import snapshot, standstill
+from mig.cell import lease, snapshot, standstill
 from mig.cell.cell import Exited, Stopped
 from mig.cell.harm import Harm
 from mig.cell.host_source import HostSource, look
 from mig.cell.stored import Stored
 from mig.cell.taking_in import TakingIn
+from mig.checkpoints import CUT_OFF
 from mig.deputy import writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs import mount
-from mig.kernel import priority
+from mig.kernel import clocks, priority
 from mig.kernel.cgroup import leave_unit
 from mig.messages import home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -59,6 +61,7 @@ class Keeper(TakingIn):
         self._before = "running"
         self._without_files = False
         self._kept = threading.Event()
+        self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = False
         self.harm = Harm(lambda: self._lease.given, lambda: self.house.cell.doom())
 
@@ -76,6 +79,7 @@ class Keeper(TakingIn):
             self._tasks.spawn(asyncio.to_thread(self.positions.put_away))
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
         proxied = sorted(self.proxies.proxied)
+        await self._ping()
         await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
         if self.request.leased:
             self._tasks.spawn(self._lease.watch())
@@ -92,6 +96,15 @@ class Keeper(TakingIn):
         self.house.end()
 
     async def _guest_events(self) -> None:
+        try:
+            await self._follow_guest()
+        except Exception as e:  # nobody else would tell home of its end
+            log.exception("the guest cannot be followed any more")
+            error = failure(f"{self.node.name} cannot report its output or its end", e)
+            if not (self.over.is_set() or self.holding):
+                await self._end_lost("; ".join([error.message, *error.reasons]))
+
+    async def _follow_guest(self) -> None:
         async for e in self.house.cell.events():
             match e:
                 case Exited() if self.over.is_set() or self.holding:
@@ -119,9 +132,25 @@ class Keeper(TakingIn):
             cpu, self.row.rss = self.guest.usage()
             self.row.cpu_s = self.facts.cpu_s + cpu
             self.used()
-            self.row.stands = f"its home {self.home.name} is silent, or may not let it run: see mosps there" if self._lease.stands else ""
+            self.row.stands = self._why_it_stands()
+            await self._ping()
             await self.tell_agent(home.Stats.from_map(vars(self.row)))
             await asyncio.sleep(1)
+
+    async def _ping(self) -> None:
+        await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
+
+    def _why_it_stands(self) -> str:
+        if self._lease.stands:
+            return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
+        if self._pong is None or self.holding:
+            return ""
+        heard, pong = self._pong
+        if time.monotonic() - heard > SILENT_S * patience.factor():
+            return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
+        if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
+            return f"it waits for input: {CUT_OFF}"
+        return ""
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
         """In a thread: the connection to home's files has ended, and who needs them waits, perhaps the loop as well."""
@@ -146,38 +175,12 @@ class Keeper(TakingIn):
     async def _read_agent(self) -> None:
         try:
             while True:
-                match read(await self.agent.receive(), *home.FROM_AGENT):
-                    case home.Signal(sig=sig, group=group):
-                        self.guest.signal(sig, group=group)
-                    case home.Kill():
-                        self.over.set()
-                    case home.Elsewhere():
-                        if self._source is not None:
-                            self._source.hear_of_copy()
-                    case home.MayRun(until=until):
-                        if self._lease.renew(until):
-                            self._tasks.spawn(self._lease.watch())
-                    case home.Foreground(on=on):
-                        await self.house.cell.set_foreground(on)
-                    case home.Move() as order:
-                        self._tasks.spawn(self._answered(order, self._move(order)))
-                    case home.Save() as order:
-                        self._tasks.spawn(self._answered(order, self._save(order)))
-                    case home.Look():
-                        self._tasks.spawn(self._tell_facts())
-                    case home.Offer() as offer:
-                        self._tasks.spawn(self.services.offer(offer, self.tell_agent))
-                    case home.Mapped() | home.StandStill() as question:
-                        self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
-                    case home.Dying(id=number):
-                        self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
-                    case home.Network(network=lent):
-                        self.network.change(lent)
-                    case home.InUse(taken=taken):
-                        self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
-                    case home.AskBound(protocol=protocol, local=local):
-                        address = sockets.who_has(self.guest.pid, protocol, local)
-                        await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
+                m = await self.agent.receive()
+                try:
+                    await self._agent_says(m)
+                except Exception as e:  # home is still there, and its next order may be to end the guest
+                    log.exception("what the home agent says (%s) could not be done", m.get("op"))
+                    self._report_error(e)
         except (EOFError, OSError) as e:
             if self.over.is_set() or self.holding:
                 self.over.set()
@@ -189,6 +192,42 @@ class Keeper(TakingIn):
                 reason=f"the home agent on {self.home.name} is gone; its guest was ended",
             )  # fmt: skip
             self.over.set()
+
+    async def _agent_says(self, m: wire.Map) -> None:
+        match read(m, *home.FROM_AGENT):
+            case home.Signal(sig=sig, group=group):
+                self.guest.signal(sig, group=group)
+            case home.Kill():
+                self.over.set()
+            case home.Elsewhere():
+                if self._source is not None:
+                    self._source.hear_of_copy()
+            case home.MayRun() as permission:
+                if self._lease.renew(permission):
+                    self._tasks.spawn(self._lease.watch())
+            case home.Pong() as pong:
+                self._pong = time.monotonic(), pong
+            case home.Foreground(on=on):
+                await self.house.cell.set_foreground(on)
+            case home.Move() as order:
+                self._tasks.spawn(self._answered(order, self._move(order)))
+            case home.Save() as order:
+                self._tasks.spawn(self._answered(order, self._save(order)))
+            case home.Look():
+                self._tasks.spawn(self._tell_facts())
+            case home.Offer() as offer:
+                self._tasks.spawn(self.services.offer(offer, self.tell_agent))
+            case home.Mapped() | home.StandStill() as question:
+                self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
+            case home.Dying(id=number):
+                self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
+            case home.Network(network=lent):
+                self.network.change(lent)
+            case home.InUse(taken=taken):
+                self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
+            case home.AskBound(protocol=protocol, local=local):
+                address = sockets.who_has(self.guest.pid, protocol, local)
+                await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
         """Orders of this node's omdiscd: to stand still, to go on, to say what a move would meet."""
@@ -244,6 +283,7 @@ class Keeper(TakingIn):
     async def _save(self, order: home.Save) -> None:
         """The agent wants a checkpoint: the images hold all memory, so it has to be here."""
         if await self.memory.wait(patience.SAVED() / 2):
+            await self._ping()
             await self.tell_agent(await snapshot.take(self, order))
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
@@ -263,6 +303,7 @@ class Keeper(TakingIn):
                 await self._not_moved(MoveFailed(f"{what}: its memory has not all arrived here yet; still running on {self.node.name}"))
                 return
         began = time.monotonic()
+        await self._ping()  # the next cell's clocks must not be behind these
         self.row.state = "moving"
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)

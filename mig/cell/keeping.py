@@ -65,7 +65,7 @@ class KeeperBase:
         self._told_to_abort = False
         self.committed = False
         """Whether the guest has moved on."""
-        self._tasks = Tasks()
+        self._tasks = Tasks(self._report_error)
         known = request.deputy or self.facts.pid
         self.row = GuestState(
             role="keeper", pid=known, home=self.home.name, where=node.name, state="moving", uid=self.facts.uid,
@@ -175,6 +175,12 @@ class KeeperBase:
     async def ask_agent(self, question: Message, answer: type[M]) -> M:
         """Send a question, wait for its answer."""
         return await self.agent.ask(question, answer)
+
+    def _report_error(self, e: BaseException) -> None:
+        """Make an error that nobody handles an event of this node."""
+        error = failure(f"the keeper of {self.facts.comm} ({self.row.pid}) on {self.node.name} met an error", e)
+        about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+        self._tasks.spawn(self.watchers.event(**about, outcome="failed", error=error.message, reason="; ".join(error.reasons)))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
         """An order of this node's omdiscd.  Moves go through the home agent, which coordinates all of its guest."""

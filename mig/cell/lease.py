@@ -2,6 +2,9 @@
 
 Home renews that each second, and starts another copy only when the last permission has run out.  So at most one runs, even where the two
 nodes do not hear each other.  A guest whose home is silent stands still until home is heard again, or its end.
+
+The keeper sends its own clock each second, and home answers with that time plus a duration.  The two nodes' clocks are never compared, so
+neither drift nor a suspend of either machine shortens or lengthens a lease.
 """
 
 from __future__ import annotations
@@ -22,38 +25,41 @@ log = logging.getLogger(__name__)
 _LOOK = 0.25
 
 
-def _asleep() -> float:
-    """Seconds for which this machine has slept since its boot: home's clock has gone on, and ours has not."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
+def clock() -> int:
+    """Nanoseconds of the clock by which a lease expires.  It goes on while this machine is suspended."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 class Lease:
-    """``group``: of the guest; ``ahead``: nanoseconds by which home's monotonic clock is ahead of ours; ``held``: whether the guest
+    """``group``: of the guest; ``ahead``: nanoseconds by which the guest's monotonic clock is ahead of ours; ``held``: whether the guest
     stands still for a move, or for somebody else."""
 
     def __init__(self, group: Cgroup, ahead: int, held: Callable[[], bool]) -> None:
-        self._group, self._ahead, self._held = group, ahead, held
-        self._until = self._slept = 0.0
+        self._group, self._held = group, held
+        self._ahead = time.monotonic_ns() + ahead - clock()
+        self._until: int | None = None
         self.stands = False
         """Whether the guest stands still for lack of a permission."""
 
     @property
     def given(self) -> bool:
         """Whether it runs by permission at all."""
-        return bool(self._until)
+        return self._until is not None
 
-    def renew(self, until: int) -> bool:
-        """It may run until then, by home's clock in nanoseconds; whether that is the first permission, from which on :meth:`watch` is
-        needed."""
-        self._slept = _asleep()
-        first, self._until = not self._until, max(self._until, (until - self._ahead) / 1e9)
+    def renew(self, m: MayRun) -> bool:
+        """Returns whether that is the first permission, from which on :meth:`watch` is needed."""
+        until = m.until - self._ahead if m.expires is None else m.expires
+        first, self._until = self._until is None, max(self._until or until, until)
         return first
 
     async def begin(self, agent: AgentLink) -> None:
         """Get the first permission, while nobody reads from the agent.  Raises :class:`MigError`, and as :meth:`AgentLink.talk`."""
-        self.renew((await agent.talk(AskMayRun(), MayRun)).until)
-        if not may_run(self._until, time.monotonic()):
+        self.renew(await agent.talk(AskMayRun(sent=clock()), MayRun))
+        if not self._allowed():
             raise MigError("its home does not let it run just now", hint="see mosps there")
+
+    def _allowed(self) -> bool:
+        return self._until is None or may_run(self._until, clock())
 
     async def watch(self) -> None:
         """Until cancelled."""
@@ -66,7 +72,7 @@ class Lease:
 
     def look(self) -> None:
         """Have it stand still or go on, as it may now; at once after a checkpoint, which has let it go on."""
-        allowed = not self._until or (may_run(self._until, time.monotonic()) and _asleep() - self._slept < _LOOK)
+        allowed = self._allowed()
         if self._held():
             return  # CRIU, which may be at work in it, freezes and thaws it, too; afterwards it may be elsewhere
         if self.stands and allowed:

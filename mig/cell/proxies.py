@@ -15,7 +15,8 @@ from collections.abc import Collection
 
 from mig.cell.guest import Guest
 from mig.cell.spec import Given
-from mig.channels.cell_pipe import CellInput, CellPipe, cell_pipe
+from mig.channels import demand
+from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
 from mig.kernel import libc
@@ -160,13 +161,20 @@ class Proxies:
         for p in list(self._live.values()):
             p.resume()
 
+    def awaited(self, ids: Collection[int], pids: list[int]) -> bool:
+        """Whether one of these processes is blocked reading one of these pipes."""
+        keys = {key for i, key in self._keys.items() if i in ids}
+        return bool(keys) and any(d.tid for d in demand.waiting(pids, lambda pid, fd, target: target in keys))
+
     async def finish(self) -> None:
-        """The guest has ended: all its output reaches the agent."""
+        """The guest has ended: all its output reaches the agent.  Raises ``ConnectionError`` if that of a pipe may not have."""
         for p in list(self._live.values()):
             try:
                 await p.finish()
             except ConnectionError as e:
-                log.warning("output may be lost: %s", e)
+                if isinstance(p, CellOutput):
+                    raise
+                log.warning("a channel to the home agent ended before the guest: %s", e)
 
     def close(self) -> None:
         """Close everything; idempotent."""

@@ -45,7 +45,7 @@ class CellSpec:
     ``root``: where home's files are mounted (a mount point in the caller's mount namespace, with the mount points ``/.cell`` and
     ``/run/criu.kdat`` in it); unused in mode ``home``, where the cell sees this node's own tree.  ``work``: a directory of this cell's
     own on this node.  ``img_fd``: the image directory.  ``cgroup``: a cgroup-v2 directory, made here and removed by ``kill``.
-    ``clocks``: nanoseconds by which home's CLOCK_MONOTONIC and CLOCK_BOOTTIME are ahead of this node's (mode ``remote``).  ``network``:
+    ``clocks``: nanoseconds by which the guest's CLOCK_MONOTONIC and CLOCK_BOOTTIME are ahead of the keeper's.  ``network``:
     the namespace with home's network, for a cell that gets it (-1: it uses this node's).
     """
 

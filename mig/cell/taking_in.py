@@ -134,7 +134,7 @@ class TakingIn(KeeperBase):
         await reach(Fault.BEFORE_PREPARE)
         try:
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
-            self._clocks = await self.agent.compare_clocks()
+            self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
             for e in self.facts.externals:
                 self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
             if self.home.id == self.node.id:

@@ -21,6 +21,7 @@ from mig import patience, wire
 from mig.checkpoints.disk import Kept, State
 from mig.criu import images
 from mig.errors import MigError
+from mig.kernel import clocks, pidfd
 from mig.memory.frames import PAGE, Codec, Kind
 from mig.memory.kept import WINDOW, Damaged, Memory
 from mig.memory.pager.stream import Frame, Stream, Unpacked, raw_length
@@ -157,11 +158,12 @@ class Pages:
 class Arrival:
     """Checkpoint ``number`` of a guest that runs on node ``where`` with ``size`` bytes of memory.
 
-    ``facts``: the guest as home knows it; who it may be is not for its host to say.
+    ``facts``: the guest as home knows it; who it may be is not for its host to say.  ``ahead``: of its clocks (:mod:`mig.agent.clocks`).
     """
 
-    def __init__(self, kept: Kept, number: int, where: str, facts: ProcessFacts, size: int) -> None:
+    def __init__(self, kept: Kept, number: int, where: str, facts: ProcessFacts, size: int, ahead: Callable[[], clocks.Pair]) -> None:
         self.kept, self.number, self.where, self.facts, self.size = kept, number, where, facts, size
+        self._ahead = ahead
         self.why = ""
         """Why it was given up."""
         self.comes: socket.socket | None = None
@@ -221,6 +223,7 @@ class Arrival:
         memory = await asyncio.to_thread(self._pages.finish, head.lacking) if self._pages is not None and head.lacking is not None else 0
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
         state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking)
+        state.clocks, state.ahead, state.boot = list(clocks.now(self._ahead())), list(self._ahead()), pidfd.boot_id()
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())
         return size

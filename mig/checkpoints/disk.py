@@ -91,6 +91,11 @@ class State(Mapped):
     uses: dict[int, str] = field(default_factory=dict)
     lacking: list[Any] | None = None
     """Older versions do not note it, though the images lack memory."""
+    clocks: list[int] = field(default_factory=list)
+    """The guest's monotonic and boot clocks at ``taken``, in nanoseconds; empty: version 0.1 does not record them."""
+    ahead: list[int] = field(default_factory=lambda: [0, 0])
+    """By how much they were ahead of home's, in home's boot ``boot``."""
+    boot: str = ""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:

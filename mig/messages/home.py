@@ -101,6 +101,26 @@ class Stats(Message, op="stats", by="the keeper"):
     waiting_for: str = ""
     """The node that should send them and is silent."""
     waiting_s: float = 0.0
+    stands: str = ""
+    """Why it stands still."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Pong(Message, op="pong", by="the agent"):
+    """Home is there."""
+
+    cut_off: list[int] | None = None
+    """Input pipes whose writer was lost when home restarted, by their ids."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ping(Message, op="ping", by="the keeper", answered=(Pong,)):
+    """Each second, and before the guest moves on: the clocks on the host, in nanoseconds."""
+
+    sent: int
+    """The keeper's own CLOCK_BOOTTIME, by which home states the end of the lease."""
+    guest: tuple[int, int]
+    """The guest's CLOCK_MONOTONIC and CLOCK_BOOTTIME."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -404,10 +424,12 @@ class Leaves(Message, op="leaves", by="the keeper", answered=(Leave,)):
 
 @dataclass(frozen=True, kw_only=True)
 class Clocks(Message, op="clocks", by="the agent"):
-    """Home's clocks, in nanoseconds."""
+    """What the guest's clocks are to show now, in nanoseconds."""
 
     monotonic: int
     boottime: int
+    ahead: tuple[int, int] = (0, 0)
+    """By how much these are ahead of home's own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -493,12 +515,17 @@ class MayRun(Message, op="may run", by="the agent"):
     """Only with checkpoints: the guest may run for so long; afterwards home may have started it again elsewhere."""
 
     until: int
-    """By home's monotonic clock, in nanoseconds."""
+    """By the monotonic clock of :class:`Clocks`, in nanoseconds; used only where ``expires`` is missing."""
+    expires: int | None = None
+    """By the keeper's own clock: ``sent`` of its last :class:`Ping`, plus a duration."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AskMayRun(Message, op="ask may run", by="the keeper", answered=(MayRun,)):
     """Only where ``prepare`` said ``leased``: ``go`` has come, may the copy begin?"""
+
+    sent: int | None = None
+    """As in :class:`Ping`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -611,6 +638,7 @@ class Offer(Message, op="offer", by="the agent", answered=(Answer,)):
 # -- by what is done with them --------------------------------------------------------------------------------------------------------
 
 NEWS = (
+    Ping,
     AskMayRun,
     Accepted,
     Running,
@@ -634,4 +662,6 @@ QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
     AskEnds, AskRefused, AskBusy, Answer,
 )  # fmt: skip
-FROM_AGENT = (Elsewhere, Signal, Kill, MayRun, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse)
+FROM_AGENT = (
+    Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
+)  # fmt: skip

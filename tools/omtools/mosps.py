@@ -33,6 +33,13 @@ COLUMNS: tuple[output.Column, ...] = (
     ("CANNOT MOVE", "<", lambda r: "; ".join(r["cantmove"])),
 )
 STANDS = "stands still"
+_WAITS = {
+    "stored": "it lies on the disk of {home}, until a node on which it may run has the memory and the CPU features for it",
+    "frozen": "{where} has left the pool and no other node could take it; it goes on when one can, or {where} is back",
+    "unreachable": "{where} is silent; it waits there as soon as it needs its home, and is lost if that lasts for orphan_grace",
+    "in-doubt": "the destination of its move does not say whether it runs there; it waits for that answer",
+}
+"""Why a guest in one of these states makes no progress."""
 SOMETIMES = (("ARRIVING", "arriving"), ("PORTS", "ports"), ("CANNOT MOVE", "cantmove"))
 """Columns that are only there when some row has something for them, and its key."""
 
@@ -67,6 +74,8 @@ def _show(everything: bool, json: bool) -> int:
     for r in rows:
         if r["stands"]:
             output.paragraph(f"{r['pid']} stands still: {r['stands']}")
+        elif r["state"] in _WAITS:
+            output.paragraph(f"{r['pid']} is {r['state']}: {_WAITS[r['state']].format(**r)}")
     return 0
 
 

@@ -1,0 +1,30 @@
+"""CLOCK_MONOTONIC and CLOCK_BOOTTIME, the two clocks that a time namespace offsets.  All values are nanoseconds."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from mig.kernel import libc
+
+Pair = tuple[int, int]
+"""A value for CLOCK_MONOTONIC and one for CLOCK_BOOTTIME."""
+
+_NAMES = ("monotonic", "boottime")
+_OFFSETS = Path("/proc/self/timens_offsets")
+
+
+def now(ahead: Pair = (0, 0)) -> Pair:
+    """The clocks of this process, plus ``ahead``."""
+    return time.monotonic_ns() + ahead[0], time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ahead[1]
+
+
+def offset_children(ahead: Pair) -> None:
+    """Put future children into a new time namespace whose clocks are ``ahead`` of ours; nothing on a kernel without time namespaces."""
+    if not _OFFSETS.exists():
+        return
+    libc.unshare(libc.CLONE_NEWTIME)
+    # Offsets count from the initial namespace, and a new one starts with those of its creator.
+    ours = {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, _OFFSETS.read_text().splitlines())}
+    totals = {name: ours[name] + ns for name, ns in zip(_NAMES, ahead, strict=True)}
+    _OFFSETS.write_text("".join(f"{name} {ns // 10**9} {ns % 10**9}\n" for name, ns in totals.items()))
