@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
-from omdiscd.requests import peers
+from omdiscd.requests import limits, peers
 from omdiscd.requests.peers import PeerServer
 
+from mig import paths, wire
 from mig.config import Config
-from mig.trust import links
+from mig.trust import links, store
 from tests.kernel.channels_lab import in_loop, until
 from tests.kernel.daemon_lab import free_port
+from tests.waiting import PATIENCE
 
 
 @in_loop
@@ -56,3 +60,38 @@ async def test_a_burst_of_silent_connections_does_not_pass_the_bound(
         for s in crowd:
             s.close()
         await until(lambda: not greeting)
+
+
+@in_loop
+async def test_a_node_is_told_when_it_exceeds_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paths, "TRUST", tmp_path / "trust")
+    monkeypatch.setattr(links, "_store", None)
+    monkeypatch.setattr(limits, "NODE_CONNECTIONS", 2)
+    monkeypatch.setattr(limits, "NODE_REQUEST_BYTES", 1000)
+    links.known().write([(1, "n1", store.make_identity())])
+    nobody: Any = None
+    server = PeerServer(Config(), lambda: [], nobody, nobody, nobody, nobody)
+    port = free_port()
+    server.start("127.0.0.1", port)
+    run = asyncio.create_task(server.run())
+
+    async def refusal(s: socket.socket, announced: int = 0) -> str:
+        if announced:
+            s.sendall(announced.to_bytes(4, "little"))
+        return str((await wire.arecv(s))["error"]["message"])
+
+    try:
+        with contextlib.ExitStack() as held:
+            served = []
+            for _ in range(2):
+                served.append(held.enter_context(await links.connect(1, "127.0.0.1", port, timeout=PATIENCE)))
+                await wire.asend(served[-1], op="nonsense")
+                assert (await wire.arecv(served[-1]))["asked"] == "nonsense"
+            with await links.connect(1, "127.0.0.1", port, timeout=PATIENCE) as third:
+                assert "node 1 has reached omdiscd's limit of 2 connections" in await refusal(third)
+            assert "limit of 1000 bytes of incomplete requests" in await refusal(served[0], 1001)
+            assert f"larger than omdiscd's limit of {wire.MAX_FRAME}" in await refusal(served[1], wire.MAX_FRAME + 1)
+    finally:
+        run.cancel()
+        server.close()
+        links.stop()

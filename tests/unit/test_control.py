@@ -16,7 +16,8 @@ import zmq
 import zmq.asyncio
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests
-from omdiscd.requests.control import MAX_REQUEST, Call, Control
+from omdiscd.requests.control import Call, Control
+from omdiscd.requests.limits import MAX_REQUEST
 
 from mig import paths, wire
 from mig.errors import CannotMove, NotPermitted

@@ -113,7 +113,7 @@ SERVER = control.Control(paths.CONTROL, {"status": _nothing, "migrate": _nothing
 
 def request(data: bytes) -> None:
     """A local client's message."""
-    call = control.Call(SERVER, b"", {}, control.Caller(0, 0, 0))
+    call = control.Call(None, {}, control.Caller(0, 0, 0))
     try:
         SERVER._handler(call, data)
     except BadInput:

@@ -119,7 +119,7 @@ def test_a_key_file_is_keys_or_an_error(data: bytes) -> None:
 
 def handled(server: Control, body: bytes) -> str:
     """What becomes of a request: its op, or "" when it is refused, as it must be, by BadInput."""
-    call = Call(server, b"", {}, Caller(0, 0, 0))
+    call = Call(None, {}, Caller(0, 0, 0))
     try:
         server._handler(call, body)
     except BadInput:
@@ -138,7 +138,7 @@ def test_a_control_message_is_a_request_or_bad_input(body: bytes) -> None:
 
 @given(st.sampled_from(REQUESTS), st.dictionaries(st.sampled_from(WORDS), VALUES))
 def test_what_a_tool_asks_for_is_typed_or_bad_input(kind: type[Message], said: dict[str, Any]) -> None:
-    call = Call(Control(paths.CONTROL, {}), b"", {"op": kind.op} | said, Caller(0, 0, 0))
+    call = Call(None, {"op": kind.op} | said, Caller(0, 0, 0))
     try:
         asked = call.read(kind)
     except BadInput:

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from omdiscd.gossip import node_id
 from omdiscd.requests import invitations
-from omdiscd.requests.control import Call, Caller, Control
+from omdiscd.requests.control import Call, Caller
 from omdiscd.requests.invitations import Invitations
 
 from mig import wire
@@ -42,7 +42,7 @@ def served(cluster: list[bytes] = KEYS) -> Invitations:
 
 
 def call(i: Invitations, op: str, uid: int = 0, **request: Any) -> dict[str, Any]:
-    return asyncio.run(cast(Any, i.table()[op](Call(cast(Control, None), b"", {"op": op, **request}, Caller(uid, uid, 1)))))
+    return asyncio.run(cast(Any, i.table()[op](Call(None, {"op": op, **request}, Caller(uid, uid, 1)))))
 
 
 def said(i: Invitations, *questions: Question | bytes) -> tuple[list[dict[str, Any]], str]:

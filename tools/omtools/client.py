@@ -1,8 +1,8 @@
 """A small synchronous client of omdiscd's control socket.
 
-The socket is a ZeroMQ ROUTER at an ipc path; we speak ZMTP 3.0 to it ourselves, as its DEALER (https://rfc.zeromq.org/spec/23/, mechanism
-NULL: a greeting, READY, then length-prefixed frames).  That is a page of code, and importing pyzmq costs 25 ms, more than all
-else that ``mosrun true`` does.  The kernel tells omdiscd who we are (SO_PEERCRED), so nothing about that is in the messages.
+The socket speaks as a ZeroMQ ROUTER; we speak ZMTP 3.0 to it ourselves, as its DEALER (https://rfc.zeromq.org/spec/23/, mechanism NULL: a
+greeting, READY, then length-prefixed frames).  That is a page of code, and importing pyzmq costs 25 ms, more than all else that
+``mosrun true`` does.  The kernel tells omdiscd who we are (SO_PEERCRED), so nothing about that is in the messages.
 
 :mod:`mig.messages.control` has the requests and answers.  Requests are written as words here, and answers are read as its typed maps: the
 import of its classes would take longer than all the rest.
@@ -98,7 +98,7 @@ class Client:
             except TimeoutError:
                 yield None
                 continue
-            if reply.get("id") != self._ids:
+            if reply.get("id") not in (self._ids, None):  # None: the whole connection is refused
                 continue  # the rest of an earlier stream
             if not reply.get("more") and not reply.get("ok", False):
                 raise MigError.from_wire(reply.get("error"))
@@ -110,7 +110,7 @@ class Client:
 
     def _greet(self, until: float) -> None:
         ready = b"\x05READY" + b"\x0bSocket-Type" + struct.pack(">I", 6) + b"DEALER" + b"\x08Identity" + struct.pack(">I", 0)
-        self._sock.sendall(GREETING)
+        self._write(GREETING)
         self._send(COMMAND, ready)
         theirs = self._peek(64, until)
         del self._buffer[:64]
@@ -122,10 +122,13 @@ class Client:
 
     def _send(self, flags: int, body: bytes) -> None:
         head = struct.pack(">BB", flags, len(body)) if len(body) < 256 else struct.pack(">BQ", flags | LONG, len(body))
+        self._write(head + body)
+
+    def _write(self, data: bytes) -> None:
         try:
-            self._sock.sendall(head + body)
-        except (BrokenPipeError, ConnectionResetError) as e:
-            raise Lost("omdiscd closed the connection") from e
+            self._sock.sendall(data)
+        except (BrokenPipeError, ConnectionResetError):
+            pass  # the next read finds omdiscd's refusal, or raises Lost
 
     def _peek(self, n: int, until: float | None) -> bytes:
         """The next ``n`` bytes, which stay in the buffer: a ``TimeoutError`` loses nothing."""

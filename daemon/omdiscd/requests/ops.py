@@ -100,6 +100,8 @@ class Operations:
     async def events(self, call: Call) -> c.Events:
         """What has happened; who follows hears of it as it does."""
         asked = call.read(c.AskEvents)
+        if asked.follow:
+            call.end_with_client()
         if asked.pool:
             return await PoolEvents(self.targets, self.events_, asked.since).serve(call, follow=asked.follow)
         if not asked.follow:

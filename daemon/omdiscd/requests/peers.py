@@ -15,7 +15,7 @@ from typing import Any
 from mig import patience, wire
 from mig.config import Config
 from mig.cpu import alike
-from mig.errors import MigError
+from mig.errors import BadInput, MigError
 from mig.messages import nodes
 from mig.messages.message import Message, read
 from mig.messages.moving import Failed, KeepersRequest, Prepare, Refused
@@ -32,8 +32,9 @@ from omdiscd.load.sampler import Sampler
 from omdiscd.moves.admission import admit, refusals, withheld
 from omdiscd.moves.guards import Guards
 from omdiscd.moves.places import Places, reservation
-from omdiscd.requests import pool_events
+from omdiscd.requests import limits, pool_events
 from omdiscd.requests.invitations import Invitations
+from omdiscd.requests.limits import OverLimit, Quota
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +60,8 @@ class PeerServer:
         self.config, self.sampler, self.guests, self.spawner, self.events = config, sampler, guests, spawner, events
         self.nodes, self.strangers = nodes, Strangers()
         self._greeting = 0
+        self._connections = Quota("node", "connections", limits.NODE_CONNECTIONS)
+        self._request_bytes = Quota("node", "bytes of incomplete requests", limits.NODE_REQUEST_BYTES)
         self.places = Places(config.sample_s, config.transfers, config.starts)
         self.order: Order | None = None
         """Who serves the orders of nodes on which guests of ours run."""
@@ -136,7 +139,33 @@ class PeerServer:
             return
         finally:
             self._greeting -= 1
-        await self._serve(s, peer)
+        try:
+            self._connections.take(peer.id)
+        except OverLimit as e:
+            with s:
+                await self._refuse(s, peer, e)
+            return
+        try:
+            await self._serve(s, peer)
+        finally:
+            self._connections.release(peer.id)
+
+    async def _refuse(self, conn: socket.socket, peer: Peer, error: MigError) -> None:
+        self.strangers.say(log, peer.name, error.message)
+        with contextlib.suppress(OSError):
+            await asyncio.wait_for(wire.asend(conn, **Failed(error=error.to_wire()).to_map()), _IDLE)
+
+    async def _request(self, conn: socket.socket, peer: Peer) -> wire.Map:
+        """The next one.  Raises ``EOFError`` at the end of the stream, and after refusing a request that exceeds a limit."""
+        size = int.from_bytes(await wire.arecv_exact(conn, 4), "little")
+        try:
+            if size > wire.MAX_FRAME:
+                raise BadInput(f"a request of {size} bytes is larger than omdiscd's limit of {wire.MAX_FRAME}; it was not carried out")
+            with self._request_bytes.held(peer.id, size):
+                return wire.unpack(await wire.arecv_exact(conn, size))
+        except MigError as e:
+            await self._refuse(conn, peer, e)
+            raise EOFError from e
 
     async def _let_in(self, conn: socket.socket, m: wire.Map | None, source: str) -> None:
         """Somebody wants to join, or ought to have our key and has not."""
@@ -152,7 +181,7 @@ class PeerServer:
         source = peer.name
         try:
             while True:
-                m = await asyncio.wait_for(wire.arecv(conn), _IDLE)
+                m = await asyncio.wait_for(self._request(conn, peer), _IDLE)
                 if m.get("op") == Prepare.op:
                     await self._take_in(conn, Prepare.from_map(m), peer)
                     return
