@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 
+from mig.homefs.undo import emptied
 from mig.homefs.undo.history import NOTHING, History, path_of
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.tree import Tree
@@ -12,8 +13,11 @@ from mig.homefs.undo.tree import Tree
 CHANGED = "somebody else has changed it"
 
 
-def conflicts(history: History, tree: Tree) -> list[str]:
-    """A line for each path, in plain words.  Notes as ``history.busy`` the directories in which others have changed names."""
+def conflicts(history: History, tree: Tree, *, booted: bool = False) -> list[str]:
+    """A line for each path, in plain words.  Notes as ``history.busy`` the directories in which others have changed names.
+
+    ``booted``: since the guest ran, so that /tmp may have been emptied.
+    """
     found = dict(history.conflicts)
     for (place, name), key in history.names.items():
         if not place.is_in(history.root):
@@ -36,7 +40,8 @@ def conflicts(history: History, tree: Tree) -> list[str]:
     for place in history.directories:
         if place.is_in(history.root):
             found |= _of_directory(history, tree, place)
-    return [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items())]
+    lines = [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (booted and emptied.is_lost(path))]
+    return lines + (emptied.moved_in(history) if booted else [])
 
 
 def _of_directory(history: History, tree: Tree, place: Place) -> dict[bytes, str]:

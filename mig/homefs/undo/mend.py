@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from mig.homefs.undo import files, ordered, progress
+from mig.homefs.undo import emptied, files, ordered, progress
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.generation import GIVEN_UP, directory_of, is_there, numbers_in, read_seen, remove_generation
@@ -34,10 +34,11 @@ class _Torn:
     """When all of ``slots`` was on the disk."""
 
 
-def mend(directory: str, to: int, failed: int) -> list[str]:
+def mend(directory: str, to: int, failed: int, *, booted: bool = False) -> list[str]:
     """Mend the log from mark ``to`` on, after a power failure; returns why that is not possible.  Raises ``OSError``.
 
-    ``failed``: when that was at the latest, ns since 1970.  What was changed later is not the guest's.
+    ``failed``: when that was at the latest, ns since 1970.  What was changed later is not the guest's.  ``booted``: as in
+    :func:`mig.homefs.undo.restore.undo`.
     """
     directory = os.path.realpath(directory)
     if (begun := progress.begun(directory)) is not None:
@@ -47,7 +48,7 @@ def mend(directory: str, to: int, failed: int) -> list[str]:
     try:
         torn = _read(directory, to)
         if torn:
-            _Mending(directory, torn, failed).run()
+            _Mending(directory, torn, failed, booted).run()
     except r.Damaged as e:
         return [f"the log of what the job has changed since is damaged: {e}"]
     progress.begin_again(directory)
@@ -89,7 +90,8 @@ def _generation(directory: str, number: int) -> _Torn:
 
 
 class _Mending:
-    def __init__(self, directory: str, torn: list[_Torn], failed: int) -> None:
+    def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool) -> None:
+        self._booted = booted
         self._torn, self._again = torn, progress.came_back(directory)
         self._earlier, self._devices = progress.undone(directory), Devices()
         self._directory = os.fsencode(directory)
@@ -165,6 +167,8 @@ class _Mending:
 
     def _is_right(self, history: History, name: Name) -> bool:
         key = history.names[name]
+        if self._booted and emptied.is_volatile(path_of(*name)) and _key(*name) == NOTHING:
+            return True
         return not name[0].is_in(history.root) or _key(*name) in (key, self._again.get(key, key))
 
     def _cut(self, history: History, done: int) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from mig.homefs.undo import files, progress, safe
+from mig.homefs.undo import emptied, files, progress, safe
 from mig.homefs.undo import records as r
 from mig.homefs.undo.conflicts import conflicts
 from mig.homefs.undo.devices import Devices
@@ -37,15 +37,16 @@ class Result:
     bytes: int = 0
 
 
-def undo(directory: str, to: int, *, lasting: bool = False, trust: bool = False) -> Result:
+def undo(directory: str, to: int, *, lasting: bool = False, trust: bool = False, booted: bool = False) -> Result:
     """Undo all since mark ``to``, whose log is empty afterwards.  Needs root.  Raises ``OSError``; when it is called again it goes on.
 
     ``lasting``: the log is there until all that was put back is on the disk.  ``trust``: what is left of a damaged log is undone.
+    ``booted``: since the guest ran; what the boot has removed from /tmp is left out (:mod:`mig.homefs.undo.emptied`).
     """
     directory = os.path.realpath(directory)
     begun = progress.begun(directory)
     if begun is not None and begun != to:
-        undo(directory, begun, lasting=lasting)
+        undo(directory, begun, lasting=lasting, booted=booted)
         begun = None
     numbers = [n for n in numbers_in(directory) if n >= to]
     if begun is None and to not in numbers:
@@ -56,7 +57,7 @@ def undo(directory: str, to: int, *, lasting: bool = False, trust: bool = False)
     try:
         if begun is None:
             history, why = _read(directory, numbers, tree.key)
-            if found := why or conflicts(history, tree) or _split(directory, numbers, history):
+            if found := why or conflicts(history, tree, booted=booted) or _split(directory, numbers, history):
                 return Result(found)
             if history.settled is not None:
                 _settle(directory_of(directory, numbers[-1]), history.settled)
@@ -66,7 +67,7 @@ def undo(directory: str, to: int, *, lasting: bool = False, trust: bool = False)
                 if begun is not None:
                     history, _ = _read(directory, numbers, None)
                 work = Undoing(directory, history, tree, steps)
-                work.run()
+                work.run(booted=booted)
                 result = work.result
                 if lasting:
                     _write_out(history, os.stat(directory).st_dev)
@@ -160,7 +161,7 @@ class Undoing:
         self._names: dict[Key, set[Name]] | None = None
         self._old: dict[tuple[int, int], list[r.Old]] = {}
 
-    def run(self) -> None:
+    def run(self, *, booted: bool) -> None:
         """All steps that are not undone yet."""
         before = self._progress.steps
         for n, step in enumerate(reversed(self._history.steps), 1):
@@ -168,8 +169,21 @@ class Undoing:
             if isinstance(step.record, r.Old):
                 self._old.setdefault((step.generation, step.record.slot), []).append(step.record)
             elif n > before and not isinstance(step.record, r.New):
+                for place in (step.place, step.into) if booted else ():
+                    self._recreate(place)
                 self._undo(step)
                 self._progress.done(n)
+
+    def _recreate(self, place: Place | None) -> None:
+        """Make a directory that a boot has removed, so that steps in it can be undone as usual."""
+        if place is None or place.parent is None or not place.is_in(self._history.root):
+            return
+        if emptied.is_volatile(place.path()) and not os.path.lexists(place.path()):
+            self._recreate(place.parent)
+            self._tree.make_directory(place.parent, place.name)
+            if place.key is not None:
+                self._progress.came_back(place.key, now := self._tree.key(place.parent, place.name))
+                place.key = now
 
     def _undo(self, step: Step) -> None:
         match step.record:
