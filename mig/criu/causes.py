@@ -21,6 +21,8 @@ class Cause(NamedTuple):
 _AGAIN = "try again; if it fails in the same way, take another node"
 _AT_HOME = "let the program close it, or run it at home"
 _KNOWN: tuple[tuple[str, Cause], ...] = (
+    (r"lsm types|lsm profile|can't render profile", Cause(
+        "its AppArmor or SELinux profile cannot be set there", "load the same profile on that node, or take another node")),
     (r"Can't get rlimit|prlimit.*not permitted", Cause(
         "root lacks CAP_SYS_RESOURCE on this node", "{helpers} there, for the shim that does without it")),
     (r"Connected TCP socket|tcp-established|sk queue|inet:", Cause(

@@ -11,6 +11,7 @@ import struct
 
 from mig import kernel_files, paths
 from mig.inspect import sandbox, sockets
+from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
 from mig.inspect.scene import Mapping, Member, OpenFile
 from mig.kernel import libc, openers, procfs, uring
@@ -63,18 +64,22 @@ def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDi
 
 
 def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
-    exe, ghost, bits = _program(pid)
+    exe, ghost, bits, set_id = _program(pid)
+    cwd, cwd_set_id = _directory(pid)
     return Member(
         **{
             **vars(base),
             "namespaces": () if guest else _foreign_namespaces(pid),
             "bits": bits,
             "role": _role(pid, exe),
-            "shut_in": not guest and sandbox.shut_in(pid, status),
+            "shut_in": "" if guest else sandbox.shut_in(pid, status),
             "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
             "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
             "exe": exe,
             "exe_ghost": ghost,
+            "exe_set_id": set_id,
+            "cwd": cwd,
+            "cwd_set_id": cwd_set_id,
             "files": tuple(f for d in procfs.descriptors(pid).values() if (f := open_file(pid, d, diag, guest=guest)) is not None),
             "mappings": tuple(_mappings(pid)),
         }
@@ -167,21 +172,37 @@ def _terminal(pid: int, fd: int) -> int:
         os.close(copy)
 
 
-def _program(pid: int) -> tuple[str, int, int]:
-    """(path, bytes on disk if deleted, 32 or 64 bit) of the executable."""
+def _directory(pid: int) -> tuple[str, bool]:
+    """Its working directory, and whether that is deleted and set-group-ID."""
+    link = f"/proc/{pid}/cwd"
+    try:
+        cwd = os.readlink(link)
+    except FileNotFoundError:
+        return "/", False  # it is ending
+    try:
+        return cwd, cwd.endswith(" (deleted)") and bool(os.stat(link).st_mode & SET_ID)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.ESRCH, errno.ESTALE, *_FILES_GONE):
+            raise
+        return cwd, False  # its file system has forgotten it
+
+
+def _program(pid: int) -> tuple[str, int, int, bool]:
+    """(path, bytes on disk if deleted, 32 or 64 bit, set-user-ID or set-group-ID) of the executable."""
     link = f"/proc/{pid}/exe"
     try:
         exe = os.readlink(link)
         with open(link, "rb") as f:
             bits = 32 if f.read(5)[4:] == b"\x01" else 64  # EI_CLASS of the ELF header
-            ghost = os.fstat(f.fileno()).st_blocks * 512 if exe.endswith(" (deleted)") else 0
+            s = os.fstat(f.fileno())
+            ghost = s.st_blocks * 512 if exe.endswith(" (deleted)") else 0
     except FileNotFoundError:
-        return "", 0, 64  # it is ending
+        return "", 0, 64, False  # it is ending
     except OSError as e:
         if e.errno not in _FILES_GONE:
             raise
-        return "", 0, 64  # a guest from elsewhere, that ends as its home's files are gone
-    return exe.removesuffix(" (deleted)"), ghost, bits
+        return "", 0, 64, False  # a guest from elsewhere, that ends as its home's files are gone
+    return exe.removesuffix(" (deleted)"), ghost, bits, bool(s.st_mode & SET_ID)
 
 
 def _role(pid: int, exe: str) -> str:
@@ -230,14 +251,14 @@ def _mappings(pid: int) -> list[Mapping]:
             continue
         if v.path == uring.RING and not uring.is_left_over(pid, v.ino):
             continue  # its descriptor tells
-        disk = 0
-        if gone and not shared:
+        disk, set_id = 0, False
+        if gone:
             with contextlib.suppress(OSError):  # unmapped meanwhile, or a kernel without map_files for us: then it is not too large
                 s = os.stat(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
-                disk = s.st_blocks * 512 if stat.S_ISREG(s.st_mode) else 0
+                disk, set_id = s.st_blocks * 512 if stat.S_ISREG(s.st_mode) and not shared else 0, bool(s.st_mode & SET_ID)
         major, _, minor = v.dev.partition(":")
         key = v.path, v.ino
         writable = "w" in v.perms or (key in out and out[key].writable)
         sealed = shared and v.path.startswith("/memfd:") and _is_sealed(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
-        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed)
+        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed, set_id)
     return list(out.values())

@@ -59,7 +59,9 @@ def obstacles(scene: Scene) -> Iterator[Obstacle]:
             continue  # its descriptors are the guest's business
         yield from terminals.controlling(scene, m)
         yield from ipc.objects(scene, m)
+        yield from files.of_process(scene, m)
         for f in m.files:
+            yield from files.deleted(m, f)
             yield from _descriptor(scene, m, f)
         for v in m.mappings:
             yield from memory.mapped(scene, m, v)

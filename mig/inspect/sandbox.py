@@ -6,7 +6,7 @@ The kernel lets who is shut in look at nobody outside.  So the program is made t
 user and without any privilege: one kcmp(2), for which a thread of it stands still for a millisecond.  Asked are only those that can get no
 new privileges any more, which goes with a sandbox and is rare.
 
-``python -m mig.inspect.sandbox PID`` asks, and ends with 3 or 4 for a sandbox: a process of its own, because whoever has a thread's
+``python -m mig.inspect.sandbox PID`` asks, and ends with 3 to 5 for a sandbox: a process of its own, because whoever has a thread's
 registers in his hands must not die.
 
 A filter stays with the process when it becomes a deputy, which would be killed at its first call: so the filters are read, and asked.
@@ -28,8 +28,8 @@ from mig.kernel import cgroup, libc, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
 
-LANDLOCK, FILTER = 3, 4
-BY = {LANDLOCK: "Landlock", FILTER: "seccomp"}
+LANDLOCK, FILTER, PROFILE = 3, 4, 5
+BY = {LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArmor or SELinux profile hides whether it has"}
 _DEPUTY = ((0,), (3,), (7,), (13,), (14,), (38,), (39,), (44,), (61,), (62,), (127,), (128,), (157, 15), (157, 36), (160,), (231,), (289,))
 """The calls of mig/deputy/deputy.c: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill, rt_sigpending,
 rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""
@@ -56,12 +56,16 @@ def shut_in(pid: int, status: procfs.Status) -> str:
     return ""  # it must not be ended in the middle, and goes on with the program; if that is shut in CRIU will say
 
 
-def _confined(pid: int) -> bool:
-    """Whether another security module has a say in what it may see."""
+def is_enforced(label: str) -> bool:
+    """Whether AppArmor or SELinux may deny something to a process with this label."""
+    return label not in ("", "unconfined") and not label.endswith((" (unconfined)", " (complain)")) and ":unconfined_t:" not in label
+
+
+def _label(pid: int) -> str:
     try:
-        return Path(f"/proc/{pid}/attr/current").read_bytes().strip(b"\0\n") not in (b"", b"unconfined")
+        return Path(f"/proc/{pid}/attr/current").read_text(errors="replace").strip("\0\n")
     except OSError:
-        return False  # there is none
+        return ""  # there is no such module
 
 
 def _frozen(pid: int) -> bool:
@@ -102,14 +106,11 @@ def _ask(pid: int) -> int:
             filtered = bool(status.seccomp) and not all(seccomp.allows(seccomp.filters(pid), *call) for call in _DEPUTY)
         except OSError:
             pass  # somebody has put a filter on us
-        if _confined(pid):
-            t.detach()
-            return FILTER if filtered else 0
         t.begin()
         try:
             t.syscall("kcmp", pid, child, libc.KCMP_VM)
         except InjectedError as e:
-            return LANDLOCK if e.errno == errno.EPERM else 1
+            return 1 if e.errno != errno.EPERM else PROFILE if is_enforced(_label(pid)) else LANDLOCK
         finally:
             t.undo()
             t.detach()

@@ -29,6 +29,8 @@ class Socket:
     peer: int = 0
     protocol: int = 0  # as in socket(2)
     device: str = ""  # IP: the network card that it is bound to
+    extra: str = ""  # TCP, UDP: kernel state that no move carries
+    stalled: bool = False  # TCP: it listens, and its program does not accept a connection that waits
     alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
 
 
@@ -75,6 +77,7 @@ class Mapping:
     ino: int
     disk: int = 0  # deleted files: bytes on disk, else 0
     sealed: bool = False  # memory with a descriptor: nobody may write into it any more
+    set_id: bool = False  # deleted files: set-user-ID or set-group-ID
 
 
 @dataclass(frozen=True)
@@ -100,6 +103,9 @@ class Member:
     borrows_memory_of: str = ""  # "comm (pid)" of the process whose address space it shares (vfork)
     exe: str = ""
     exe_ghost: int = 0  # bytes on disk of a deleted executable
+    exe_set_id: bool = False  # its executable is set-user-ID or set-group-ID
+    cwd: str = "/"  # as readlink /proc/PID/cwd
+    cwd_set_id: bool = False  # it is deleted and set-group-ID
     files: tuple[OpenFile, ...] = ()
     mappings: tuple[Mapping, ...] = ()
 

@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import Iterator
 
+from mig.inspect import inet
 from mig.inspect.scene import Socket
 from mig.kernel import libc, netlink
 
@@ -136,7 +137,10 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
         except OSError:
             listening = False  # a family that cannot listen
         where = f"listening on {mine}" if listening else f"{mine} to {theirs}" if theirs else mine
-        card = ""
-        if family in (socket.AF_INET, socket.AF_INET6):
-            card = s.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0").decode(errors="replace")
-        return Socket(family, kind, ino, where, listening, protocol=s.getsockopt(socket.SOL_SOCKET, SO_PROTOCOL), device=card)
+        protocol = s.getsockopt(socket.SOL_SOCKET, SO_PROTOCOL)
+        if family not in (socket.AF_INET, socket.AF_INET6):
+            return Socket(family, kind, ino, where, listening, protocol=protocol)
+        card = s.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0").decode(errors="replace")
+        extra = inet.extra_state(s, protocol) if kind != socket.SOCK_RAW else ""
+        stalled = listening and protocol == socket.IPPROTO_TCP and inet.is_stalled(s, pid)
+        return Socket(family, kind, ino, where, listening, protocol=protocol, device=card, extra=extra, stalled=stalled)

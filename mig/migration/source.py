@@ -43,7 +43,7 @@ from mig.migration.peer import NEARBY, SERVICES, Destination
 from mig.migration.same_files import SameFiles
 from mig.migration.shared_ahead import SharedAhead
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.network import carried, plain
+from mig.network import carried, plain, settling
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
@@ -370,7 +370,7 @@ class SourceBase:
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
             self.inet = inet.among(self.targets, self.inet)
-            what = inet.not_now(self.inet.values())
+            what = settling.not_now(self.inet.values())
         if not what and alike.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
             return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
         return f"it has had {what}" if what else ""

@@ -86,10 +86,6 @@ class Inet:
         """The other end, for a message."""
         return f"{self.remote[0]} port {self.remote[1]}"
 
-    def unaccepted(self) -> int:
-        """Connections that a listening socket has and its program has not taken."""
-        return int.from_bytes(self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_AT + 4)[_BACKLOG_AT:], "little")
-
     def silence(self) -> None:
         """End the connection here without a word to the other end: it lives on elsewhere."""
         with contextlib.suppress(OSError):  # it has ended by itself
@@ -192,14 +188,9 @@ def descriptors(pid: int) -> list[int]:
     return found
 
 
-def not_now(its: Iterable[Inet]) -> str:
-    """What of these CRIU cannot take, as the end of "it has …"; "" for nothing.  Their program stands still."""
-    for s in its:
-        if s.state == LISTEN and s.unaccepted():
-            return f"a connection to port {s.local[1]} that it has not accepted yet"
-        if s.state == SYN_SENT:
-            return "been connecting to a machine that does not answer"
-    return ""
+def unaccepted(listener: socket.socket) -> int:
+    """Connections that a listening socket has and its program has not taken."""
+    return int.from_bytes(listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_AT + 4)[_BACKLOG_AT:], "little")
 
 
 def closing(pid: int) -> list[Connection]:

@@ -16,6 +16,7 @@ from mig.inspect.against.obstacle import Obstacle
 from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.terminals import pts_index
 from mig.inspect.reasons import KINDS, cannot_move, obstacles, sentence
+from mig.inspect.sandbox import BY, PROFILE, is_enforced
 from mig.inspect.scene import Holder, Mapping, Member, OpenFile, Scene, Socket
 
 PTS = os.makedev(136, 3)
@@ -63,6 +64,12 @@ PROCESS = [
     ("outside-session", member(sid=0)),
     ("console", member(tty_nr=os.makedev(4, 1))),
     ("console", member(tty_nr=os.makedev(4, 64))),
+    ("sandbox", member(shut_in=BY[PROFILE])),
+    ("set-id", member(exe="/usr/bin/ssh-agent", exe_set_id=True)),
+    ("set-id", member(cwd="/project/x (deleted)", cwd_set_id=True)),
+    ("working-directory", member(cwd="/proc/70")),
+    ("working-directory", member(cwd="/proc/sys/vm")),
+    ("working-directory", member(cwd="/dev/disk")),
     ("ghost", member(exe="/tmp/a", exe_ghost=65 * MIB)),
 ]
 FILES = [
@@ -73,6 +80,12 @@ FILES = [
     ("inet-socket", OpenFile(3, "socket:[9]", socket=Socket(socket.AF_INET, socket.SOCK_STREAM, 9, protocol=socket.IPPROTO_SCTP)), {}),
     ("inet-socket", OpenFile(3, "socket:[9]", socket=Socket(socket.AF_INET6, socket.SOCK_RAW, 9, protocol=58)), {}),
     ("inet-socket", OpenFile(3, "socket:[9]", socket=replace(TCP, device="eth1")), {}),
+    ("socket-state", OpenFile(3, "socket:[9]", socket=replace(TCP, extra="kernel TLS")), {}),
+    ("unaccepted", OpenFile(3, "socket:[9]", socket=replace(TCP, listening=True, stalled=True)), {}),
+    ("deleted-special", OpenFile(3, "/tmp/x (deleted)", mode=CHR, rdev=os.makedev(1, 3)), {}),
+    ("deleted-special", OpenFile(3, "/tmp/x (deleted)", os.O_PATH, mode=stat.S_IFSOCK), {}),
+    ("set-id", OpenFile(3, "/memfd:x (deleted)", mode=REG | stat.S_ISUID), {}),
+    ("kernel-file", OpenFile(3, "/dev/disk", mode=stat.S_IFDIR), {}),
     ("inet-shared", OpenFile(3, "socket:[9]", socket=TCP), {"held": {"socket:[9]": [SHELL]}}),
     ("hosts-network", OpenFile(3, "socket:[9]", socket=TCP), {"guest": True, "homes_network": False}),
     ("socket", OpenFile(3, "socket:[9]", socket=Socket(socket.AF_NETLINK, socket.SOCK_RAW, 9)), {}),
@@ -135,6 +148,7 @@ MAPPINGS = [
     ("io_uring", Mapping("anon_inode:[io_uring]", True, True, (0, 15), 46)),
     ("kernel-object", Mapping("anon_inode:[perf_event]", True, True, (0, 15), 46)),
     ("gpu", Mapping("/dev/nvidia0", True, True, (0, 15), 46)),
+    ("set-id", Mapping("/tmp/x (deleted)", False, False, (8, 1), 46, set_id=True)),
     ("device", Mapping("/dev/mem", True, True, (0, 15), 46)),
     ("ghost", Mapping("/usr/lib/x.so (deleted)", False, False, (8, 1), 46, 65 * MIB)),
 ]
@@ -154,6 +168,12 @@ def test_a_descriptor_that_cannot_move(kind: str, f: OpenFile, around: dict[str,
 @pytest.mark.parametrize(("kind", "v"), MAPPINGS)
 def test_a_mapping_that_cannot_move(kind: str, v: Mapping) -> None:
     assert found(scene_of(member(mappings=(v,)), **WORLD)) == [kind]
+
+
+def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
+    lenient = ["", "unconfined", "vscode (unconfined)", "nginx (complain)", "unconfined_u:unconfined_r:unconfined_t:s0"]
+    strict = ["/usr/bin/man (enforce)", "system_u:system_r:httpd_t:s0"]
+    assert [label for label in lenient + strict if is_enforced(label)] == strict
 
 
 def test_every_kind_has_a_case_here() -> None:

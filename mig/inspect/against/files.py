@@ -20,6 +20,8 @@ SAFE_DEVICES = {os.makedev(1, n) for n in (3, 5, 7, 8, 9)}
 """null, zero, full, random, urandom: the same on every machine."""
 GPU_PATHS = ("/dev/nvidia", "/dev/dri/", "/dev/kfd", "/dev/accel/", "/dev/mali")
 OF_A_PROCESS = re.compile(r"/proc/(\d+)(/| \(deleted\)$|$)")
+SET_ID = stat.S_ISUID | stat.S_ISGID
+_SPECIAL = {stat.S_IFCHR: "device node", stat.S_IFBLK: "device node", stat.S_IFLNK: "symbolic link", stat.S_IFSOCK: "socket file"}
 
 KINDS = {
     "other-mount": Kind(
@@ -36,6 +38,21 @@ KINDS = {
         "{who} uses the deleted file {what} ({fd}), which {other} has open too and would not see what is written elsewhere",
         "let its output go to a pipe or to a file with a name (GNU parallel: -u, or --results DIR)",
         "Another node cannot open a deleted file by name: the guest would get a private copy.",
+    ),
+    "deleted-special": Kind(
+        "{who} has the deleted {other} {what} open ({fd})",
+        "let it close that descriptor, or run it at home",
+        "Of deleted files only regular ones, directories and named pipes are created again on another node.",
+    ),
+    "set-id": Kind(
+        "{who} {what}, which is set-user-ID or set-group-ID",
+        "let it close or leave that file, use a copy without these mode bits, or run it at home",
+        "A restore runs as root, and neither executes such a program nor creates such a file for a user.",
+    ),
+    "working-directory": Kind(
+        "{who} has {what} as its working directory, which exists only on this machine",
+        "let it change to another directory, or run it at home",
+        "Another node has its own /proc and /dev, and no process outside of the tree.",
     ),
     "proc-file": Kind(
         "{who} has {what} open ({fd}), a file of a process outside of its tree",
@@ -76,12 +93,41 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("proc-file", m, f.target.removesuffix(" (deleted)"), fd=f.fd)
     elif f.own_memory and f.target == f"/proc/{m.pid}/{kernel_files.MEMORY}":
         return
-    elif not f.target.startswith("/") or (f.target.startswith("/proc/") and not kernel_files.go_along(f.target, f.flags, scene.pids)):
+    elif not f.target.startswith("/") or _is_this_machines(scene, f.target, f.flags):
         yield Obstacle("kernel-file", m, f.target, fd=f.fd)
     elif gone and stat.S_ISREG(f.mode) and f.disk > ghost_limit(f.target):
         yield Obstacle("ghost", m, f.target.removesuffix(" (deleted)"), str(f.disk >> 20), f.fd)
     elif gone and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target) or scene.mapped.get(f.place)):
         yield Obstacle("shared-deleted", m, f.target.removesuffix(" (deleted)"), named(others), f.fd)
+
+
+def deleted(m: Member, f: OpenFile) -> Iterator[Obstacle]:
+    """A file without a name that the destination would not create (:mod:`mig.criu.agreed`)."""
+    name = f.target.removesuffix(" (deleted)")
+    if name == f.target or name.startswith(("/proc/", "/dev/pts/")):
+        return
+    if kind := _SPECIAL.get(stat.S_IFMT(f.mode)):
+        yield Obstacle("deleted-special", m, name, kind, f.fd)
+    elif f.mode & SET_ID:
+        yield Obstacle("set-id", m, f"has the deleted file {name} open")
+
+
+def of_process(scene: Scene, m: Member) -> Iterator[Obstacle]:
+    """Its executable, its working directory, and the deleted files that it maps."""
+    cwd = m.cwd.removesuffix(" (deleted)")
+    if _is_this_machines(scene, m.cwd, 0):
+        yield Obstacle("working-directory", m, cwd)
+    if m.cwd_set_id:
+        yield Obstacle("set-id", m, f"works in the deleted directory {cwd}")
+    if m.exe_set_id:
+        yield Obstacle("set-id", m, f"executes {m.exe}")
+    yield from (Obstacle("set-id", m, f"maps the deleted file {v.path.removesuffix(' (deleted)')}") for v in m.mappings if v.set_id)
+
+
+def _is_this_machines(scene: Scene, path: str, flags: int) -> bool:
+    if path.startswith("/proc/"):
+        return not kernel_files.go_along(path, flags, scene.pids)
+    return path.startswith("/dev/") and path.split("/")[2] not in ("shm", "pts")
 
 
 def device(m: Member, f: OpenFile) -> Iterator[Obstacle]:

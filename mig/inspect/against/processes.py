@@ -119,7 +119,7 @@ def process(scene: Scene, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("vfork", m, m.borrows_memory_of)
     elif m.shares_directory_with and m is not scene.root:
         yield Obstacle("shared-directory", m, m.shares_directory_with)
-    if m.shut_in == "Landlock" or (m.shut_in and m is scene.root):
+    if m.shut_in.startswith("Landlock") or (m.shut_in and m is scene.root):
         yield Obstacle("sandbox", m, m.shut_in)
     if m.namespaces and not scene.guest:
         yield Obstacle("namespace", m, " and ".join(m.namespaces))

@@ -22,6 +22,18 @@ KINDS = {
         "Sockets of TCP and UDP go along, and what the process sends still leaves from home. Others do not, nor does one that is bound to "
         "a network card.",
     ),
+    "socket-state": Kind(
+        "{who} has {what} open as {fd}, with {other}",
+        "close it, turn that feature off in the program, or run it at home",
+        "The kernel does not hand out this state: kernel TLS and other upper layer protocols, TCP-MD5 and TCP-AO keys, multicast "
+        "memberships, eBPF filters, corked or encapsulating UDP. Without it the socket would send plaintext or lose data.",
+    ),
+    "unaccepted": Kind(
+        "{who} does not accept a connection that waits at {what}, {fd}",
+        "move it when it has accepted that connection",
+        "CRIU cannot save a connection before accept(2). A busy server moves: new connections are held back until its queue is empty. "
+        "One that has left a connection waiting for 3 s does not.",
+    ),
     "inet-shared": Kind(
         "{who} shares {what}, {fd}, with {other}",
         "move both as one tree, or end the other process",
@@ -91,6 +103,10 @@ def _inet(scene: Scene, m: Member, f: OpenFile, s: Socket) -> Iterator[Obstacle]
         yield Obstacle("inet-socket", m, what, fd=f.fd)
     elif s.device:
         yield Obstacle("inet-socket", m, f"{what} bound to {s.device}", fd=f.fd)
+    elif s.extra:
+        yield Obstacle("socket-state", m, what, s.extra, f.fd)
+    elif s.stalled:
+        yield Obstacle("unaccepted", m, what, fd=f.fd)
     elif not scene.homes_network:
         yield Obstacle("hosts-network", m, what, fd=f.fd)
     elif others := scene.held.get(f.target):

@@ -4,7 +4,7 @@ import ctypes
 import os
 import stat
 
-from .common import Stops, child, directory, moves, same, syscall
+from .common import Stops, child, directory, moves, refused, same, syscall
 
 
 def _new(content: bytes = b"", flags: int = 0) -> tuple[str, int]:
@@ -191,6 +191,36 @@ def working_directory() -> Stops:
         yield
         same(os.getcwd(), here)
         same(os.readlink(f"/proc/{pid}/cwd").endswith(" (deleted)"), True)
+
+
+@refused("working directory in /proc of a process that has ended", "working-directory")
+def directory_of_ended() -> Stops:
+    pid = child(lambda: None)
+    os.chdir(f"/proc/{pid}")
+    os.kill(pid, 9)
+    os.waitpid(pid, 0)
+    while True:
+        yield
+
+
+@refused("deleted set-group-ID file", "set-id")
+def deleted_set_id() -> Stops:
+    path, fd = _new(b"content")
+    os.fchmod(fd, 0o2755)
+    os.unlink(path)
+    while True:
+        yield
+        same(os.pread(fd, 9, 0), b"content")
+
+
+@refused("deleted symbolic link (O_PATH)", "deleted-special")
+def deleted_link() -> Stops:
+    os.symlink("x", path := f"{directory()}/link")
+    fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+    os.unlink(path)
+    while True:
+        yield
+        same(os.readlink("", dir_fd=fd), "x")
 
 
 @moves("root directory of its own (chroot(2))", root=True)

@@ -1,12 +1,16 @@
-"""Sockets of TCP and UDP.  Both ends are the tree's: what is said passes by home, and comes back."""
+"""Sockets of TCP and UDP.  Both ends are the tree's."""
 
+import contextlib
+import ctypes
 import os
 import select
 import socket
+import struct
 
-from .common import Stops, moves, refused, same
+from .common import Stops, moves, refused, same, soon
 
 LOOPBACK = "127.0.0.1"
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 
 
 def pair(host: str = LOOPBACK, family: int = socket.AF_INET) -> tuple[socket.socket, socket.socket]:
@@ -56,6 +60,75 @@ def unread() -> Stops:
             got += b.recv(1 << 16)
         same(got == data, True)
         same(a.recv(9999), data[:1000])
+
+
+def fill(s: socket.socket) -> bytes:
+    """Send until the peer's receive buffer and our send buffer are full; returns what was sent."""
+    s.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)
+    data, sent = os.urandom(1 << 20), 0
+    with contextlib.suppress(BlockingIOError):
+        while sent < len(data):
+            sent += s.send(data[sent : sent + 4000], socket.MSG_DONTWAIT)
+    return data[:sent]
+
+
+def connected_to(listener: socket.socket) -> tuple[socket.socket, socket.socket]:
+    """The client's end and the server's."""
+    return socket.create_connection(listener.getsockname()[:2]), listener.accept()[0]
+
+
+def listeners() -> list[socket.socket]:
+    """One of each family, whose connections have receive buffers that do not grow."""
+    both = [socket.create_server((LOOPBACK, 0)), socket.create_server(("::1", 0), family=socket.AF_INET6)]
+    for s in both:
+        s.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 50_000)
+    return both
+
+
+@moves("connections of TCP to a listener of its own, with full buffers in both directions")
+def full() -> Stops:
+    listening = listeners()
+    pairs = [connected_to(s) for s in listening]
+    while True:
+        pairs[2:] = [connected_to(s) for s in listening]  # two come from home, two are made where it is
+        sent = [(reader, fill(writer)) for a, b in pairs for writer, reader in ((a, b), (b, a))]
+        yield
+        for reader, data in sent:
+            same(reader.recv(len(data), socket.MSG_WAITALL) == data, True)
+        for s in (*pairs[2], *pairs[3]):
+            s.close()
+
+
+@moves("connection of TCP whose other end was closed with data that it could not send yet")
+def closed_with_data() -> Stops:
+    listening = listeners()
+    while True:
+        sent = []
+        for s in listening:
+            for writer, reader in (connected_to(s), connected_to(s)[::-1]):
+                with writer:
+                    sent.append((reader, fill(writer)))
+        yield
+        for reader, data in sent:
+            with reader:
+                same(reader.recv(len(data) + 1, socket.MSG_WAITALL) == data, True)
+
+
+@moves("socket of TCP that is still connecting; socket with a classic BPF filter", root=True)
+def connecting() -> Stops:
+    listener, drop_all = socket.create_server((LOOPBACK, 0)), ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+    while True:
+        listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+        with socket.socket() as a:
+            a.setblocking(False)
+            a.connect_ex(listener.getsockname())
+            yield
+            listener.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)  # fails without one
+            select.select([], [a], [])
+            same(a.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), 0)
+            a.setblocking(True)
+            with listener.accept()[0] as b:
+                talk(a, b)
 
 
 @moves("connection of TCP of which one end has said all")
@@ -149,6 +222,23 @@ def unread_datagrams() -> Stops:
                 same((data, who), (b"%d" % i * 100, (LOOPBACK, where)))
 
 
+@moves("unread datagrams from both families in one socket, empty ones too")
+def unread_of_both_families() -> Stops:
+    s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    s.bind(("::", 0))
+    v4, v6 = socket.socket(socket.AF_INET, socket.SOCK_DGRAM), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    while True:
+        sent = []
+        for other, host, seen_as in ((v4, LOOPBACK, f"::ffff:{LOOPBACK}"), (v6, "::1", "::1")):
+            for data in (b"one", b"", os.urandom(1001)):
+                before = s.getsockopt(socket.SOL_SOCKET, 55, 4)  # SO_MEMINFO
+                other.sendto(data, (host, s.getsockname()[1]))
+                soon(lambda: s.getsockopt(socket.SOL_SOCKET, 55, 4) != before)  # noqa: B023
+                sent.append((data, (seen_as, other.getsockname()[1], 0, 0)))
+        yield
+        same([s.recvfrom(9999, socket.MSG_DONTWAIT) for _ in sent], sent)
+
+
 OPTIONS = {
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE): 1, (socket.SOL_SOCKET, socket.SO_REUSEADDR): 1, (socket.SOL_SOCKET, socket.SO_OOBINLINE): 1,
     (socket.SOL_SOCKET, socket.SO_RCVLOWAT): 3, (socket.IPPROTO_IP, socket.IP_TTL): 33, (socket.IPPROTO_IP, socket.IP_TOS): 0x10,
@@ -184,6 +274,22 @@ def unconnected() -> Stops:
     while True:
         yield
         same((free.getsockname()[1], datagram.getsockname()[1], bound.getsockname()), (0, 0, where))
+
+
+@refused("connection of TCP that its server does not accept", "unaccepted")
+def unaccepted() -> Stops:
+    listener = socket.create_server((LOOPBACK, 0))
+    with socket.create_connection(listener.getsockname()):
+        while True:
+            yield
+
+
+@refused("socket with a multicast membership, a TCP-MD5 key, kernel TLS or an eBPF filter", "socket-state")
+def multicast() -> Stops:
+    s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    s.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton("239.1.2.3") + socket.inet_aton(LOOPBACK))
+    while True:
+        yield
 
 
 @refused("raw socket", "inet-socket", root=True)

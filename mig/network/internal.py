@@ -1,0 +1,122 @@
+"""Connections with both ends in one tree.  They stay inside the tree's cell, so they depend on neither home's ports nor its addresses.
+
+That is what allows a checkpoint of such a tree: both ends roll back together, whatever has happened at home since.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Collection, Iterable
+
+from mig.kernel import netlink
+from mig.kernel.netlink import ACK, CREATE, REQUEST, ROUTE, Message, Netlink, attribute
+from mig.network import nft
+from mig.network.nft import DROP, EQ, GOTO, NE, NETWORK, TRANSPORT, R, among, compare, meta, payload, verdict
+from mig.network.rules import CRIU, FAMILIES, Connection, Family, of_port
+from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, listening
+
+_TCP, _MARK, _OIF = b"\x06", CRIU.to_bytes(4, "little"), 5
+_AFTER_DEAF = -350
+"""Priority of our chain: after that of :meth:`mig.network.inside.Inside.deafen`."""
+_DESTINATION, _LOCAL_TYPE = 2, (2).to_bytes(4, "little")
+_NEW_ADDRESS, _NEW_RULE, _LOOPBACK, _NO_DAD, _LOCAL_TABLE, _BEFORE_HOME = 20, 32, 1, 2, 255, 1
+
+
+def paired(connections: Iterable[Connection]) -> set[Connection]:
+    """The TCP connections whose other end is among them too."""
+    tcp = {c for c in connections if c.protocol == "tcp"}
+    return {c for c in tcp if Connection("tcp", c.remote, c.local) in tcp}
+
+
+def external(its: Collection[Inet]) -> list[Inet]:
+    """The sockets of a tree that are connected to something outside of it.
+
+    A local peer that has sent its FIN does not count: all its data is here, and it cannot be told from a process of the tree that has
+    closed its end.
+    """
+    pairs = paired(s.connection for s in its if s.connection is not None)
+    listens, bound = set(listening(its)), {s.local[1] for s in its if s.protocol == "udp"}
+
+    def is_internal(s: Inet) -> bool:
+        if s.protocol == "udp":
+            return not s.remote[1] or (s.has_local_peer and s.remote[1] in bound)
+        if s.connection is None or s.connection in pairs:
+            return True
+        return s.has_local_peer and (s.state in (CLOSE_WAIT, LAST_ACK, CLOSING) or (s.state == SYN_SENT and s.remote[1] in listens))
+
+    return [s for s in its if not is_internal(s)]
+
+
+class Internal:
+    """Packet rules that deliver such connections locally, in the network namespace of process ``pid``.  Raises ``OSError``.
+
+    Until :meth:`release` nothing is delivered locally.  CRIU restores one socket after the other, and each starts to send at once: a packet
+    for an end that does not exist yet would be answered with a reset.
+
+    ``ports``: (protocol, port) that another program has at home, and that the guest keeps for its own processes.  ``addresses``: those
+    that its sockets have, and home has not.
+    """
+
+    def __init__(self, pid: int, pairs: Collection[Connection], ports: Iterable[tuple[str, int]], addresses: Collection[str]) -> None:
+        with netlink.within(pid):
+            if addresses:
+                _add_addresses(addresses)
+            t = self._table = nft.Table("mig-internal")
+        here = verdict(GOTO, "here")
+        made = [t.table(), t.chain("here"), t.rule("here", verdict(DROP)), t.chain("out", nft.OUTPUT, _AFTER_DEAF, kind="route")]
+        made += [t.rule("out", meta(nft.MARK), compare(EQ, _MARK), verdict(nft.ACCEPT))]
+        made += [t.chain("early", nft.OUTPUT, _AFTER_DEAF - 1)]
+        by_loopback = meta(_OIF), compare(EQ, _LOOPBACK.to_bytes(4, "little"))
+        made += [t.rule("early", *by_loopback, meta(nft.MARK), compare(NE, _MARK), verdict(DROP))]
+        for number, f in enumerate(FAMILIES, 1):
+            name, keys = f"pairs{f.name}", [_key(c) for c in pairs if c.family is f]
+            made += [t.set(name, number, (f.size, 2, f.size, 2), (f.type, 13, f.type, 13)), *t.add(name, keys)]
+            made += [t.rule("out", meta(nft.L4PROTO), compare(EQ, _TCP), *_load_key(f), among(name), here)]
+        if keys := [of_port(protocol, port) for protocol, port in ports]:
+            made += [t.set("ports", len(FAMILIES) + 1, (1, 2), (12, 13)), *t.add("ports", keys)]
+            local = nft.address_type(_DESTINATION), compare(EQ, _LOCAL_TYPE)
+            made += [t.rule("out", meta(nft.L4PROTO), payload(TRANSPORT, at, 2, R + 1), among("ports"), *local, here) for at in (0, 2)]
+        try:
+            t.make(made)
+        except BaseException:
+            t.close()
+            raise
+
+    def release(self) -> None:
+        """All sockets are restored.  A cell routes packets with the mark of CRIU by its local table (:mod:`mig.network.cell`)."""
+        t = self._table
+        t.make([*t.end_chain("early"), t.clear("here"), t.rule("here", nft.set_mark(CRIU))])
+
+    def close(self) -> None:
+        """Idempotent."""
+        self._table.close()
+
+
+def _key(c: Connection) -> bytes:
+    return nft.key(nft.address(c.local[0]), nft.port(c.local[1]), nft.address(c.remote[0]), nft.port(c.remote[1]))
+
+
+def _load_key(f: Family) -> tuple[bytes, ...]:
+    words = f.size // 4
+    return (
+        meta(nft.NFPROTO), compare(EQ, f.number),
+        payload(NETWORK, f.source, f.size), payload(TRANSPORT, 0, 2, R + words),
+        payload(NETWORK, f.source + f.size, f.size, R + words + 1), payload(TRANSPORT, 2, 2, R + 2 * words + 1),
+    )  # fmt: skip
+
+
+def _add_addresses(addresses: Iterable[str]) -> None:
+    """Put them on the loopback device, with a routing rule ahead of the one that sends everything home."""
+    messages: list[Message] = []
+    for raw in map(nft.address, addresses):
+        family, bits = socket.AF_INET if len(raw) == 4 else socket.AF_INET6, len(raw) * 8
+        address = struct.pack("=BBBBI", family, bits, _NO_DAD, 0, _LOOPBACK) + attribute(2, raw) + attribute(1, raw)
+        rule = struct.pack("=8BI", family, bits, 0, 0, _LOCAL_TABLE, 0, 0, 1, 0) + attribute(1, raw)
+        rule += attribute(6, struct.pack("=I", _BEFORE_HOME))
+        messages += [(_NEW_ADDRESS, REQUEST | ACK | CREATE, address), (_NEW_RULE, REQUEST | ACK | CREATE, rule)]
+    link = Netlink(ROUTE)
+    try:
+        link.change(messages, "the addresses of a guest's sockets")
+    finally:
+        link.close()

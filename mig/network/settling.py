@@ -1,0 +1,76 @@
+"""States of a frozen tree's TCP sockets that CRIU would refuse or lose data in.  They usually pass, so the freeze is retried."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import select
+import socket
+import termios
+from collections.abc import Collection
+
+from mig.kernel import netlink
+from mig.network import internal, sockets
+from mig.network.rules import Connection
+from mig.network.sockets import CLOSING, ESTABLISHED, FIN_WAIT1, FIN_WAIT2, LAST_ACK, LISTEN, Inet, Memory
+
+_RCVBUFFORCE = 33
+_SLACK = 1 << 17
+
+
+def not_now(its: Collection[Inet]) -> str:
+    """What prevents a dump of these sockets, as the end of "it has had …"; "" for nothing.  Their processes are frozen."""
+    for s in its:
+        if s.state == LISTEN and sockets.unaccepted(s.sock):
+            return f"a connection to port {s.local[1]} that it has not accepted yet"
+    for s, events in _readable(its):
+        if events & select.POLLPRI or _is_before_mark(s.sock):
+            return f"urgent data (MSG_OOB) from {s.peer} that it has not read yet"
+    if behind := pull(its):
+        return f"data on its way from {behind[0].peer}, which has closed the connection"
+    return ""
+
+
+def pull(its: Collection[Inet]) -> list[Inet]:
+    """Make room for the data that a closed peer on this machine still holds; returns the sockets that have yet to receive it.
+
+    Such a peer belongs to no process, so no dump includes it.  The larger receive buffer is never used again: nothing follows the FIN.
+    """
+    pairs = internal.paired(s.connection for s in its if s.connection is not None)
+    receiving = [s for s in its if s.state in (ESTABLISHED, FIN_WAIT1, FIN_WAIT2) and s.has_local_peer and s.connection not in pairs]
+    if not (candidates := [s for s, _ in _readable(receiving)]):
+        return []
+    behind = []
+    with netlink.connection(netlink.SOCK_DIAG, candidates[0].pid) as link:
+        for s in candidates:
+            peer = sockets.look_up(link, Connection("tcp", s.remote, s.local))
+            if peer is not None and not peer.inode and peer.state in (FIN_WAIT1, LAST_ACK, CLOSING):
+                s.sock.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, Memory.of(s.sock).unread + peer.unsent + _SLACK)
+                with contextlib.suppress(BlockingIOError):
+                    s.sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)  # sends the window update
+                behind.append(s)
+    return behind
+
+
+def _readable(its: Collection[Inet]) -> list[tuple[Inet, int]]:
+    """TCP connections with something to read, and their poll events."""
+    by_fd, poll = {s.sock.fileno(): s for s in its if s.protocol == "tcp" and s.remote[1]}, select.poll()
+    for fd in by_fd:
+        poll.register(fd, select.POLLIN | select.POLLPRI)
+    return [(by_fd[fd], events) for fd, events in poll.poll(0) if events & (select.POLLIN | select.POLLPRI)]
+
+
+def _is_before_mark(s: socket.socket) -> bool:
+    """Whether an urgent mark lies in the receive queue.  FIONREAD stops there, and CRIU would save no more than that."""
+    if s.getsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE):
+        return False
+    s.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
+    try:
+        whole = _unread(s)
+    finally:
+        s.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 0)
+    return _unread(s) < whole
+
+
+def _unread(s: socket.socket) -> int:
+    return int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
