@@ -12,11 +12,12 @@ import ipaddress
 import json
 import math
 import re
+import reprlib
 import typing
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from mig import config_sources, paths
+from mig import config_limits, config_sources, paths
 from mig.adaptive.rules import Rejoin
 from mig.config_sources import Source
 from mig.economy import policies
@@ -335,10 +336,24 @@ def load_all(path: Path | None = None) -> Loaded:
     if not wrong:
         return loaded
     files = {str(s.file) for s, _, _ in wrong if s is not None}
-    raise BadInput(
-        f"{files.pop() if len(files) == 1 else 'the configuration'} is not valid",
-        reasons=[f"{s.place(key)}: {text}" if s is not None else text for s, key, text in wrong],
-    )
+    reasons = [(f"{s.place(key)}: " if s is not None else "") + config_sources.shortened(text) for s, key, text in wrong[:_REASONS]]
+    if len(wrong) > _REASONS:
+        reasons.append(f"and {len(wrong) - _REASONS} more")
+    raise BadInput(f"{files.pop() if len(files) == 1 else 'the configuration'} is not valid", reasons=reasons)
+
+
+_REASONS = 20
+
+
+class _Shown(reprlib.Repr):
+    """Values for messages: ``repr`` raises for very large numbers and deep nesting."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxstring = self.maxother = 100
+
+    def repr_int(self, x: int, level: int) -> str:
+        return repr(x) if x.bit_length() < 128 else "(a very large number)"
 
 
 def _checked(m: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -348,13 +363,13 @@ def _checked(m: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
     wrong: dict[str, str] = {}
     for key, value in m.items():
         if key not in hints:
-            near = difflib.get_close_matches(key, hints, 1)
+            near = difflib.get_close_matches(key[:100], hints, 1)
             wrong[key] = f"unknown key {key!r}" + (f"; did you mean {near[0]!r}?" if near else "")
             continue
         try:
             values[key] = _convert(value, hints[key])
         except (TypeError, ValueError) as e:
-            wrong[key] = f"{key} = {value!r}: {e}"
+            wrong[key] = f"{key} = {_Shown().repr(value)}: {e}"
     return values, wrong
 
 
@@ -395,10 +410,14 @@ def _convert(value: Any, kind: Any) -> Any:
         if len(value) != len(args):
             raise ValueError(f"must have {len(args)} values")
         return tuple(_convert(v, k) for v, k in zip(value, args, strict=True))
+    if kind in (int, float) and isinstance(value, int) and value.bit_length() > 63:
+        raise ValueError("must fit in 64 bits")
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if type(value) is not kind:
         raise TypeError(f"must be {_NAMES[kind]}")
+    if kind is str and len(value) > config_limits.STRING:
+        raise ValueError(f"must have at most {config_limits.STRING} characters")
     if kind is float and math.isnan(value):
         raise ValueError("must be a number")
     return value

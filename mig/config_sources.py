@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from mig import names, saved_text
+from mig import config_limits, names, saved_text
 from mig.errors import BadInput
 from mig.records import dataclass
 
@@ -46,22 +46,36 @@ def read_all(main: Path, *, needed: bool) -> list[Source]:
         more = []
     except OSError as e:
         raise BadInput(f"cannot read {drop_ins(main)}: {e.strerror}") from e
-    return [read(f) for f in [*files, *sorted(more, key=lambda f: f.name)]]
+    files += sorted(more, key=lambda f: f.name)
+    if len(files) > config_limits.FILES:
+        raise config_limits.over(drop_ins(main), f"{config_limits.FILES} files")
+    budget = config_limits.Budget()
+    return [_read(f, budget, named=needed and f is main) for f in files]
 
 
-def read(file: Path) -> Source:
-    """One file; raises :class:`BadInput`."""
+def _read(file: Path, budget: config_limits.Budget, *, named: bool) -> Source:
+    """One file.  Only one that is ``named`` on the command line may be a pipe: nobody would write to another."""
     try:
-        data = file.read_bytes()
+        if not named and file.is_fifo():
+            raise BadInput(f"{file} is a pipe, not a configuration file")
+        with file.open("rb") as f:
+            data = f.read(budget.bytes + 1)
     except FileNotFoundError:
         raise BadInput(f"there is no configuration file {file}") from None
     except OSError as e:
         raise BadInput(f"cannot read {file}: {e.strerror}") from e
+    budget.read(file, len(data))
     text = saved_text.utf8(data, str(file))
+    budget.parse(file, text)
     try:
         return Source(file, text, tomllib.loads(text))
     except (ValueError, RecursionError) as e:  # ValueError: also a number of more digits than Python reads
-        raise BadInput(f"{file} is not TOML: {e}{_shown(text, str(e))}") from e
+        raise BadInput(f"{file} is not TOML: {shortened(str(e))}{_shown(text, str(e))}") from e
+
+
+def shortened(text: str) -> str:
+    """At most 300 characters of a message that quotes the file: its beginning and its end."""
+    return text if len(text) <= 300 else f"{text[:147]} ... {text[-148:]}"
 
 
 def _shown(text: str, why: str) -> str:
@@ -82,11 +96,11 @@ def _missing(file: Path) -> bool:
 
 def line_of(text: str, key: str) -> int:
     """The number of the line that sets ``key``, or begins the table of that name; 0 when it cannot be told."""
-    for m in re.finditer(rf"""(?m)^[ \t]*\[*[ \t]*(["']?){re.escape(key)}\1[ \t]*[].=]""", text):
-        try:
-            before = tomllib.loads(text[: m.start()])
-        except ValueError:
-            continue  # inside of a value of several lines
-        if key not in before:
-            return text.count("\n", 0, m.start()) + 1
+    if len(key) > config_limits.STRING:
+        return 0
+    bare = config_limits.structure(text)
+    for m in re.finditer(rf"""(?m)^[ \t]*+\[*+[ \t]*+(["']?){re.escape(key)}\1[ \t]*+[].=]""", text):
+        at = m.start()
+        if bare[at] != "\0" and bare.count("[", 0, at) == bare.count("]", 0, at):  # not inside a string or a list of several lines
+            return text.count("\n", 0, at) + 1
     return 0

@@ -18,6 +18,8 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "UTF-16"),
     (codecs.BOM_UTF16_BE, "UTF-16"),
 )
+_NON_ASCII = re.compile(r"[\0-\x7f]?[^\0-\x7f]{1,256}")
+"""What is normalized at a time: the cost grows with the square of a run of accents."""
 
 
 def wide(data: bytes) -> str:
@@ -39,7 +41,7 @@ def utf8(data: bytes, file: str) -> str:
     if found := wide(data):
         raise BadInput(f"{file} is saved as {found}, not as UTF-8", hint=_save_anew(file, found))
     try:
-        text = unicodedata.normalize("NFC", data.decode().removeprefix("\ufeff"))
+        text = _NON_ASCII.sub(lambda m: unicodedata.normalize("NFC", m[0]), data.decode().removeprefix("\ufeff"))
     except UnicodeDecodeError as e:
         line = _line(data[: e.start].decode())
         raise BadInput(

@@ -19,6 +19,7 @@ from mig.errors import BadInput
 SIZE = 32
 MOST = 8
 """Keys in one file: each is one more attempt for a datagram that a stranger sends."""
+FILE_BYTES = 64 << 10
 
 
 def parse(data: bytes, source: str) -> list[bytes]:
@@ -45,13 +46,15 @@ def load(path: Path | None = None) -> list[bytes]:
     file = path or paths.KEY
     try:
         with open(file, "rb") as f:
-            mode, data = os.fstat(f.fileno()).st_mode, f.read(SIZE * 3 * MOST + 4096)
+            mode, data = os.fstat(f.fileno()).st_mode, f.read(FILE_BYTES + 1)
     except FileNotFoundError:
         return []
     except OSError as e:
         raise BadInput(f"the cluster key {file} cannot be read: {e.strerror}") from e
     if stat.S_IMODE(mode) & 0o077:
         raise BadInput(f"others than root may read the cluster key {file} (mode {stat.S_IMODE(mode):o})", hint=f"chmod 600 {file}")
+    if len(data) > FILE_BYTES:
+        raise BadInput(f"the cluster key {file} exceeds the limit of {FILE_BYTES} bytes")
     return parse(data, str(file))
 
 

@@ -79,7 +79,7 @@ def test_drop_ins_are_read_without_a_main_file_unless_it_was_named(main: Path, m
         ("```toml\nport = 1\n```\n", "(at line 1, column 1): ```toml"),
         ("port =\u00a01\n", r"(at line 1, column 7): port =\u00a01"),
         ("id = " + "1" * 5000, "is not TOML"),
-        ("never = " + "[" * 5000, "is not TOML"),
+        ("never = " + "[" * 5000, "limit of 128 opening brackets"),
         ("cpus = nan", "line 1: cpus = nan: must be a number"),
     ],
 )

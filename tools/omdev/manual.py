@@ -37,6 +37,9 @@ configured. Unknown keys and wrong types are errors. Units are seconds, bytes an
 Files `/etc/mig/omdiscd.toml.d/*.toml` are read after it, in the order of their names, and the last one that sets a key wins; names that
 begin with a dot are left out. Another file than the default (`omdiscd -c FILE`, `MIG_CONFIG` in the environment) has its drop-ins in
 `FILE.d`. `omdiscd --check-config` prints the values in force and where each comes from; `mosctl reload` makes omdiscd read the files again.
+
+The configuration has at most 256 files, with 1 MiB, 2048 keys and 16384 list items together. Outside its strings and comments a file has at
+most 128 dots and 128 opening brackets. A string has at most 255 characters, and a whole number 64 bits. The key file has at most 64 KiB.
 """  # noqa: RUF001  # the dash of a manual page's NAME
 
 _TAIL = """
