@@ -77,6 +77,8 @@ def answer(server: HomeServer, doors: Doors, m: wire.Map) -> Message:
         case f.Expire(heard=heard):
             misnamed = server.misnamed()  # asked first: afterwards nobody knows what the host took a name for
             return f.Expired(complete=server.expire(heard=heard), misnamed=misnamed)
+        case f.AskOriginals():
+            return f.Originals(files=server.originals())
         case f.AskReplaced():
             return f.Misnamed(misnamed=server.replaced())
         case f.AskMisnamed():
@@ -173,7 +175,7 @@ def main() -> None:
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
     secure = None if args.bare else lambda s: links.answer(s, dead_after=patience.grace())[0]
-    ask, offer, dying, parts = nobody_asks, nobody_offers, never_dying, None
+    ask, offer, dying, parts, questions = nobody_asks, nobody_offers, never_dying, None, None
     if args.ask_fd is not None:
         questions = Questions(socket.socket(fileno=args.ask_fd))
         ask, offer, dying = questions.ask, questions.offer, questions.dying
@@ -181,7 +183,9 @@ def main() -> None:
             from mig.guard.files.partial import Partial  # few need it, and it takes a while
 
             parts = Partial.of(questions.lacks)
-    server = HomeServer(token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, stand_in=args.stand_in, parts=parts)
+    server = HomeServer(
+        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, stand_in=args.stand_in, parts=parts
+    )
     if not args.bare:
         links.start()
     control = socket.socket(fileno=args.control_fd)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import socket
@@ -10,7 +11,7 @@ from collections.abc import Callable
 
 from mig import wire
 from mig.homefs.guest import Key
-from mig.messages.file_questions import Answer, Dying, Lacks, Offer, Used
+from mig.messages.file_questions import Answer, Dying, Lacks, Offer, Opened, Unwritten, Used
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,18 @@ class Questions:
     def dying(self, then: Callable[[bool], None]) -> None:
         """See :data:`mig.homefs.dying.AskDying`."""
         self._ask(Dying(id=next(self._numbers)), then)
+
+    def opened(self, key: Key, path: str, pid: int) -> None:
+        """See :class:`mig.homefs.mapped.Listener`."""
+        self._tell(Opened(file=key, path=path, pid=pid))
+
+    def unwritten(self, why: str) -> None:
+        """See :class:`mig.homefs.mapped.Listener`."""
+        self._tell(Unwritten(why=why))
+
+    def _tell(self, news: Opened | Unwritten) -> None:
+        with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends
+            wire.send(self._sock, **news.to_map())
 
     def _ask(self, question: Used | Offer | Lacks | Dying, then: Callable[[bool], None]) -> None:
         self._open[question.id] = then

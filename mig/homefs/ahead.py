@@ -21,7 +21,7 @@ MOST = 32 << 20
 
 NAMES = 1000
 """Files that are looked up; CRIU asks for more by itself."""
-_OWN = ("/dev/", "/proc/", "/.cell/")
+_OWN = ("/dev/", "/proc/", "/.cell/", "/memfd:", "/SYSV")
 """What a cell does not have from home."""
 
 Pieces = list[tuple[str, list[tuple[int, int]]]]

@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from mig.homefs.guest import Key
@@ -25,6 +25,7 @@ class _Question:
     key: Key
     found: Found
     among: int  # 0: all processes
+    readers: bool  # whether those count that only read
 
 
 class Looker:
@@ -38,12 +39,16 @@ class Looker:
         self._over = False
         threading.Thread(target=self._run, name="looker", daemon=True).start()
 
-    def look(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0) -> None:
+    def look(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
         """``found`` is called, in this object's thread, with a process that writes the file, or has it mapped and shared.  ``among``: only
-        this one is looked at."""
+        this one is looked at.  ``readers``: or has it open for reading."""
         with self._news:
-            self._open.append(_Question(time.monotonic() + after_s, key, found, among))
+            self._open.append(_Question(time.monotonic() + after_s, key, found, among, readers))
             self._news.notify()
+
+    def now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0) -> dict[Key, int]:
+        """The same at once, for a caller with root's privileges.  ``readers``: the files of which readers count."""
+        return openers.others(keys, self._ours(), [among] if among else (), readers)
 
     def forget(self, key: Key) -> None:
         """Nobody wants to know any more who has this file."""
@@ -60,7 +65,7 @@ class Looker:
         while due := self._due():
             for among in {q.among for q in due}:
                 questions = [q for q in due if q.among == among]
-                others = openers.others({q.key for q in questions}, self._ours(), [among] if among else ())
+                others = self.now({q.key for q in questions}, {q.key for q in questions if q.readers}, among)
                 for q in questions:
                     q.found(others.get(q.key, 0))
 

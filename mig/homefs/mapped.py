@@ -11,6 +11,7 @@ pages only what differs from the answer is written.
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 import time
@@ -19,6 +20,8 @@ from typing import Protocol
 
 from mig.homefs.guest import Key
 from mig.homefs.looker import Found
+from mig.homefs.unwritten import Unwritten
+from mig.kernel.fullio import pread_all, pwrite_all
 
 CREDIT_S = 0.05
 """After the host's kernel has asked for the attributes for a read(2), READs of that thread are taken for it for so long."""
@@ -37,6 +40,27 @@ class Ask(Protocol):
     def __call__(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None: ...
 
 
+class Listener(Protocol):
+    """What the home agent is told without an answer."""
+
+    def opened(self, key: Key, path: str, pid: int) -> None:
+        """Process ``pid`` at home opens a file for writing that the guest may have mapped writable.  A thread of the guest that sleeps on
+        a futex in it touches no page, and home's FUTEX_WAKE does not reach it."""
+
+    def unwritten(self, why: str) -> None:
+        """See :class:`Unwritten`."""
+
+
+class NobodyListens:
+    """For a server without a home agent."""
+
+    def opened(self, key: Key, path: str, pid: int) -> None:
+        """See :class:`Listener`."""
+
+    def unwritten(self, why: str) -> None:
+        """See :class:`Listener`."""
+
+
 def nobody_asks(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
     """For a server without a home agent."""
     then(False)
@@ -45,8 +69,8 @@ def nobody_asks(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> 
 class Mapped:
     """The shared files of one mount."""
 
-    def __init__(self, who_shares: Callable[[Key, Found], None], ask: Ask) -> None:
-        self._who_shares, self._ask = who_shares, ask
+    def __init__(self, who_shares: Callable[[Key, Found], None], ask: Ask, unwritten: Unwritten) -> None:
+        self._who_shares, self._ask, self.unwritten = who_shares, ask, unwritten
         self._reading: dict[Key, tuple[int, float]] = {}  # by file: which thread is in read(2), and since when
         self._looking: set[Key] = set()
         self._answers: dict[Key, list[tuple[int, bytes]]] = {}  # what was given to a guest that stands still: offset, data
@@ -88,7 +112,7 @@ class Mapped:
 
     def answer(self, key: Key, fd: int, size: int, offset: int) -> bytes:
         """The data of such a READ."""
-        data = os.pread(fd, size, offset)
+        data = pread_all(fd, size, offset)
         with self._lock:
             if key in self._answers:
                 self._answers[key].append((offset, data))
@@ -100,19 +124,27 @@ class Mapped:
 
     def write_back(self, key: Key, fd: int, flags: int, data: memoryview, offset: int) -> int:
         """What the host's kernel found dirty in memory, which the guest may have written or only been about to; by a descriptor that was
-        opened with ``flags``."""
+        opened with ``flags``.  Writes all of it or raises ``OSError``: that kernel would take a short count for success."""
         runs = [(0, len(data))]
         for at, was in self._answers.get(key, []):
             runs = _without_same(runs, data, was, at - offset)
-        if flags & os.O_APPEND:  # pwrite(2) would append
-            fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_CLOEXEC)
         try:
-            for start, end in runs:
-                os.pwrite(fd, data[start:end], offset + start)
-        finally:
-            if flags & os.O_APPEND:
-                os.close(fd)
+            _write(fd, flags, data, offset, runs)
+        except OSError as e:
+            self.unwritten.failed(key, _path(fd), e.errno or errno.EIO)
+            raise
         return len(data)
+
+
+def _write(fd: int, flags: int, data: memoryview, offset: int, runs: Runs) -> None:
+    if flags & os.O_APPEND:  # pwrite(2) would append
+        fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        for start, end in runs:
+            pwrite_all(fd, data[start:end], offset + start)
+    finally:
+        if flags & os.O_APPEND:
+            os.close(fd)
 
 
 def _path(fd: int) -> str:

@@ -255,6 +255,9 @@ class Operations:
 
     def open(self, r: Request) -> bytes | Later:
         flags, _ = p.OPEN_IN.unpack_from(r.body)
+        if _only_flushes(r, flags) and READS | WRITES in self.handles.modes((node := self.nodes.get(r.node)).key):
+            node.handles += 1  # the descriptor is O_PATH: it allows nothing, so nothing is checked, and the host keeps its pages
+            return p.OPEN_OUT.pack(self.handles.add(OpenFile(os.dup(node.fd), r.node, flags, r.pid, node.key)), p.FOPEN_KEEP_CACHE, 0)
         if flags & p.FMODE_EXEC:  # to read it is not enough
             syscalls.access(self.nodes.path(r.node), os.X_OK)
         return self._open(r, self.nodes.own(r.node), flags, flags)
@@ -384,11 +387,12 @@ class Operations:
 
     def fsync(self, r: Request) -> bytes:
         fh, flags = p.FSYNC_IN.unpack_from(r.body)
-        fd = self.handles.file(fh).fd
+        f = self.handles.file(fh)
+        self._mapped.unwritten.report(f.key)
         if flags & p.FSYNC_FDATASYNC:
-            os.fdatasync(fd)
+            os.fdatasync(f.fd)
         else:
-            os.fsync(fd)
+            os.fsync(f.fd)
         return b""
 
     def ioctl(self, r: Request) -> bytes:
@@ -397,6 +401,8 @@ class Operations:
     def flush(self, r: Request) -> bytes:
         fh, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
         self.locks.flush(r.node, fh, owner)
+        if (f := self.handles.files.get(fh)) is not None and f.flags & os.O_ACCMODE:
+            self._mapped.unwritten.report(f.key)
         return b""
 
     def release(self, r: Request) -> bytes:
@@ -468,6 +474,10 @@ def _is_generated(node: Node, fd: int, flags: int) -> bool:
     if kind in REMOTE and (st.st_size or flags & os.O_ACCMODE):
         return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
     return not os.fstatvfs(fd).f_blocks
+
+
+def _only_flushes(r: Request, flags: int) -> bool:
+    return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED) == p.ONLY_FLUSHED
 
 
 def _name(body: memoryview, offset: int = 0) -> bytes:

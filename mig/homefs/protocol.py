@@ -92,6 +92,8 @@ FOPEN_KEEP_CACHE = 1 << 1
 FOPEN_NOFLUSH = 1 << 5  # Linux 5.16
 ONLY_MAPPED = os.O_RDONLY | os.O_APPEND | os.O_DSYNC
 """Flags of open(2) that make no sense together: a cell says by them that the guest gets no descriptor of this file."""
+ONLY_FLUSHED = os.O_RDONLY | os.O_APPEND | os.O_NOATIME
+"""Likewise: the keeper opens this file only to close it (:mod:`mig.cell.write_back`)."""
 FMODE_EXEC = 0x20  # in the flags of OPEN: the kernel opens a program to execute it
 FSYNC_FDATASYNC = 1 << 0
 LK_FLOCK = 1 << 0

@@ -24,7 +24,7 @@ from typing import Protocol
 
 from mig import patience, wire
 from mig.errors import MigError
-from mig.homefs import notices
+from mig.homefs import notices, unlinked
 from mig.homefs import protocol as p
 from mig.homefs.changes import Changes
 from mig.homefs.channel import Channel
@@ -34,7 +34,7 @@ from mig.homefs.guest import Guest, Held, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks
 from mig.homefs.locks import LockTable
-from mig.homefs.mapped import Ask, Mapped, nobody_asks
+from mig.homefs.mapped import Ask, Listener, Mapped, NobodyListens, nobody_asks
 from mig.homefs.names import GuestNames
 from mig.homefs.node import Validity
 from mig.homefs.nodes import NodeTable
@@ -46,7 +46,9 @@ from mig.homefs.synthetic import Synthetic
 from mig.homefs.undo.log import UndoLog
 from mig.homefs.undo.requests import Noted
 from mig.homefs.undo.restore import Result
+from mig.homefs.unwritten import Unwritten
 from mig.homefs.using import Noticed, Table, Using
+from mig.messages.file_server import Original
 from mig.model import HeldLock
 from mig.trust import listening
 from mig.trust.links import Resumed
@@ -77,7 +79,7 @@ class Mount:
         self.handles = HandleTable()
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
-        self.mapped = Mapped(server.sharing.who_shares, server.ask)
+        self.mapped = Mapped(server.sharing.who_shares, server.ask, server.unwritten)
         self.offered = Offered(server.services, server.offer)
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.drop, server.kept, self.in_order,
@@ -232,6 +234,7 @@ class HomeServer:
         ask: Ask = nobody_asks,
         offer: Offer = nobody_offers,
         ask_dying: AskDying = never_dying,
+        listener: Listener | None = None,
         stand_in: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
     ) -> None:
@@ -263,7 +266,9 @@ class HomeServer:
         self._over: set[str] = set()
         """Names of mounts that cannot come back."""
         self.changes = Changes(self.mounts)
-        self.sharing = Sharing(self.drop, self.changes, stand_in, self.using.is_copied_by)
+        listener = listener or NobodyListens()
+        self.unwritten = Unwritten(listener.unwritten)
+        self.sharing = Sharing(self.drop, self.changes, stand_in, self.using.is_copied_by, listener.opened)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 
@@ -379,6 +384,10 @@ class HomeServer:
         """Paths by which hosts may know open files, and which lead to other files."""
         return [path for m in self.mounts() for path in m.nodes.misnamed(ever=True, lost=False).values()]
 
+    def originals(self) -> list[Original]:
+        """See :mod:`mig.homefs.unlinked`."""
+        return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
+
     def kept(self, key: Key) -> bool:
         """Whether any host may have kept something of a file."""
         return any(m.nodes.keeps(key) is not None for m in self.mounts())
@@ -428,6 +437,8 @@ class HomeServer:
 
     def mark(self, number: int, directory: str) -> None:
         """See :class:`mig.messages.file_server.Mark`.  Raises :class:`MigError`."""
+        if self.unwritten.why:
+            raise MigError(self.unwritten.why)
         try:
             self.undo_log.mark(number, directory)
         except OSError as e:
@@ -461,6 +472,7 @@ class HomeServer:
     def undo(self, to: int, directory: str) -> Result:
         """See :class:`mig.messages.file_server.Undo`.  Raises :class:`MigError`."""
         self._end_mounts()
+        self.unwritten.undone()
         try:
             return self.undo_log.undo(to, directory)
         except OSError as e:

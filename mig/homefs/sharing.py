@@ -17,7 +17,7 @@ import re
 import select
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 from mig import patience
@@ -33,6 +33,8 @@ SETTLE_S = 0.05
 """After a file was closed at home, until it is looked who still has it; after it was opened, until it is looked who maps it."""
 GATHER_S = 0.2
 """Until it is looked who had it open before the guest, unless somebody waits to know: one look serves for many files."""
+BRIEF_S = 1.0
+"""For so long an access to a mapping waits for a program at home that reads the file.  One that stays longer shares its memory."""
 FEW = 64
 """Open files of the guest among which the one whose lease somebody breaks is looked for; of more the kernel has to tell which it is, and
 each is asked to."""
@@ -72,10 +74,12 @@ class Sharing:
     ``openers.block_signals`` must have been called in the main thread.
     """
 
-    def __init__(self, revoke: Revoke, changes: Changes, guest: int, copies: Callable[[int], bool] = lambda pid: False) -> None:
+    def __init__(
+        self, revoke: Revoke, changes: Changes, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
+    ) -> None:
         """``changes``: listened to in the same thread.  ``guest``: see :class:`Looker`.  ``copies``: whether a process reads only what was
-        there at a mark, for which no host has to drop anything."""
-        self._revoke, self._changes = revoke, changes
+        there at a mark, for which no host has to drop anything.  ``opened``: see :meth:`mig.homefs.mapped.Listener.opened`."""
+        self._revoke, self._changes, self._opened = revoke, changes, opened
         self._uses: dict[Key, Use] = {}
         self._fds: dict[int, tuple[Use, bool]] = {}
         self._remote: dict[int, bool] = {}
@@ -107,6 +111,8 @@ class Sharing:
             self._gone(use, writes=writes)
             raise
         self._have(use, fd, writes=writes)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._may_be_mapped(use, fd)
         return fd
 
     def created(self, key: Key, fd: int, flags: int) -> None:
@@ -116,12 +122,15 @@ class Sharing:
         if writes and use.writers == 1:
             self._watch(use, fd, maybe_others=lambda: not openers.is_only_one(fd))
         self._have(use, fd, writes=writes)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._may_be_mapped(use, fd)
 
     def close(self, fd: int, duplicated: bool) -> None:
         """As ``os.close`` of a descriptor from :meth:`open` or :meth:`created`; ``duplicated``: there may be others of its description."""
         with self._lock:
             use, writes = self._fds.pop(fd)
             use.readers.discard(fd)
+            use.mappers.discard(fd)
             if use.lease == fd:
                 use.lease = -1
                 if use.users > 1:
@@ -163,12 +172,20 @@ class Sharing:
 
     def who_shares(self, key: Key, found: Found) -> None:
         """``found`` is called, in any thread, with a process at home that writes the file, or has it mapped and shared; with UNKNOWN for
-        somebody, with 0 for nobody."""
+        somebody, with 0 for nobody.  Where the guest may have it mapped writable, a process that goes on reading it counts too."""
         use = self._uses.get(key)
-        if use is not None and use.uncertain:
+        if use is not None and use.reading and not use.writing and time.monotonic() < use.read_at + BRIEF_S:
+            again = threading.Timer(SETTLE_S, self.who_shares, (key, found))
+            again.daemon = True
+            again.start()
+        elif use is not None and use.uncertain:
             self._look(use, then=found)
         else:
             found(0 if use is None else use.other)
+
+    def others(self, keys: Collection[Key], readers: Collection[Key]) -> dict[Key, int]:
+        """See :meth:`Looker.now`."""
+        return self._looker.now(keys, readers)
 
     def end(self) -> None:
         """Whoever waits at home goes on."""
@@ -226,6 +243,16 @@ class Sharing:
                 log.debug("who else uses this file cannot be told: %s", e)
         if use.found:
             use.looked = time.monotonic()  # not in doubt meanwhile, which would have all of /proc read in the pause of a restore
+            self._look(use, after_s=GATHER_S)
+
+    def _may_be_mapped(self, use: Use, fd: int) -> None:
+        """Readers at home matter from now on: find out whether there are any already."""
+        with self._lock:
+            unknown = not use.mappers and use.watched and not use.found and not openers.is_only_one(fd)
+            use.mappers.add(fd)
+            if unknown:
+                use.found, use.looked = UNKNOWN, time.monotonic()
+        if unknown:
             self._look(use, after_s=GATHER_S)
 
     def _forget(self, use: Use, fd: int) -> None:
@@ -290,7 +317,7 @@ class Sharing:
                 self._revoke(use.key, lambda: None)
             then(pid)
 
-        self._looker.look(use.key, found, after_s=after_s)
+        self._looker.look(use.key, found, after_s=after_s, readers=bool(use.mappers))
 
     def _may_map(self, use: Use, reader: int) -> None:
         """A program at home has opened what the guest writes.  If it maps it, they share memory."""
@@ -387,7 +414,18 @@ class Sharing:
         if not writes and not use.writers:
             events.allow(e.fd)  # two readers
             return
-        self._drop(use.key, partial(events.allow, e.fd))
+        if not writes and use.mappers:
+            with self._lock:
+                use.opened_for_reading(now := time.monotonic())
+                use.looked = now
+        path = os.readlink(f"/proc/self/fd/{e.fd}")
+
+        def allow() -> None:
+            events.allow(e.fd)
+            if writes and use.mappers:
+                self._opened(use.key, path, e.pid)
+
+        self._drop(use.key, allow)
         if not writes:
             self._may_map(use, e.pid)
 

@@ -39,11 +39,14 @@ class Use:
     users: int = 0  # our descriptors, and those about to be opened
     writers: int = 0  # those of them that write
     readers: set[int] = field(default_factory=set)  # descriptors that only read
+    mappers: set[int] = field(default_factory=set)  # descriptors that read and write, as a writable shared mapping needs
     lease: int = -1  # the one of them that has the read lease: until it breaks nobody at home has the file open for writing
     watched: bool = False  # or events tell of whoever opens it
     writing: int = 0  # programs at home that have opened it for writing since, and not closed it
     who: int = 0  # the last of them; UNKNOWN where only that much is known
     opened_at: float = 0.0  # monotonic: when that was
+    reading: int = 0  # programs at home that have opened it for reading while there were mappers, and not closed it
+    read_at: float = 0.0  # monotonic: since when there are such
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
     looked: float = 0.0  # monotonic: when it was last looked who has it
     written: bool = False  # the guest has had it open for writing, on any host
@@ -53,8 +56,8 @@ class Use:
 
     @property
     def sole(self) -> bool:
-        """Nobody at home can change it without our hearing of it first."""
-        return (self.lease >= 0 and not self.writers) or (self.watched and not self.writing and not self.found)
+        """Nobody at home can change it, or miss what the guest writes into a mapping, without our hearing of it first."""
+        return (self.lease >= 0 and not self.writers) or (self.watched and not self.writing and not self.reading and not self.found)
 
     @property
     def undisturbed(self) -> bool:
@@ -64,7 +67,7 @@ class Use:
     @property
     def uncertain(self) -> bool:
         """Only a look tells whether somebody at home writes it or shares its memory."""
-        return not self.writing and (not self.watched or self.found == UNKNOWN)
+        return not self.writing and (not self.watched or self.found == UNKNOWN or bool(self.reading))
 
     @property
     def other(self) -> int:
@@ -84,11 +87,17 @@ class Use:
         """A program at home opens it."""
         self.writing, self.who, self.opened_at, self.peace = self.writing + 1, pid, now, next(_numbers)
 
+    def opened_for_reading(self, now: float) -> None:
+        """A program at home opens it, and would not see the guest's dirty pages."""
+        self.reading, self.read_at, self.opened_at = self.reading + 1, self.read_at if self.reading else now, now
+
     def closed(self, *, wrote: bool) -> bool:
         """It has closed it; True when it has to be looked who else has it."""
         if wrote and self.writing:
             self.writing -= 1
             return False
+        if not wrote and self.reading:
+            self.reading -= 1
         return bool(self.found)
 
     def seen(self, pid: int, now: float) -> None:
@@ -97,4 +106,4 @@ class Use:
             self.peace = next(_numbers)
         self.found, self.looked = pid, now
         if not pid and now - self.opened_at > OPENS_S:
-            self.writing = 0
+            self.writing = self.reading = 0

@@ -182,10 +182,13 @@ class Openers:
         os.close(self.fd)
 
 
-def others(files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = ()) -> dict[tuple[int, int], int]:
+def others(
+    files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = (), readers: Collection[tuple[int, int]] = ()
+) -> dict[tuple[int, int], int]:
     """For each of these files (device, inode) a process that has it open for writing, or mapped and shared, if there is one.
 
-    One pass over /proc: some 10 ms on a desktop.  ``but``: processes that do not count; ``only``: it is about these, if there are any.
+    One pass over /proc: some 10 ms on a desktop.  ``but``: processes that do not count; ``only``: it is about these, if there are any;
+    ``readers``: those of the files for which a descriptor that only reads counts too.
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
@@ -193,24 +196,25 @@ def others(files: Collection[tuple[int, int]], but: Collection[int] = (), only: 
         if pid in but:
             continue
         try:
-            links = [f"fd/{fd}" for fd in os.listdir(f"/proc/{pid}/fd") if _writes(f"/proc/{pid}/fd/{fd}")]
+            modes = {f"fd/{fd}": _mode(f"/proc/{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd")}
+            links = [(link, files if mode & stat.S_IWUSR else readers) for link, mode in modes.items() if mode]
             with open(f"/proc/{pid}/maps", "rb") as f:
-                links += [f"map_files/{area.decode()}" for area in shared.findall(f.read())]
-            for link in links:
+                links += [(f"map_files/{area.decode()}", files) for area in shared.findall(f.read())]
+            for link, wanted in links:
                 with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                    if (file := libc.identity(f"/proc/{pid}/{link}")) in files:
+                    if wanted and (file := libc.identity(f"/proc/{pid}/{link}")) in wanted:
                         out.setdefault(file, pid)
         except OSError:
             continue  # it ended meanwhile
     return out
 
 
-def _writes(link: str) -> bool:
-    """Whether a file with a name is open for writing as this descriptor."""
+def _mode(link: str) -> int:
+    """How a file with a name is open as this descriptor: S_IRUSR, S_IWUSR; 0 for O_PATH and anything else."""
     try:
-        return os.readlink(link)[0] == "/" and bool(os.lstat(link).st_mode & stat.S_IWUSR)  # the link's own permissions tell
+        return os.lstat(link).st_mode & (stat.S_IRUSR | stat.S_IWUSR) if os.readlink(link)[0] == "/" else 0  # the link's own permissions
     except FileNotFoundError:
-        return False  # closed meanwhile
+        return 0  # closed meanwhile
 
 
 _READS = {"x86_64": {2: 1, 257: 2, 304: 2, 59: -1, 322: -1}, "aarch64": {56: 2, 265: 2, 221: -1, 281: -1}}

@@ -334,6 +334,15 @@ def maps(pid: int) -> list[Mapping]:
     return [parse_mapping(line) for line in os.fsdecode(_read(pid, "maps")).split("\n") if line]
 
 
+def shared_maps(pid: int) -> list[Mapping]:
+    """The shared ones of :func:`maps`, without the cost of parsing the others; empty for a process that has ended."""
+    try:
+        lines = os.fsdecode(_read(pid, "maps")).split("\n")
+    except ProcessLookupError:
+        return []
+    return [parse_mapping(line) for line in lines if line.partition(" ")[2][3:4] == "s"]
+
+
 class Syscall(NamedTuple):
     """/proc/PID/task/TID/syscall of a thread that does not run: number -1 when it is not in a call."""
 

@@ -57,4 +57,22 @@ class Dying(Message, op="dying", by="the file server", answered=(Answer,)):
     id: int
 
 
-QUESTIONS = (Used, Offer, Lacks, Dying)
+@dataclass(frozen=True, kw_only=True)
+class Opened(Message, op="opened", by="the file server"):
+    """A process at home has opened a file for writing, in which a thread of the guest may sleep on a futex."""
+
+    file: tuple[int, int]
+    """Device and inode."""
+    path: str
+    pid: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Unwritten(Message, op="unwritten", by="the file server"):
+    """Dirty pages of the guest could not be written to their file."""
+
+    why: str
+    """Which file, and the error; empty: a restart from a checkpoint has undone the loss."""
+
+
+QUESTIONS = (Used, Offer, Lacks, Dying, Opened, Unwritten)

@@ -333,7 +333,35 @@ class Quit(Message, op="quit", by="the agent", answered=(Bye,)):
     """End."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Original(Mapped):
+    """An unlinked file that the guest shares with a process at home."""
+
+    ino: int
+    """As the guest's host shows it."""
+    path: str
+    """The name that it had."""
+    link: str
+    """The file server's descriptor of it, below /proc."""
+    writes: bool
+    """Whether the guest has it open for writing."""
+    holder: str
+    """Name and pid of that process."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Originals(Message, op="originals", by="the file server"):
+    """These."""
+
+    files: list[Original]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals,)):
+    """The guest is frozen: which unlinked files does it share with processes at home?"""
+
+
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
-    LetGo, Listen, Service, NoteUse, Mark, ForgetMarks, Undo, Quit,
+    LetGo, Listen, Service, NoteUse, Mark, ForgetMarks, Undo, Quit, AskOriginals,
 )  # fmt: skip

@@ -13,7 +13,7 @@ import pytest
 
 from mig import wire
 from tests.kernel.homefs_host import Home, Host, Snippet, host
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, until
 
 __all__ = ["host"]
 
@@ -25,6 +25,8 @@ class Agent:
 
     def __init__(self, home: Home) -> None:
         self.home, self.comes, self.silent, self.asked = home, False, False, list[wire.Map]()
+        self.told: list[wire.Map] = []
+        """What needs no answer."""
         self.guest: Snippet | None = None
         self._new = threading.Condition()
         threading.Thread(target=self._run, daemon=True).start()
@@ -33,6 +35,9 @@ class Agent:
         try:
             while True:
                 m = wire.recv(self.home.questions)
+                if "id" not in m:
+                    self.told.append(m)
+                    continue
                 if self.comes and self.guest is not None:
                     os.kill(self.guest.pid, signal.SIGSTOP)
                 if not self.silent:
@@ -145,3 +150,31 @@ def test_a_mapping_through_a_descriptor_that_appends(home: Home, host: Host, age
         m = mmap.mmap(f, 8192); m[5000] = 9; m.flush()
     """)
     assert home.run('b = open("file", "rb").read(); print(len(b), b[5000])') == "8192 9"
+
+
+@pytest.mark.parametrize("before", [False, True], ids=["opened later", "opened before"])
+def test_a_reader_that_stays_shares_the_memory(home: Home, host: Host, agent: Agent, before: bool) -> None:
+    """Its next read(2) would miss what the guest writes into the mapping."""
+    guest = None if before else mapping(host)
+    reader = home.start('f = open("file", "rb"); say("open"); sys.stdin.readline()')
+    assert reader.line() == "open"
+    if guest is None:
+        guest = mapping(host)
+    else:
+        guest.go_on()
+    assert agent.question()["pid"] == reader.pid
+    guest.end()
+    reader.end()
+
+
+@pytest.mark.parametrize("call", ["m.flush()", "os.fsync(f)", "os.close(f)"])
+def test_a_full_disk_fails_the_write_back(home: Home, host: Host, agent: Agent, call: str) -> None:
+    """The disk fills in the middle of the last WRITE, of which write(2) tells only by its count."""
+    home.run('open("small/other", "wb").write(bytes((1 << 20) - 8192))')
+    host.run(f"""
+        f = os.open("small/file", os.O_RDWR | os.O_CREAT); os.ftruncate(f, 16384)
+        m = mmap.mmap(f, 16384); m[:] = b"x" * 16384
+        assert fails(lambda: {call}) == "ENOSPC"
+    """)
+    (told,) = until(lambda: agent.told, "the agent is told")
+    assert told["why"].endswith("/small/file could not be stored: No space left on device")

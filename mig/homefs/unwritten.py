@@ -1,0 +1,42 @@
+"""Dirty pages of the guest's mappings that could not be written at home (a full disk, a quota).
+
+At home the guest would have got SIGBUS when it dirtied such a page.  On a host the error comes later, at write-back.  The host's kernel
+reports it to the next msync, fsync or close there, and forgets it when the guest moves; many programs call none of these.  So home keeps
+the error: for the next fsync or close on any host, and for the home agent, which does not let the guest end with status 0.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from mig.homefs.guest import Key
+
+
+class Unwritten:
+    """The failed write-backs of one guest, on all its mounts.  ``tell`` is called whenever :attr:`why` changes."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        self._tell = tell
+        self._errors: dict[Key, int] = {}
+        self.why = ""
+        """The first failure, as a sentence; empty if there was none."""
+
+    def failed(self, key: Key, path: str, error: int) -> None:
+        """Pages of this file are lost."""
+        self._errors[key] = error
+        if not self.why:
+            self.why = f"what it wrote into its mapping of {path} could not be stored: {os.strerror(error)}"
+            self._tell(self.why)
+
+    def report(self, key: Key) -> None:
+        """Raise the file's error as ``OSError``, once."""
+        if error := self._errors.pop(key, 0):
+            raise OSError(error, os.strerror(error))
+
+    def undone(self) -> None:
+        """The guest and its files are back at a checkpoint, and none is taken after a failure."""
+        self._errors.clear()
+        if self.why:
+            self.why = ""
+            self._tell("")
