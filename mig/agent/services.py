@@ -36,6 +36,7 @@ class Services:
     def __init__(self, stand_in: StandIn, externals: Externals) -> None:
         self._stand_in, self._externals = stand_in, externals
         self._tasks = Tasks()
+        self._told = ""
 
     def serve(self, files: FileServer, connection: socket.socket, hello: Hello) -> None:
         """A keeper brings a connection of the guest."""
@@ -51,6 +52,8 @@ class Services:
             service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("unix socket %r cannot be reached for the guest: %s", which, e or type(e).__name__)
+            # its connect(2) has succeeded, and so may have a write
+            self._tell(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
             connection.close()
             return
         made, end = self._externals.adopt(service)
@@ -59,6 +62,12 @@ class Services:
         except OSError:
             pass  # the end that is attached finds out
         end.attach(connection)
+
+    def _tell(self, why: str) -> None:
+        """An event, but not for each try of a program that retries."""
+        if why != self._told:
+            self._told = why
+            self._externals.on_refused(why)
 
     def _check(self, uid: int) -> None:
         """Raises ``PermissionError`` unless what stands for the guest is that user's and may connect."""
@@ -91,3 +100,7 @@ class Services:
     def close(self) -> None:
         """End them all."""
         self._tasks.cancel()
+
+
+def _shown(which: int | bytes, e: Exception) -> str:
+    return "@" + os.fsdecode(which[1:]) if isinstance(which, bytes) else getattr(e, "filename", None) or "a unix socket at home"

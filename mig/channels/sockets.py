@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import logging
+import select
 import socket
 import struct
+import termios
 from collections import deque
 from collections.abc import Callable, Iterable
 
@@ -35,6 +38,16 @@ _REFUSED = {
     b"long": f"a message of more than {MESSAGE >> 20} MiB was sent on it",
 }
 _GONE = (errno.EPIPE, errno.ECONNRESET, errno.ECONNREFUSED, errno.ENOTCONN)
+_SNDBUFFORCE = 32
+
+
+def _is_at_end(s: socket.socket) -> bool:
+    """Whether the read that has just returned nothing was the end of the input, and not an empty message."""
+    if s.type != socket.SOCK_SEQPACKET:
+        return s.type == socket.SOCK_STREAM
+    poll = select.poll()
+    poll.register(s, select.POLLRDHUP)
+    return bool(poll.poll(0)) and not int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
 
 
 def _nothing(*_: object) -> None:
@@ -170,12 +183,15 @@ class SocketEnd:
         try:
             size = MAX_PAYLOAD if self._stream else MESSAGE
             data, _, flags, _ = self.end.recvmsg(size, 0, socket.MSG_DONTWAIT)
+            ended = not data and _is_at_end(self.end)
         except BlockingIOError:
             return False
         except OSError as e:
             if e.errno not in _GONE:
                 raise
-            data, flags = b"", 0
+            if not self._connected:
+                return False
+            data, flags, ended = b"", 0, True
         if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
             why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"
             log.warning("a connection between the guest and a service at home is ended: %s", _REFUSED[why])
@@ -183,7 +199,7 @@ class SocketEnd:
             self._hung_up = self._said_all = True
             self._end_all(why)
             return False
-        if not data and self._connected:
+        if ended:
             self._said_all = True
             self._watch()
             self._send(Kind.EOF)
@@ -235,7 +251,10 @@ class SocketEnd:
                 self._loop.add_writer(self.end, self._flush)
                 break
             except OSError as e:
-                if e.errno not in _GONE and e.errno != errno.EMSGSIZE:
+                if e.errno == errno.EMSGSIZE and self.end.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * MESSAGE:
+                    self.end.setsockopt(socket.SOL_SOCKET, _SNDBUFFORCE, MESSAGE)  # its sender had a larger buffer than ours
+                    continue
+                if e.errno not in _GONE:
                     raise
                 n = len(data)  # nobody will ever read it: as good as written
                 self._over = self._over or e.errno == errno.ECONNREFUSED  # a datagram socket that is bound no more
@@ -285,7 +304,7 @@ class SocketEnd:
         if guests >= 0:
             with socket.socket(fileno=guests) as s:
                 try:
-                    while data := s.recv(MESSAGE, socket.MSG_DONTWAIT):
+                    while (data := s.recv(MESSAGE, socket.MSG_DONTWAIT)) or not _is_at_end(s):
                         unread.append(data)
                 except OSError as e:
                     if e.errno not in (errno.EAGAIN, *_GONE):

@@ -91,6 +91,19 @@ except ConnectionRefusedError:
 """)
 
 
+def test_empty_and_very_long_messages_arrive(lab: Any, service: Servant, guest: Servant) -> None:
+    service.do("global s, d; s = offers('packets', socket.SOCK_SEQPACKET); d = offers('datagrams', socket.SOCK_DGRAM); d.settimeout(120)")
+    migrate(lab, guest.pid, "n2")
+    guest.do(CONNECT.format(kind="SEQPACKET", name="packets") + "; c.send(b''); c.send(b'after')")
+    service.do("global c; c, _ = s.accept(); c.send(b''); c.send(b'answer')")
+    assert service.ask("c.recv(99), c.recv(99)") == (b"", b"after")
+    migrate(lab, guest.pid, "n3")
+    assert guest.ask("c.recv(99), c.recv(99)") == (b"", b"answer")
+    guest.do(CONNECT.format(kind="DGRAM", name="datagrams") + "; c.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)")
+    guest.do("c.send(bytes(300_000)); c.send(b'next')")
+    assert service.ask("len(d.recv(1 << 20))") == 300_000
+
+
 def test_who_is_refused_at_home_is_refused_away(lab: Any, service: Servant, guest: Servant) -> None:
     service.do("global s, closed; s = offers('data'); offers('ended').close(); open('file', 'w'); closed = offers('closed')")
     service.do("os.chmod('closed', 0o600)")
