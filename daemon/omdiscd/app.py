@@ -243,7 +243,8 @@ class Daemon:
 
     def _learn(self) -> None:
         """Whose certificate is whose, and where everybody is, from gossip, for all processes of this node."""
-        nodes = [*self.discovery.records(), self.me()]
+        # a node that got another id has two records with one certificate, and the last one counts
+        nodes = [*sorted(self.discovery.records(), key=lambda n: n.incarnation), self.me()]
         self.known.write((n.id, n.name, n.fingerprint) for n in nodes)
         links.addresses().write((n.id, n.addr) for n in nodes)
         patience.tell_commands(max(n.patience for n in nodes))
@@ -321,7 +322,7 @@ def _identity(config: Config, interfaces: list[str], key: bool) -> tuple[NodeInf
     wires = all_wires(config, addresses.cards()) if everywhere else [Wire(addr, group, chosen)]
     blocked = by_hand.remembered(config)
     info = NodeInfo(
-        id=config.id or node_id.stable(addr), name=config.name or platform.node() or addr, addr=addr, port=config.port,
+        id=node_id.choose(config.id, addr), name=config.name or platform.node() or addr, addr=addr, port=config.port,
         incarnation=node_id.incarnation(), boot=node_id.boot(),
         speed=config.speed or resources.speed(), cpus=config.cpus or resources.cpus(),
         accepting=blocked is None, why_not=blocked.why if blocked else "", version=mig.__version__,

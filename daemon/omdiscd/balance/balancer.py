@@ -129,8 +129,8 @@ class Balancer:
     def _who(self, pid: int) -> str:
         """The name under which a place for it is reserved."""
         if (keeper := self.guests.keeper(pid)) and keeper.state:
-            home = keeper.state.home
-            return reservation(next((n.id for n in self.targets.nodes() if n.name == home), 0), keeper.state.pid)
+            home = self.targets.named(keeper.state.home)
+            return reservation(home.id if home else 0, keeper.state.pid)
         return reservation(self.targets.me().id, pid)
 
     # -- for ``why`` ----------------------------------------------------------------------------------------------------------------

@@ -34,6 +34,25 @@ def from_address(addr: str) -> int:
     return int.from_bytes(socket.inet_aton(addr)[2:], "big") or 1
 
 
+def choose(configured: int, addr: str) -> int:
+    """The id for this start of omdiscd: the ``configured`` one, or without one :func:`stable`.
+
+    A newly configured id waits while the node has guests here or away: their helpers know it by the old one, and could not move them.
+    """
+    file = paths.RUN / "node-id"
+    node = configured or stable(addr)
+    try:
+        before = int(file.read_text())
+    except (FileNotFoundError, ValueError):
+        before = node
+    if configured and node != before and any(s for d in (paths.AGENTS, paths.KEEPERS) for s in d.glob("*.sock")):
+        log.warning("id = %d takes effect when omdiscd starts without guests here or away; until then the id is %d", node, before)
+        return before
+    if why := _write(file, f"{node}\n"):
+        log.warning("cannot note this node's id in %s: %s", file, why)
+    return node
+
+
 def stable(addr: str) -> int:
     """The id that this machine had before, else one from its address, which it then keeps when the address changes.
 

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -42,6 +43,8 @@ AGAIN = 3.0
 """Seconds after which a guest that nobody took is tried again."""
 ASKED = 3
 """Nodes that are asked before a guest goes home."""
+_UNKNOWN = 3
+"""Attempts after which a guest whose process or home cannot be identified counts as one that cannot leave."""
 _SETTLE = 3.0
 """Seconds in which the keeper of a guest whose move has failed says that it runs again."""
 RETRIED = 15.0
@@ -65,6 +68,7 @@ class Evictor:
         self.listeners: list[News] = []
         self._busy: set[int] = set()
         self._tried: dict[int, float] = {}
+        self._unknown: Counter[int] = Counter()
         self._failing_since: dict[int, float] = {}
         self._wake = asyncio.Event()
         self._tasks = Tasks()
@@ -131,6 +135,7 @@ class Evictor:
         links = {k.state.host_pid: k for k in self.here() if k.state}
         self.stuck = {p: r for p, r in self.stuck.items() if p in links}
         self._tried = {p: t for p, t in self._tried.items() if p in links}
+        self._unknown = Counter({p: n for p, n in self._unknown.items() if p in links})
         for pid, k in links.items():
             assert k.state is not None
             if pid in self._busy or k.state.state in _GOING_ON:
@@ -166,7 +171,11 @@ class Evictor:
                 await self.mover.move(subject, to, reason=reason, auto=to.name != state.home, memory=memory, store=store)
             except BadInput as e:
                 log.info("process %d of %s: %s", state.pid, state.home, e)
-                return  # it has ended, or gone by itself
+                self._unknown[state.host_pid] += 1
+                if self._unknown[state.host_pid] < _UNKNOWN:
+                    return  # it has ended or gone by itself, or its home has not yet heard that it is here
+                failures.append("; ".join([e.message, *e.reasons]))
+                break
             except OutcomeUnknown as e:
                 log.warning("process %d of %s: %s", state.pid, state.home, e)
                 return
@@ -187,7 +196,7 @@ class Evictor:
         assert k.state is not None
         if SHUTDOWN in self.wanted:  # not frozen: only a guest that runs can get rid of what holds it
             if time.monotonic() - self._failing_since.setdefault(state.host_pid, time.monotonic()) >= RETRIED * patience.factor():
-                await self.end(k, failures or [f"its home {state.home} cannot be reached"])
+                await self.end(k, failures)
             return
         if k.state.state != "frozen":
             await self._hold(k, True)
@@ -211,7 +220,7 @@ class Evictor:
     async def _places(self, state: GuestState, failures: list[str]) -> AsyncIterator[tuple[NodeInfo, bool]]:
         """Where it may go, the best first, and whether to be stored there: nodes of the pool by price, then home if it has the memory, then
         home's disk, and home whatever it has.  Nodes are asked one at a time, when it is their turn."""
-        home, uses = next((n for n in self.targets.nodes() if n.name == state.home), None), Abilities.from_text(state.uses)
+        home, uses = self.targets.named(state.home), Abilities.from_text(state.uses)
         if not self.fast:
             who = reservation(home.id if home else 0, state.pid)
             nodes = {n.id: n for n in self.targets.fit(uses)}
@@ -227,6 +236,7 @@ class Evictor:
                 if not refused:
                     yield to, False
         if home is None:
+            failures.append(f"its home {state.home} cannot be reached")
             return
         if unfit := self.targets.unfit(home, uses, f"{state.comm} ({state.pid})", state.home, state.where):
             failures += unfit

@@ -27,6 +27,11 @@ _REMEMBERED = 10.0
 """Seconds for which our own sends are added to what we hear."""
 
 
+def _present(nodes: list[NodeInfo]) -> list[NodeInfo]:
+    """Of nodes with one name or address, those that are in the pool, else the last that was: an old id stays in the table for a while."""
+    return [n for n in nodes if n.state not in ("dead", "left")] or sorted(nodes, key=lambda n: n.incarnation)[-1:]
+
+
 class Targets:
     """The pool as this node sees it, with the means to ask its members."""
 
@@ -43,7 +48,7 @@ class Targets:
 
     def find(self, text: str) -> NodeInfo:
         """The node with this name, id or address; raises :class:`BadInput` when there is none, or more than one of that name."""
-        hits = [n for n in self.nodes() if text in (n.name, str(n.id), n.addr)]
+        hits = _present([n for n in self.nodes() if text in (n.name, str(n.id), n.addr)])
         if not hits:
             known = ", ".join(n.name for n in self.nodes())
             raise BadInput(f"there is no node {text!r}", hint=f"known nodes: {known}")
@@ -52,6 +57,10 @@ class Targets:
                 f"{text!r} means {len(hits)} nodes", reasons=[f"{n.name}: id {n.id}, address {n.addr}" for n in hits], hint="use the id"
             )
         return hits[0]
+
+    def named(self, name: str) -> NodeInfo | None:
+        """The node with this name, if one is known."""
+        return next(iter(_present([n for n in self.nodes() if n.name == name])), None)
 
     def against(self, n: NodeInfo) -> list[str]:
         """Why nothing can go there now; empty when it can."""
@@ -79,8 +88,7 @@ class Targets:
 
     def unfit(self, n: NodeInfo, uses: Abilities | None, who: str, home: str, where: str = "") -> list[str]:
         """Why ``who`` of node ``home``, which may use this of a CPU, cannot go on at ``n``, and where else than ``where`` it can."""
-        me, nodes = self.me(), self.nodes()
-        if uses is None or not (why := alike.against(uses, n, me, who, next((h for h in nodes if h.name == home), None))):
+        if uses is None or not (why := alike.against(uses, n, self.me(), who, self.named(home))):
             return []
         return [f"{why}; {alike.remedy([o.name for o in self.fit(uses) if o.name != where])}"]
 
