@@ -7,7 +7,14 @@ import time
 from mig.checkpoints.disk import Kept
 from mig.homefs.undo.mend import mend
 from mig.homefs.undo.restore import Result, undo
+from mig.homefs.undo.rights import User
 from mig.kernel import procfs
+
+
+def user_of(kept: Kept) -> User:
+    """Whose job it is."""
+    about = kept.about()
+    return User(about.uid, about.gid, tuple(about.groups))
 
 
 def put_back(kept: Kept, number: int, *, trust: bool = False) -> Result:

@@ -8,9 +8,11 @@ not taken the job over, which is to go on here, and home's checkpoints may be da
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import os
 import socket
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,8 @@ from mig.checkpoints.disk import About, Kept
 from mig.errors import MigError
 from mig.guard import copying, fetching, notes
 from mig.guard.files import results, sending
+from mig.guard.files.as_user import as_user
+from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.guarding import Output, Ready
 from mig.trust import links
@@ -42,7 +46,7 @@ def fetch(kept: Kept) -> dict[str, Any]:
         apart = f"{about.directory}/mosrun-{about.pid}.apart"
         taken = results.take(conn, str(kept.directory), apart=apart)
         size = copying.expect(conn, Output).size
-        out = _write(about, _parts(conn, size)) if size else ""
+        out = as_user(str(kept.directory), lambda: _write(about, _parts(conn, size))) if size else ""
     return {"files": taken.files, "bytes": taken.bytes, "conflicts": taken.conflicts, "apart": apart, "output": out}
 
 
@@ -81,19 +85,35 @@ def _parts(conn: Any, size: int) -> Iterator[bytes]:
 
 
 def _write(about: About, parts: Iterator[bytes]) -> str:
-    """What the job has said, into the file of which it would be after a restart of home; as its user, for it is a name in his directory."""
-    os.setgroups(about.groups)
-    os.setgid(about.gid)
-    os.setuid(about.uid)
-    for directory in (about.directory, "/var/tmp"):
-        path = f"{directory}/mosrun-{about.pid}.out"
+    """Append the job's output, all of it or nothing, to the file to which it would go after a restart of home; returns its path."""
+    try:
+        fd = _output(path := f"{about.directory}/mosrun-{about.pid}.out")
+    except OSError as e:
+        if e.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        fd = _output(path := f"/var/tmp/mosrun-{about.pid}.out", owner=about.uid)
+    try:
+        size = os.fstat(fd).st_size
         try:
-            with open(path, "ab") as f:
-                f.writelines(parts)
-            return path
-        except PermissionError:
-            continue
-    return ""
+            for part in parts:
+                write_all(fd, part)
+            os.fsync(fd)
+        except (OSError, EOFError):
+            os.ftruncate(fd, size)  # the next attempt appends all of it again
+            raise
+    finally:
+        os.close(fd)
+    return path
+
+
+def _output(path: str, owner: int | None = None) -> int:
+    """``owner``: in a directory where anybody may have made the file."""
+    fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o666)
+    st = os.fstat(fd)
+    if not stat.S_ISREG(st.st_mode) or owner not in (None, st.st_uid):
+        os.close(fd)
+        raise OSError(errno.EEXIST, "something else has this name", path)
+    return fd
 
 
 def main() -> int:

@@ -4,42 +4,39 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
 from mig.checkpoints.disk import Kept
+from mig.checkpoints.home_files import user_of
+from mig.guard.files.table import Key
 from mig.homefs import syscalls
-from mig.homefs.credentials import Credentials
-from mig.homefs.guest import Guest
+from mig.homefs.undo.rights import acting_as
 
 T = TypeVar("T")
 
 
 def as_user(kept: str, what: Callable[[], T]) -> T:
-    """``what()``, in a thread that has only the rights to files of whose checkpoints lie in ``kept``."""
-    about = Kept(Path(kept)).about()
-    guest = Guest(about.uid, about.gid, frozenset((about.uid,)), frozenset((about.gid, *about.groups)), privileged=not about.uid)
-
-    def act() -> T:
-        Credentials({about.uid: about.groups}, guest).become(about.uid, about.gid)
+    """``what()``, with only the rights to files of the user whose checkpoints lie in ``kept``."""
+    with acting_as(user_of(Kept(Path(kept)))):
         return what()
 
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(act).result()
+
+def readable(kept: str, files: Iterable[tuple[Key, bytes]]) -> set[Key]:
+    """Those that the user may read by these paths."""
+    return as_user(kept, lambda: {key for key, path in files if _is_readable(key, path)})
 
 
-def readable(kept: str, paths: Iterable[bytes]) -> set[bytes]:
-    """Those that the user may read."""
-
-    def look() -> set[bytes]:
-        out = set[bytes]()
-        for path in paths:
-            try:
-                syscalls.access(os.fsdecode(path), os.R_OK)
-            except OSError:
-                continue
-            out.add(path)
-        return out
-
-    return as_user(kept, look)
+def _is_readable(key: Key, path: bytes) -> bool:
+    try:
+        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        syscalls.access(f"/proc/self/fd/{fd}", os.R_OK)
+        st = os.stat(fd)
+    except OSError:
+        return False
+    finally:
+        os.close(fd)
+    return (st.st_dev, st.st_ino) == key  # the user may have put another file in its place

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
 
@@ -11,8 +12,9 @@ import msgpack
 from mig.homefs import syscalls
 from mig.homefs.undo import files
 from mig.kernel import handles
+from mig.kernel.fullio import pread_all, write_all
 
-_THERE, _CHANGING = 0, 1
+_THERE, _CHANGING, _BY_PATH = 0, 1, 2
 
 
 class Known:
@@ -25,7 +27,7 @@ class Known:
         """Those whose contents may be half written."""
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        notes = os.pread(self._notes, os.fstat(self._notes).st_size, 0)
+        notes = pread_all(self._notes, os.fstat(self._notes).st_size, 0)
         self.is_again = bool(notes)
         """Files may have other names already."""
         self._find(notes)
@@ -33,12 +35,17 @@ class Known:
     def _find(self, notes: bytes) -> None:
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
         records.feed(notes)
+        end = 0
         for kind, number, top, handle in _whole(records):
+            end = records.tell()
             if kind == _CHANGING:
                 self.changing.add(number)
                 continue
+            if kind == _BY_PATH:
+                self._find_by_path(number, top, handle)
+                continue
             with contextlib.suppress(OSError), syscalls.as_root():  # it is gone
-                directory = os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+                directory = syscalls.open_directly(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     fd = handles.opened(handle, directory)
                 finally:
@@ -47,21 +54,29 @@ class Known:
                     self.fds[number] = fd
                 else:
                     os.close(fd)
+        os.ftruncate(self._notes, end)  # a torn record would hide all that follow it
+
+    def _find_by_path(self, number: int, path: bytes, inode: bytes) -> None:
+        if (fd := _opened(path)) >= 0:
+            if b"%d" % os.fstat(fd).st_ino == inode:
+                self.fds[number] = fd
+            else:
+                os.close(fd)
 
     def look(self, number: int, path: bytes) -> None:
         """The file with this path, before anything is changed; nothing if there is none."""
-        with contextlib.suppress(OSError):
-            above = syscalls.open_directly(os.path.dirname(path) or b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                self.add(number, os.open(os.path.basename(path) or b".", os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above), path)
-            finally:
-                os.close(above)
+        if (fd := _opened(path)) >= 0:
+            self.add(number, fd, path)
 
     def add(self, number: int, fd: int, path: bytes) -> None:
         """This is it; ``path`` leads to its file system."""
         self.fds[number] = fd
-        with contextlib.suppress(OSError):  # no handles here: after a crash it counts as others'
-            self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handles.of(fd))
+        try:
+            handle = handles.of(fd)
+        except OSError:  # no handles here: if it is renamed before a crash, it counts as others'
+            self._note(_BY_PATH, number, path, b"%d" % os.fstat(fd).st_ino)
+        else:
+            self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handle)
 
     def changes(self, number: int) -> None:
         """Its contents are about to be."""
@@ -70,7 +85,7 @@ class Known:
             self._note(_CHANGING, number, b"", b"")
 
     def _note(self, *record: int | bytes) -> None:
-        os.write(self._notes, msgpack.packb(record))
+        write_all(self._notes, msgpack.packb(record))
 
     def sync(self) -> None:
         """Returns when all notes are on the disk."""
@@ -85,6 +100,20 @@ class Known:
         if over:
             with syscalls.as_root():
                 os.unlink(self._file)
+
+
+def _opened(path: bytes) -> int:
+    """O_PATH; -1 if the user finds nothing there."""
+    try:
+        above = syscalls.open_directly(os.path.dirname(path) or b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            return os.open(os.path.basename(path) or b".", os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above)
+        finally:
+            os.close(above)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+            raise
+        return -1
 
 
 def _whole(records: msgpack.Unpacker) -> Iterator[tuple[int, int, bytes, bytes]]:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from collections import deque
@@ -14,7 +15,9 @@ from dataclasses import dataclass, field
 
 from mig.guard.files.table import Key
 from mig.homefs import syscalls
+from mig.homefs.undo.rights import ROOT, User, acting_as
 from mig.kernel import openers
+from mig.unforeseen import shortage
 
 PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")
 """Of programs that load more of their kind later, from the same directory and those below it."""
@@ -65,13 +68,13 @@ class TooMany(Exception):
 class Look:
     """At the tree below ``root``.  Needs root's rights.  Raises :class:`TooMany`."""
 
-    def __init__(self, root: str, used: Set[Key], near: Set[Key] = frozenset()) -> None:
-        """``used``: directories and files; ``near``: directories whose files the job may want soon."""
+    def __init__(self, root: str, used: Set[Key], near: Set[Key] = frozenset(), user: User = ROOT) -> None:
+        """``used``: directories and files; ``near``: directories whose files the job may want soon; ``user``: the job's."""
         top = os.fsencode(os.path.realpath(root))
         fact = look_at(top)
         self.seen = Seen((fact.st.st_dev, fact.st.st_ino))
         self.seen.facts[self.seen.root] = fact
-        self.used, self._near = used, near
+        self.used, self._near, self.user = used, near, user
         self._below: deque[tuple[Key, bool]] = deque()
         """Directories that are not used, and whether they are parts of a program."""
 
@@ -121,16 +124,17 @@ class Look:
         if key in seen.names:
             return None
         try:
-            fd = syscalls.open_directly(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOATIME | os.O_CLOEXEC)
-        except OSError:
+            try:
+                names = self._read(key, path, os.O_NOATIME)
+            except PermissionError:  # root is nobody on NFS with root_squash
+                with acting_as(self.user):
+                    names = self._read(key, path, 0)
+        except OSError as e:
+            if shortage(e):
+                raise
             return None
-        try:
-            st = os.fstat(fd)
-            if (st.st_dev, st.st_ino) != key:
-                return None
-            names = self._names(fd, path)
-        finally:
-            os.close(fd)
+        if names is None:
+            return None
         seen.names[key] = names
         for name, its in names.items():
             seen.named.setdefault(its, []).append((key, name))
@@ -138,16 +142,31 @@ class Look:
             raise TooMany
         return names
 
+    def _read(self, key: Key, path: bytes, flags: int) -> dict[bytes, Key] | None:
+        fd = syscalls.open_directly(path, flags | os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            st = os.fstat(fd)
+            return self._names(fd, path) if (st.st_dev, st.st_ino) == key else None
+        finally:
+            os.close(fd)
+
     def _names(self, fd: int, above: bytes) -> dict[bytes, Key]:
         kind, out = openers.filesystem(fd), dict[bytes, Key]()
         if kind == _PROC:
             return out  # each node has its own
-        for text in os.listdir(fd):
-            name = os.fsencode(text)
+        syscalls.access(f"/proc/self/fd/{fd}", os.X_OK)
+        with os.scandir(fd) as entries:
+            listed = [(os.fsencode(e.name), e.inode()) for e in entries]
+        for name, inode in listed:
+            path = above.rstrip(b"/") + b"/" + name
             try:
-                fact = look_at(name, fd, above.rstrip(b"/") + b"/" + name)
+                fact = look_at(name, fd, path)
             except FileNotFoundError:
                 continue  # taken away just now
+            except OSError as e:
+                if e.errno not in (errno.EACCES, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN):
+                    raise
+                fact = _closed(path, (os.fstat(fd).st_dev, inode))
             key = fact.st.st_dev, fact.st.st_ino
             if kind in _MADE_UP and key in self.used and stat.S_ISREG(fact.st.st_mode):
                 fact.text = _text(name, fd)
@@ -165,6 +184,13 @@ def look_at(name: bytes, directory: int | None = None, path: bytes = b"") -> Fac
     elif stat.S_ISREG(st.st_mode) or stat.S_ISDIR(st.st_mode):
         fact.xattrs = _xattrs(name if directory is None else b"/proc/self/fd/%d/%s" % (directory, name))
     return fact
+
+
+def _closed(path: bytes, key: Key) -> Fact:
+    """A mount point that cannot be examined: a user's FUSE mount (sshfs, rclone), or one whose server is gone.  The guard gets a directory
+    that nobody may enter, so that a job which tries gets an error."""
+    times = {"st_atime_ns": 0, "st_mtime_ns": 0, "st_ctime_ns": 0, "st_rdev": 0}
+    return Fact(os.stat_result((stat.S_IFDIR, key[1], key[0], 2, 0, 0, 0, 0, 0, 0), times), path)
 
 
 def _xattrs(path: bytes) -> dict[bytes, bytes]:

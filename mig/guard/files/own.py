@@ -6,12 +6,14 @@ Only what everybody here may read counts: the job is another machine's, and its 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 
 from mig.guard.files.contents import digest
 from mig.guard.files.table import BLOCK, Entry
 from mig.homefs import syscalls
+from mig.kernel.fullio import pread_all
 
 
 def opened(path: bytes, *, size: int, mode: int = -1, mtime: int = -1) -> int:
@@ -48,11 +50,11 @@ def alike(path: bytes, entry: Entry) -> int:
 
 def digests(fd: int, size: int) -> bytes:
     """Of all blocks."""
-    return b"".join(digest(os.pread(fd, BLOCK, at)) for at in range(0, size, BLOCK))
+    return b"".join(digest(pread_all(fd, BLOCK, at)) for at in range(0, size, BLOCK))
 
 
 def copy(source: int, to: int, size: int) -> None:
-    """All contents, which take no room where the file system can share them."""
+    """All contents, which take no room where the file system can share them.  Raises ``OSError``, also if ``source`` is shorter."""
     done = 0
     with contextlib.suppress(OSError):  # not between these two file systems
         while done < size and (n := os.copy_file_range(source, to, size - done, done, done)):
@@ -60,3 +62,5 @@ def copy(source: int, to: int, size: int) -> None:
     os.lseek(to, done, os.SEEK_SET)
     while done < size and (n := os.sendfile(to, source, done, size - done)):
         done += n
+    if done < size:
+        raise OSError(errno.EIO, "a file was truncated while it was copied")

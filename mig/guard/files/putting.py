@@ -6,15 +6,20 @@ of that goes to a place apart.  Whatever was done before a crash is found done w
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
-from mig.guard.files import own
+from mig.errors import MigError
+from mig.guard.files import own, room
 from mig.guard.files.changes import Changes, Link, Thing
 from mig.guard.files.known import Known
+from mig.guard.files.table import BLOCK
 from mig.homefs import syscalls
+from mig.homefs.undo import rights, safe
+from mig.kernel.fullio import pwrite_all
 
 _ASIDE = b".mig-back-"
 _PLACE = 1 << 62
@@ -33,6 +38,10 @@ class Putting:
         self._known = Known(notes)
         self._paths = {number: thing.origin for number, thing in changes.things.items() if thing.origin}
         self._apart_of: dict[int, int] = {}
+        self._begun = self._known.is_again
+        """Whether anything at home may have been changed."""
+        self._renamed_only = set[int]()
+        """Files whose contents the job has not changed, and others have: they stay as they are."""
         self._aside: dict[int, tuple[int, bytes]] = {}
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
@@ -57,10 +66,15 @@ class Putting:
                 with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
                     yield number, fd
 
+    def check_room(self, blocks: Iterable[tuple[int, int, int]]) -> None:
+        """See :func:`mig.guard.files.room.check`; before :meth:`put_names`."""
+        room.check(self._changes, self._fds, blocks)
+
     # -- names -----------------------------------------------------------------------------------------------------------------------
 
     def put_names(self) -> None:
         """Take away, rename and make."""
+        self._begun = True
         wanted = {link.thing for link in self._changes.new}
         for link in self._changes.gone:
             try:
@@ -73,14 +87,17 @@ class Putting:
             except PermissionError:
                 self._set_apart(link.thing, self._changes.things[link.thing])
         for number, thing in self._changes.things.items():
-            if (
-                thing.origin
-                and thing.changed
-                and number in self._fds
-                and number not in self._apart_of
-                and not self._may_change(number, thing)
-            ):
+            if not (thing.origin and thing.changed) or number in self._apart_of:
+                continue
+            if number not in self._fds:  # others have deleted it
+                if stat.S_ISREG(thing.mode) and not _is_unchanged(thing):
+                    self._set_apart(number, thing)
+                else:
+                    self._renamed_only.add(number)
+            elif not self._may_change(number, thing):
                 self._set_apart(number, thing)
+            elif _is_unchanged(thing) and number not in self._known.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
+                self._renamed_only.add(number)
 
     def _is(self, number: int, st: os.stat_result | None) -> bool:
         return st is not None and number in self._fds and os.path.samestat(st, os.fstat(self._fds[number]))
@@ -100,7 +117,9 @@ class Putting:
         elif stat.S_ISDIR(st.st_mode):
             try:
                 os.rmdir(link.name, dir_fd=directory)
-            except OSError:  # others have put something into it
+            except OSError as e:
+                if e.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY):  # others have put something into it
+                    raise
                 self.conflicts.append(os.fsdecode(thing.origin))
         else:
             os.unlink(link.name, dir_fd=directory)
@@ -154,52 +173,78 @@ class Putting:
             os.close(directory)
         there = self._fds.get(number, -1)
         with _Opened(there, os.O_RDONLY) as source, _Opened(made, os.O_RDWR) as to:
-            if source >= 0 and to >= 0:
+            if source >= 0 and stat.S_ISREG(thing.mode):
                 own.copy(source, to, os.fstat(source).st_size)  # only what is different there has come
         self._apart_of[number] = made
 
     # -- contents and attributes -----------------------------------------------------------------------------------------------------
 
     def write(self, number: int, data: bytes | bytearray, offset: int) -> None:
-        """A part of its contents; after :meth:`put_names`."""
-        with self._writable(number) as fd:
-            if fd >= 0:
-                os.pwrite(fd, data, offset)
+        """A block of its contents, empty for zeros; after :meth:`put_names`."""
+        if number not in self._renamed_only and (data or offset < os.fstat(self._file(number)).st_size):  # else it stays a hole
+            with self._writable(number) as fd:
+                pwrite_all(fd, data or bytes(BLOCK), offset)
 
     def _writable(self, number: int) -> _Opened:
-        fd = self._file(number)
-        if number not in self._apart_of and fd >= 0:
+        if number not in self._apart_of:
             try:
-                syscalls.access(f"/proc/self/fd/{fd}", os.W_OK)
+                syscalls.access(f"/proc/self/fd/{self._file(number)}", os.W_OK)
             except PermissionError:
                 self._set_apart(number, self._changes.things[number])
             else:
                 self._known.changes(number)
-        return _Opened(self._file(number), os.O_RDWR)
+        return _Opened(self._file(number), os.O_WRONLY)
 
     def _file(self, number: int) -> int:
         return self._apart_of.get(number, self._fds.get(number, -1))
 
+    def _written(self) -> Iterator[tuple[int, Thing]]:
+        """What is to become as the job has left it."""
+        for number, thing in self._changes.things.items():
+            if thing.changed and self._file(number) >= 0 and number not in self._renamed_only:
+                yield number, thing
+
+    def verify(self, digests: Mapping[int, bytes], root: str) -> None:
+        """Give files their sizes, sync them, and compare what the disk has with the ``digests`` of the guard's blocks.  After the last
+        :meth:`write`; raises :class:`MigError`."""
+        files = [(number, thing) for number, thing in self._written() if thing.is_here]
+        for number, thing in files:
+            if os.fstat(self._file(number)).st_size != thing.size:
+                with self._writable(number) as fd:
+                    os.ftruncate(fd, thing.size)
+        self.sync(root)
+        for number, thing in files:
+            with _Opened(self._file(number), os.O_RDONLY) as fd:
+                if fd < 0:
+                    continue  # another user's, and write-only
+                os.fsync(fd)  # on NFS; it also reports a failed writeback
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                if own.digests(fd, os.fstat(fd).st_size) != digests[number]:
+                    raise MigError(
+                        f"{os.fsdecode(self._paths[number])} differs from the guard's copy of {thing.size} bytes after it was written",
+                        hint="the guard keeps its copy, and it is tried again",
+                    )
+
     def finish(self) -> None:
-        """Sizes, and attributes; those of directories last, as their times change with the names in them."""
+        """Attributes; those of directories last, as they may forbid access to what is in them."""
         for directories in (False, True):
-            for number, thing in self._changes.things.items():
+            for number, thing in self._written():
                 fd = self._file(number)
-                if thing.changed and fd >= 0 and stat.S_ISDIR(thing.mode) == directories:
-                    if thing.is_here and os.fstat(fd).st_size != thing.size:
-                        with self._writable(number) as file:
-                            os.ftruncate(file, thing.size)
-                    fd = self._file(number)
-                    if not _set_attributes(fd, thing) and (os.fstat(fd).st_mode, os.fstat(fd).st_size) != (thing.mode, thing.size):
+                keeps_mode = thing.mode == thing.was[0] and number not in self._apart_of  # others may have changed it
+                if stat.S_ISDIR(thing.mode) == directories and not _set_attributes(fd, thing, keeps_mode=keeps_mode):
+                    is_shared = directories and not thing.origin  # somebody else has made it, too
+                    if thing.mode not in (os.fstat(fd).st_mode, thing.was[0]) and not is_shared:
                         self._conflict(number)  # its times do not matter: the user may write, but does not own it
 
-    def devices(self) -> set[int]:
-        """On which something may have changed."""
-        return {os.fstat(fd).st_dev for fd in [*self._fds.values(), *self._apart_of.values()]}
+    def sync(self, root: str) -> None:
+        """Returns when all is on home's own disks.  Other machines store names and attributes at once."""
+        devices = {os.fstat(fd).st_dev for fd in [*self._fds.values(), *self._apart_of.values()]}
+        with syscalls.as_root():
+            safe.write_out(safe.local(devices), root)
 
     def close(self, *, over: bool) -> None:
         """``over``: all is done, and on the disk."""
-        self._known.close(over=over)
+        self._known.close(over=over or not self._begun)
         for fd in self._apart_of.values():
             os.close(fd)
 
@@ -211,15 +256,19 @@ def _surviving(path: bytes, gone: set[bytes]) -> bytes:
 
 
 class _Opened:
-    """An O_PATH descriptor of a regular file, opened for a while; -1 for none, or one that the user may not open so."""
+    """An O_PATH descriptor of a regular file, opened for a while; -1 for none, or one that the user may not read."""
 
     def __init__(self, fd: int, flags: int) -> None:
         self._from, self._flags, self._fd = fd, flags, -1
 
     def __enter__(self) -> int:
         if self._from >= 0 and stat.S_ISREG(os.fstat(self._from).st_mode):
-            with suppress(PermissionError):
-                self._fd = os.open(f"/proc/self/fd/{self._from}", self._flags | os.O_CLOEXEC)
+            try:
+                with rights.permitted((self._from, os.R_OK if self._flags == os.O_RDONLY else os.W_OK)):
+                    self._fd = os.open(f"/proc/self/fd/{self._from}", self._flags | os.O_CLOEXEC)
+            except PermissionError:
+                if self._flags != os.O_RDONLY:
+                    raise
         return self._fd
 
     def __exit__(self, *_: object) -> None:
@@ -232,7 +281,7 @@ def _look(directory: int, name: bytes) -> os.stat_result | None:
         return None
     try:
         return os.stat(name, dir_fd=directory, follow_symlinks=False)
-    except OSError:
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return None
 
 
@@ -264,7 +313,7 @@ def _make(thing: Thing, name: bytes, directory: int) -> int:
     return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
 
 
-def _set_attributes(fd: int, thing: Thing) -> bool:
+def _set_attributes(fd: int, thing: Thing, *, keeps_mode: bool) -> bool:
     """What is different; False where the job's user may not do that."""
     path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
     try:
@@ -277,7 +326,7 @@ def _set_attributes(fd: int, thing: Thing) -> bool:
             for name, value in thing.xattrs.items():
                 if there.get(name) != value:
                     os.setxattr(path, name, value)
-        if not stat.S_ISLNK(thing.mode) and os.fstat(fd).st_mode != thing.mode:
+        if not (stat.S_ISLNK(thing.mode) or keeps_mode) and os.fstat(fd).st_mode != thing.mode:
             os.chmod(path, thing.mode & 0o7777)
         if os.fstat(fd).st_mtime_ns != thing.mtime:
             os.utime(path, ns=(thing.atime, thing.mtime))

@@ -16,7 +16,8 @@ from mig.guard.files.putting import Putting
 from mig.guard.files.store import Store
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
 from mig.homefs import syscalls
-from mig.homefs.undo import files, safe
+from mig.homefs.undo import files
+from mig.kernel.fullio import pread_all
 from mig.messages import copies
 from mig.messages.message import read
 from mig.migration import workdir
@@ -35,7 +36,7 @@ class Taken:
 
 
 def give(conn: socket.socket, store: Store, tree: str) -> None:
-    """The guard's end; nobody changes the tree any more.  Returns when home has all on its disk.  Raises as :func:`take`."""
+    """The guard's end; nobody changes the tree any more.  Returns when home has read all back from its disk.  Raises as :func:`take`."""
     changed = changes(tree, *store.given())
     packed = changed.pack()
     wire.send(conn, **copies.Results(size=len(packed), files=sum(t.size for t in changed.things.values() if t.is_here)).to_map())
@@ -49,7 +50,9 @@ def give(conn: socket.socket, store: Store, tree: str) -> None:
         thing = changed.things[number]
         with open(paths[abs(number)], "rb", buffering=0) as f:
             for n in range(blocks(thing.size)):
-                block = os.pread(f.fileno(), BLOCK, n * BLOCK)
+                block = pread_all(f.fileno(), BLOCK, n * BLOCK)
+                if len(block) != min(BLOCK, thing.size - n * BLOCK):
+                    raise MigError(f"{f.name} has changed after the job's end")
                 its = contents.digest(block)
                 if its != digests[n * DIGEST : (n + 1) * DIGEST]:
                     contents.send(conn, _key(number), n, memoryview(block), its)
@@ -93,29 +96,40 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
         packed = wire.dumps({"own": digests})
         wire.send(conn, **copies.Own(size=len(packed)).to_map())
         conn.sendall(packed)
+        came, sizes = dict[int, dict[int, bytes]]({number: {} for number, _ in digests}), list[tuple[int, int, int]]()
         for key, number, data in contents.receive(conn):
-            if data is None or _number(key) not in changed.things:
+            if data is None or _number(key) not in came or number >= blocks(changed.things[_number(key)].size):
                 raise MigError("what came is no block of a file")
             block = memoryview(data or bytes(BLOCK))
-            taken.bytes += contents.send(contents.InFile(spool), key, number, block, contents.digest(block))
+            its = came[_number(key)][number] = contents.digest(block)
+            taken.bytes += contents.send(contents.InFile(spool), key, number, block, its)
+            sizes += [(_number(key), number * BLOCK, len(data))] if data else []
         contents.end(contents.InFile(spool))
         spool.seek(0)
+        putting.check_room(sizes)
         putting.put_names()
         for key, number, data in contents.receive(contents.InFile(spool)):
-            putting.write(_number(key), data or bytes(BLOCK), number * BLOCK)
+            putting.write(_number(key), data or b"", number * BLOCK)
+        putting.verify({number: _merged(came[number], had, changed.things[number].size) for number, had in digests}, root)
         putting.finish()
+        putting.sync(root)
         taken.files, taken.conflicts = sum(t.changed for t in changed.things.values()), sorted(set(putting.conflicts))
         with syscalls.as_root():
-            safe.write_out(putting.devices(), root)
-            whole = Path(kept, _WHOLE)
-            whole.write_bytes(wire.dumps(vars(taken)))
-            files.sync(str(whole))
+            fresh = Path(kept, f"{_WHOLE}.new")
+            fresh.write_bytes(wire.dumps(vars(taken)))
+            files.sync(str(fresh))
+            fresh.rename(Path(kept, _WHOLE))
             files.sync(kept)
         is_over = True
         return taken
     finally:
         putting.close(over=is_over)
         spool.close()
+
+
+def _merged(came: dict[int, bytes], had: bytes, size: int) -> bytes:
+    """The digests of the guard's copy of a file: it has not sent the blocks that home ``had`` already."""
+    return b"".join(came.get(n) or had[n * DIGEST : (n + 1) * DIGEST] for n in range(blocks(size)))
 
 
 def _key(number: int) -> tuple[int, int]:

@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import logging
 import os
 import socket
+import stat
 import time
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 from mig import wire
+from mig.checkpoints.disk import Kept
+from mig.checkpoints.home_files import user_of
 from mig.errors import MigError
 from mig.guard.files import contents, looking
 from mig.guard.files.as_user import as_user, readable
 from mig.guard.files.looking import Fact, Look, Seen, TooMany, look_at
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Content, Key, Table, blocks
 from mig.guard.files.tree_then import Log, tree_then
-from mig.homefs import using
+from mig.homefs import syscalls, using
 from mig.homefs.undo.past import Past
 from mig.homefs.undo.records import Found
+from mig.homefs.undo.rights import acting_as
 from mig.kernel import ready
 from mig.messages import copies
 from mig.messages.message import M, read
@@ -81,11 +87,11 @@ def _send(conn: socket.socket, kept: str, past: Past, mark: int, extra: Iterable
     old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
     # the host may have written anything into the images from which these paths are
     used = using.used(f"{kept}/used") | as_user(kept, lambda: using.used_by_name(extra, may=os.R_OK))
-    look = Look(root, used, using.used_by_name(near, ways=False))
+    look = Look(root, used, using.used_by_name(near, ways=False), user_of(Kept(Path(kept))))
     table = _tree(past, mark, look, kept, old.contents.keys())
     before = _before(kept, old.mark, mark)
     try:
-        return _Sending(conn, past, table, look.seen, before).run(old)
+        return _Sending(conn, past, table, look, before).run(old)
     finally:
         if before is not None:
             before.close()
@@ -134,8 +140,8 @@ def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
     have = copies.Have.from_map(wire.recv(conn))
     wire.recv_exact(conn, _within(have.size))
     used = as_user(kept, lambda: using.used_by_name((root.rstrip("/") + path for path in wanted), may=os.R_OK))
-    look = Look(root, used)
-    return _Sending(conn, Present(), _tree(Present(), 0, look, kept), look.seen).run(Table())
+    look = Look(root, used, user=user_of(Kept(Path(kept))))
+    return _Sending(conn, Present(), _tree(Present(), 0, look, kept), look).run(Table())
 
 
 def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozenset()) -> Table:
@@ -147,9 +153,9 @@ def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozense
             if n == 1:
                 look.beside()
                 had &= seen.facts.keys()
-                may_read = readable(kept, (seen.facts[key].path for key in had.union(seen.parts)))
-                seen.parts = [key for key in seen.parts if seen.facts[key].path in may_read]
-                look.used |= {key for key in had if seen.facts[key].path in may_read}
+                may_read = readable(kept, ((key, seen.facts[key].path) for key in had.union(seen.parts)))
+                seen.parts = [key for key in seen.parts if key in may_read]
+                look.used |= may_read & had
             past.read_names()
             table, lacking = tree_then(mark, past.began, seen, past, look.used, _gone(past))
             if not lacking and n:
@@ -186,8 +192,9 @@ def _name(past: Then, key: Key) -> str:
 
 
 class _Sending:
-    def __init__(self, conn: socket.socket, past: Then, table: Table, seen: Seen, before: Past | None = None) -> None:
-        self._conn, self._past, self._table, self._seen, self._before = conn, past, table, seen, before
+    def __init__(self, conn: socket.socket, past: Then, table: Table, look: Look, before: Past | None = None) -> None:
+        self._conn, self._past, self._table, self._seen, self._before = conn, past, table, look.seen, before
+        self._user = look.user
         self._buffer = memoryview(bytearray(_AT_ONCE * BLOCK))
         self._sent = Sent(names=len(table.entries))
 
@@ -272,22 +279,43 @@ class _Sending:
         """Wherever it is now; -1: nobody has it any more."""
         for _ in range(_TRIES):
             for path in () if key in self._past.made else places(key, self._seen, self._past):
-                if (fd := _opened(path)) >= 0:
-                    st = os.fstat(fd)
+                try:
+                    fd = self._open_at(key, path, os.O_NOATIME)
+                except PermissionError:  # root is nobody on NFS with root_squash
+                    with acting_as(self._user):
+                        fd = self._open_at(key, path, 0)
+                if fd >= 0:
                     self._past.read_made()  # the number may be another file's by now, but no more as long as this one is open
-                    if (st.st_dev, st.st_ino) == key and key not in self._past.made:
+                    if key not in self._past.made:
                         return fd
                     os.close(fd)
-            if (kept := self._past.kept.get(key)) and (fd := _opened(os.fsencode(kept))) >= 0:
-                return fd
+            if kept := self._past.kept.get(key):
+                with contextlib.suppress(FileNotFoundError):
+                    return os.open(kept, os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC)
             self._past.read_names()
         return -1
 
+    @staticmethod
+    def _open_at(key: Key, path: bytes, flags: int) -> int:
+        """Nothing else is opened that a user may have put there, such as a link to a device."""
+        if (found := _opened(path)) < 0:
+            return -1
+        try:
+            st = os.stat(found)
+            if (st.st_dev, st.st_ino) != key or not stat.S_ISREG(st.st_mode):
+                return -1
+            return os.open(f"/proc/self/fd/{found}", flags | os.O_RDONLY | os.O_CLOEXEC)
+        finally:
+            os.close(found)
+
 
 def _opened(path: bytes) -> int:
+    """O_PATH; -1: there is nothing."""
     try:
-        return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOATIME | os.O_CLOEXEC)
-    except OSError:
+        return syscalls.open_directly(path, os.O_PATH | os.O_CLOEXEC)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE):
+            raise
         return -1
 
 

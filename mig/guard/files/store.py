@@ -33,6 +33,7 @@ from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.guard.files.tree_then import SETTLE_NS
 from mig.homefs import syscalls
 from mig.homefs.undo import files
+from mig.kernel.fullio import pwrite_all
 from mig.messages import copies
 from mig.migration import workdir
 
@@ -107,7 +108,7 @@ class Store:
         there = self.directory / "contents"
         with open(new / "blocks", "rb") as f, _Files(there) as opened:
             for key, number, data in contents.receive(contents.InFile(f)):
-                os.pwrite(opened.of(key), data or _ZEROS, number * BLOCK)
+                pwrite_all(opened.of(key), data or _ZEROS, number * BLOCK)
             for key, content in table.contents.items():
                 if key in self.table.contents and content != self.table.contents[key]:
                     os.ftruncate(opened.of(key), content.size)
@@ -282,7 +283,7 @@ class _Coming:
         if key in self._old.contents:
             contents.send(journal, key, number, memoryview(data or _ZEROS), its)
         else:
-            os.pwrite(new.of(key), data or _ZEROS, number * BLOCK)
+            pwrite_all(new.of(key), data or _ZEROS, number * BLOCK)
 
     def _all_digests(self, key: Key, size: int) -> bytes:
         """What did not come is as it was."""

@@ -71,22 +71,27 @@ class Safety:
 
 def write_out(devices: set[int] | None, root: str = "/") -> None:
     """Returns when all that was changed on these devices is on the disk; None: on any below ``root``.  Raises ``OSError``."""
-    local, remote = _mounted()
+    here, remote = _mounted()
     if far := (devices or set()) & remote:
         raise OSError(f"{len(far)} file system(s) with its files are on other machines")
-    if devices is None or devices - local.keys():  # parts of a btrfs have numbers of their own
-        devices = {device for device, path in local.items() if Path(path).is_relative_to(root)} | {os.stat(root).st_dev} & local.keys()
+    if devices is None or devices - here.keys():  # parts of a btrfs have numbers of their own
+        devices = {device for device, path in here.items() if Path(path).is_relative_to(root)} | {os.stat(root).st_dev} & here.keys()
     for device in devices:
-        fd = os.open(local[device], os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        fd = os.open(here[device], os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             syscalls.syncfs(fd)
         finally:
             os.close(fd)
 
 
+def local(devices: set[int]) -> set[int]:
+    """Those that :func:`write_out` takes.  Files on the others have to be synced one by one."""
+    return devices - _mounted()[1]
+
+
 def _mounted() -> tuple[dict[int, str], set[int]]:
     """Devices of this machine, with a directory on each; and those of others."""
-    local, remote = dict[int, str](), set[int]()
+    here, remote = dict[int, str](), set[int]()
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         about, _, kind = line.partition(b" - ")
         _, _, device, _, name, *_ = about.split(b" ")
@@ -98,8 +103,8 @@ def _mounted() -> tuple[dict[int, str], set[int]]:
             path = unescape(name)
             st = os.stat(path)
             if stat.S_ISDIR(st.st_mode):
-                local[st.st_dev] = path
-    return local, remote
+                here[st.st_dev] = path
+    return here, remote
 
 
 def note(directory: str, mark: int) -> None:

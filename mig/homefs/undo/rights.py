@@ -1,0 +1,98 @@
+"""File access with the rights of a job's user, in a thread of a process that runs as root."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeVar
+
+from mig.homefs import syscalls
+from mig.kernel.libc import oserror
+
+T = TypeVar("T")
+_libc = ctypes.CDLL(None, use_errno=True)
+_CAPABILITY_VERSION_3 = 0x20080522
+_CAP_DAC_OVERRIDE = 1 << 1
+
+
+class User(NamedTuple):
+    """File system credentials."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+
+
+ROOT = User(0, 0)
+
+
+@contextlib.contextmanager
+def acting_as(user: User) -> Iterator[None]:
+    """The calling thread, which is root's, has the user's credentials and overrides no permission.  ``syscalls.as_root`` works inside."""
+    if not user.uid:
+        yield
+        return
+    with contextlib.ExitStack() as restore:
+        restore.callback(_set_groups, tuple(os.getgroups()))
+        _set_groups(user.groups)
+        restore.callback(syscalls.setfsgid, syscalls.setfsgid(user.gid))
+        restore.callback(syscalls.setfsuid, syscalls.setfsuid(user.uid))
+        with _effective(0):
+            yield
+
+
+@contextlib.contextmanager
+def permitted(*needs: tuple[int, int]) -> Iterator[None]:
+    """For an operation that needs these accesses: (descriptor, ``os.W_OK`` ...).  Raises ``PermissionError`` if one is denied.
+
+    An owner can give himself any access with chmod(2).  So the mode bits of the thread's own files are overridden, which unlike a temporary
+    chmod leaves nothing behind after a crash.
+    """
+    override = False
+    for fd, mode in needs:
+        try:
+            syscalls.access(f"/proc/self/fd/{fd}", mode)
+        except PermissionError:
+            if not owns(fd):
+                raise
+            override = True
+    with _effective(_CAP_DAC_OVERRIDE) if override and syscalls.setfsuid(-1) else contextlib.nullcontext():
+        yield
+
+
+def owns(fd: int) -> bool:
+    """Whether the calling thread has the owner's rights to a file."""
+    return syscalls.setfsuid(-1) in (0, os.stat(fd).st_uid)
+
+
+def reading(read: Callable[[], T]) -> T:
+    """``read()`` as the thread's user, and as root if that is denied.  The result must be for root's eyes only.
+
+    The user comes first because root is nobody on NFS with root_squash.
+    """
+    try:
+        return read()
+    except PermissionError:
+        with syscalls.as_root():
+            return read()
+
+
+def _set_groups(groups: tuple[int, ...]) -> None:
+    syscalls.setgroups((ctypes.c_uint * len(groups))(*groups))
+
+
+@contextlib.contextmanager
+def _effective(mask: int) -> Iterator[None]:
+    mask |= syscalls.CAPS_OF_IDS  # without them setfsuid(2) would fail silently on the way back from root to the user
+    header, data = (ctypes.c_uint * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint * 6)()
+    if _libc.capget(header, data) < 0:
+        oserror("capget")
+    if _libc.capset(header, (ctypes.c_uint * 6)(mask, data[1], data[2], 0, data[4], data[5])) < 0:
+        oserror("capset")
+    try:
+        yield
+    finally:
+        if _libc.capset(header, data) < 0:
+            oserror("capset")
