@@ -43,6 +43,12 @@ CELL = "mig-cell"
 """Name of the first process of a cell, which its guest sees as process 1."""
 CELL_GROUP = f"{CELL}-"
 """How the name of a cell's cgroup begins; the number of its move follows."""
+HOME_GROUP = "mig-home-"
+"""The same for the group of a guest at home, which lies in the unit of its deputy."""
+CAPTURED_GROUP, AGE_GROUP = "mig-P", "mig-age-"
+"""The same for a tree during its first move, and for a job with a CPU share by age; the pid of the root follows."""
+GUESTS_GROUP = "mig-guests"
+"""The v1 cpu group in which guests have their priority against local work."""
 
 
 def in_cell() -> bool:

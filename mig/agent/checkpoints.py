@@ -25,6 +25,7 @@ from mig.agent.clocks import resumed
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.stored_keeper import StoredKeeper
 from mig.agent.switchboard import Switchboard
+from mig.agent.unit import Placement
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.arrival import Arrival
 from mig.checkpoints.disk import KEPT, About, Damaged, Kept, State
@@ -192,6 +193,7 @@ class Checkpoints:
         about = _about(self.owner.who, self.owner.facts, self.every)
         about.guarded = self.guarded.to_map() if self.guarded else {}
         about.keep = self._keep
+        about.placement = Placement.of(about.pid).to_map()
         return about
 
     async def _dumped(self, arrival: Arrival, what: str) -> None:
@@ -361,7 +363,7 @@ class Checkpoints:
         about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
         self.every, self.wanted, self._opened = about.every, True, True
         self.keep(about.keep)
-        about.failed = False
+        about.failed, about.placement = False, Placement.of(about.pid).to_map()
         self.number = self._from = self.kept.adopt(old, number, about)
         a.belongings.root = about.root
         if about.guarded:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from mig.agent import unit
 from mig.agent.belongings import Belongings
 from mig.agent.externals import Gone
 from mig.agent.switchboard import Switchboard
@@ -25,7 +26,7 @@ from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.homefs import ahead
 from mig.inspect.facts import gather
-from mig.kernel import cgroup, filelocks, procfs
+from mig.kernel import cgroup, filelocks, hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.messages.home import TUNNEL
@@ -62,7 +63,7 @@ class HomeSource(SourceBase):
         self, home: Home, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]], *,
         held: Cgroup | None = None, memory: tuple[str, int] = ("auto", 0),
     ) -> None:  # fmt: skip
-        super().__init__(mid, dest, held or Cgroup(cgroup.root() / f"mig-P{home.pid}"), facts, home.pid, home.node)
+        super().__init__(mid, dest, held or Cgroup(hierarchies.captured(home.pid)), facts, home.pid, home.node)
         self.home, self._request = home, request
         self.wanted = memory
         self.held = held  # mosrun -b/-N: already frozen before its first instruction, in this cgroup
@@ -147,6 +148,8 @@ class HomeSource(SourceBase):
         a = self.home
         self.converter = Helper()  # its start-up costs as much CPU as the dump: over long before the freeze
         facts = await self._look()
+        if reasons := unit.against_leaving(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
+            raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
         self.journal.write(BEGIN, pid=a.pid, start=facts.start, cgroup=str(self.group.path), to=dataclasses.asdict(self.dest.node))
         record_locks = filelocks.has_records(procfs.tree(a.pid))
         await self.choose_carrier(a.node, lambda: {p: p for p in procfs.tree(a.pid) if _lives(p)}, record_locks=record_locks)
@@ -265,7 +268,7 @@ def _lives(pid: int) -> bool:
 
 def leave(group: Cgroup, old_groups: dict[int, Path], root: int) -> None:
     """Every member of ``group`` back to where it was (a child born meanwhile: to where ``root`` was), and the group away."""
-    roots = old_groups.get(root, cgroup.root())
+    roots = old_groups.get(root, group.path.parent)
     while members := group.procs():
         for p in members:
             try:
@@ -273,5 +276,5 @@ def leave(group: Cgroup, old_groups: dict[int, Path], root: int) -> None:
             except ProcessLookupError:
                 continue
             except OSError:
-                Cgroup(cgroup.root()).add(p)  # its old cgroup has been removed meanwhile
+                Cgroup(group.path.parent).add(p)  # its old cgroup has been removed meanwhile
     group.remove()

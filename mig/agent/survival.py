@@ -6,12 +6,11 @@ import asyncio
 import contextlib
 import logging
 import signal
-import subprocess
 import time
 from typing import Protocol
 
-from mig import patience
-from mig.agent import checkpoints, permitting, revival
+from mig import patience, systemd
+from mig.agent import checkpoints, permitting, revival, unit
 from mig.agent.checkpoints import RUNS, Checkpoints
 from mig.agent.ending import Ending
 from mig.agent.guarding import Guarding
@@ -118,6 +117,7 @@ class Survival:
     async def _save(self, reason: str) -> SaveResult:
         """Take a checkpoint, and tell what came of it.  Raises :class:`MigError`."""
         try:
+            unit.check_thawed(self.agent.pid, f"no checkpoint can be taken of {self.agent.facts.comm} ({self.agent.pid})")
             result = await self.checkpoints.take()
         except MigError as e:
             if (why := "; ".join([e.message, *e.reasons])) != self._why_not:  # it may be the same every 10 s for hours
@@ -319,7 +319,7 @@ class Survival:
         """Whether a signal to the guest's process here only means that this machine is shut down; the guest goes on afterwards."""
         if self._leaving:
             return True
-        if sig not in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) or not self.checkpoints.there or not _shuts_down():
+        if sig not in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) or not self.checkpoints.there or not systemd.stopping():
             return False
         self._leave()
         return True
@@ -419,12 +419,3 @@ async def _old_copy_stands(checkpoint: str) -> None:
     if kept.about().boot != pidfd.boot_id():
         silent = procfs.age_s(1)
     await asyncio.sleep(max(0.0, stands_after(patience.factor()) - silent))
-
-
-def _shuts_down() -> bool:
-    """Whether systemd is just stopping everything."""
-    try:
-        r = subprocess.run(["systemctl", "is-system-running"], capture_output=True, text=True, timeout=patience.LOCAL())
-    except (OSError, subprocess.TimeoutExpired):
-        return False
-    return r.stdout.strip() == "stopping"

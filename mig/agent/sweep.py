@@ -16,6 +16,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent import holding
+from mig.cell.groups import CellGroup
 from mig.kernel import cgroup, pidfd
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
@@ -53,7 +54,7 @@ def sweep() -> list[str]:
     for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
         with contextlib.suppress(FileNotFoundError):
             if _forgotten(group):
-                Cgroup(group).remove()
+                CellGroup(group).remove()
                 removed.append(group.name)
     for group in sorted(_root().glob(f"{holding.PREFIX}*")):
         if (owner := holding.owner(group.name)) is not None and not pidfd.still(owner):
@@ -74,7 +75,7 @@ def sweep() -> list[str]:
 def _drop(d: Path) -> None:
     mid, _, side = d.name.rpartition(".")
     if side == "destination":
-        cell = Cgroup(cgroup.root() / f"{paths.CELL_GROUP}{mid}")
+        cell = CellGroup(cgroup.root() / f"{paths.CELL_GROUP}{mid}")
         if cell.exists():
             log.warning("the cell of move %s outlived its keeper: it is ended", mid)
             cell.kill()
@@ -87,7 +88,7 @@ def _forgotten(cell: Path) -> bool:
     name = f"{cell.name.removeprefix(paths.CELL_GROUP)}.destination"
     if any(d.name == name for d in workdir.existing()):
         return False
-    return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not Cgroup(cell).populated()
+    return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not CellGroup(cell).populated()
 
 
 def _unneeded(journal: Journal) -> bool:

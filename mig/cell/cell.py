@@ -5,9 +5,11 @@ The worker is put into ``guest`` while the cell is prepared, so the restored tre
 to be moved in the pause or after it.  That gives
 
 * the barrier: at the end of :meth:`Cell.restore` the keeper freezes ``guest_cgroup`` (0.1-0.4 ms).  CRIU's death would otherwise let the
-  guest run, as a tracer's does; frozen it stays.  ``cgroup``, the whole cell, can be frozen as well, since none of ours has to run.
+  guest run, as a tracer's does; frozen it stays.
 * the next move: ``guest_cgroup`` is frozen alone, pid 1 and foster parent run on.
-* the end: ``cgroup.kill`` on ``cgroup`` leaves nothing.
+* the end: killing ``cgroup`` leaves nothing.
+
+At home the guest's group lies in the unit of its deputy instead (:mod:`mig.cell.confinement`).
 
 The cell dies with the thread that called :meth:`Cell.start` (PDEATHSIG), before and after the release: the keeper owns the guest's
 pipes and terminal, so the guest could not go on without it.
@@ -22,9 +24,10 @@ import socket
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Any, Self
 
-from mig import patience, wire
+from mig import paths, patience, wire
 from mig.cell import connections, init, opened_once, owners
 from mig.cell.foster import MAX_PACKET, hear, say
+from mig.cell.groups import CellGroup
 from mig.cell.mounts import TOOLBOX
 from mig.cell.spec import CellError, CellSpec
 from mig.criu import layout, rehearsal, ttys
@@ -52,7 +55,7 @@ class Cell:
 
     def __init__(self, spec: CellSpec, control: socket.socket, desk: socket.socket, middle: int, own: Cgroup, guest: Cgroup) -> None:
         self.spec = spec
-        self.cgroup = Cgroup(spec.cgroup)
+        self.cgroup = CellGroup(spec.cgroup)
         self.own_cgroup = own
         self.guest_cgroup = guest
         self.freezer = f"{TOOLBOX}/cg" if spec.mode == "remote" else str(guest.path)
@@ -90,11 +93,13 @@ class Cell:
         rehearsal.made()
         opened_once.warm_up()
         connections.warm_up()
-        top = Cgroup(spec.cgroup)
+        top = CellGroup(spec.cgroup)
         own, guest = Cgroup(top.path / "own"), Cgroup(top.path / "guest")
         of_home = {os.fstat(g.fd).st_ino for g in spec.ends} if spec.mode == "home" else set()
         try:
             own.create()
+            if spec.unit is not None:
+                guest = top.attach(spec.unit / f"{paths.HOME_GROUP}{top.path.name.removeprefix(paths.CELL_GROUP)}")
             guest.create()
             control, control_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             desk, desk_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -50,9 +50,10 @@ class House:
         checked: bool = True,
         used: ahead.Pieces | None = None,
         network: int = -1,
+        unit: Path | None = None,
     ) -> None:
-        """Blocking.  ``files``: connections to home's file server (mode ``remote``); ``clocks``, ``network``: as in :class:`CellSpec`;
-        ``checked``: as in :class:`mig.homefs.mount.FuseMount`; ``used``: what is read of home's files from now on, see
+        """Blocking.  ``files``: connections to home's file server (mode ``remote``); ``clocks``, ``network``, ``unit``: as in
+        :class:`CellSpec`; ``checked``: as in :class:`mig.homefs.mount.FuseMount`; ``used``: what is read of home's files from now on, see
         :mod:`mig.homefs.ahead`.
 
         Raises :class:`mig.errors.MigError`.
@@ -73,7 +74,7 @@ class House:
             given = proxies.given()
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
-            cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network,
+            cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

@@ -58,6 +58,8 @@ class CellSpec:
     externals: list[Given] = field(default_factory=list)
     clocks: tuple[int, int] = (0, 0)
     network: int = -1
+    unit: Path | None = None
+    """The v2 group in which the guest's is made, if not in ``cgroup``."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -75,6 +75,8 @@ class About(Mapped):
     """As ``mosrun --keep``; 0: it was not given."""
     failed: bool = False
     """Whether the job has ended, and not well: it goes on only by hand."""
+    placement: dict[str, Any] = field(default_factory=dict)
+    """As :class:`mig.agent.unit.Placement`; version 0.1 does not note it."""
 
 
 @dataclass

@@ -7,6 +7,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from pathlib import Path
 
 from mig.kernel import mounts, procfs
@@ -128,17 +129,27 @@ class Cgroup:
         self._write("cgroup.freeze", "1")
 
     def thaw(self, timeout: float = 5.0) -> None:
-        """Let the members go on; returns when the group says so (an ancestor may still hold it: ``TimeoutError``)."""
+        """Let the members go on; returns when the group says so, or at once while an ancestor holds them."""
         self._write("cgroup.freeze", "0")
-        self._wait("frozen", "0", timeout)
+        if self.is_frozen() and not self.told_to_freeze():
+            self._wait("frozen", "0", timeout)
+
+    def told_to_freeze(self) -> bool:
+        """Whether the freezer is switched on in this group or an ancestor."""
+        switches = takewhile(Path.exists, (p / "cgroup.freeze" for p in (self.path, *self.path.parents)))
+        return any(switch.read_text().strip() == "1" for switch in switches)
+
+    def events(self) -> dict[str, str]:
+        """The lines of cgroup.events."""
+        return dict(line.split() for line in procfs.read(f"{self.path}/cgroup.events").decode().splitlines())
 
     def is_frozen(self) -> bool:
         """Whether all members stand still by the freezer."""
-        return self._events().get("frozen") == "1"
+        return self.events().get("frozen") == "1"
 
     def populated(self) -> bool:
         """Whether a live process is in it or below it."""
-        return self._events().get("populated") == "1"
+        return self.events().get("populated") == "1"
 
     def begin_to_kill(self) -> None:
         """SIGKILL all members, without waiting: none gets back to its program, whatever it waits for in the kernel."""
@@ -170,16 +181,16 @@ class Cgroup:
     def _write(self, name: str, value: str) -> None:
         fd = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CLOEXEC)
         try:
-            os.write(fd, value.encode())
+            # in a subtree that is delegated to a user, that user could have made the group, and put any of its processes there
+            if name != "cgroup.procs" and os.fstat(fd).st_uid != os.geteuid():
+                raise PermissionError(errno.EPERM, "another user has made this cgroup", str(self.path))
+            os.write(fd, value.encode())  # the kernel takes a whole value or none
         finally:
             os.close(fd)
 
-    def _events(self) -> dict[str, str]:
-        return dict(line.split() for line in procfs.read(f"{self.path}/cgroup.events").decode().splitlines())
-
     def _wait(self, key: str, value: str, timeout: float) -> None:
         end = time.monotonic() + timeout
-        while self._events().get(key) != value:
+        while self.events().get(key) != value:
             if time.monotonic() > end:
                 raise TimeoutError(errno.ETIMEDOUT, f"cgroup {self.path}: {key} did not become {value} within {timeout:g} s")
             time.sleep(POLL)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.booted import Booted
+from tests.cluster.booted import USER, Booted
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.helpers import COUNT, PYTHON, numbers, where
 
@@ -74,3 +74,13 @@ def test_a_guest_that_cannot_move_is_reported_at_home_with_the_reason(own_lab: C
     (lost,) = lab.wait_for(lambda: lab.events("n2", kind="lost", pid=pid), "home knows")
     assert "n1 was shut down, and it could not leave" in lost["reason"] and "has lost its parent" in lost["reason"]
     lab.wait_for(lambda: not lab.alive("n2", pid), "its deputy has ended")
+
+
+@pytest.mark.thorough
+def test_a_job_with_checkpoints_at_home_keeps_them_though_the_shutdown_signals_it(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab, machine = booted(own_lab)
+    machine.sh(f"systemd-run -q --unit=job -p User={USER} -p StandardOutput=null $(command -v mosrun) -h -A 1 {COUNT} 0.05 7 /never")
+    lab.wait_for(lambda: '"pid"' in machine.sh("mosctl checkpoints --json"), "it has a checkpoint")
+    shut_down(lab, machine)
+    lab.restart_daemon("n1")
+    assert lab.ask("n1", "checkpoints")["checkpoints"]

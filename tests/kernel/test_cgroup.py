@@ -123,14 +123,17 @@ def test_a_tree_that_never_stops_forking_is_caught_whole(group: Cgroup) -> None:
     assert p.wait() == -signal.SIGKILL
 
 
-def test_a_thaw_below_a_frozen_group_says_so(group: Cgroup, sleeper: subprocess.Popen[bytes]) -> None:
+def test_a_thaw_below_a_frozen_group_takes_effect_with_that_groups(group: Cgroup, sleeper: subprocess.Popen[bytes]) -> None:
     inner = Cgroup(group.path / "inner")
     inner.create()
     inner.add(sleeper.pid)
     group.freeze()
     assert inner.is_frozen()
-    with pytest.raises(TimeoutError):
-        inner.thaw(timeout=0.05)
+    inner.freeze()
+    inner.thaw()  # a move that is rolled back must not fail because somebody has frozen the unit
+    assert inner.is_frozen()
+    group.thaw()
+    assert not inner.is_frozen()
     group.thaw()
     assert not inner.is_frozen()
     inner.kill()

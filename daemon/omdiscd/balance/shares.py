@@ -1,8 +1,9 @@
 """Local share by age (:mod:`mig.economy.shares`): jobs and guests that have had their share of the CPU stand back for those that have not.
 
 A job that is old enough gets a cgroup of its own whose weight falls with its CPU time; a young one stays where it is.  Whoever is not a job
-is never touched.  cgroup v2: ``cpu.weight``, the group lies beside the job's own, so that the limits above both stay in force.  v1 (hybrid
-machines, containers): ``cpu.shares``, below our own group.  Where neither is to be had nothing is done, and the log says so once.
+is never touched.  v1 (hybrid machines, containers): ``cpu.shares``, in a child of the job's own group.  cgroup v2: ``cpu.weight``; a group
+with processes can have no weighted children, so it lies beside the job's own, and a job that would so leave a unit of systemd or a limit
+gets none.  Where neither is to be had nothing is done, and the log says so once.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from pathlib import Path
 
 from mig import paths
 from mig.economy.shares import share
-from mig.kernel import cgroup, mounts
+from mig.kernel import cgroup, cgroup_limits, hierarchies, mounts
+from mig.kernel.cgroup import Cgroup
+from mig.kernel.hierarchies import Membership
 from mig.records import dataclass
 from omdiscd.guests.registry import Guests
 from omdiscd.load.resources import own_cgroup
@@ -25,9 +28,7 @@ from omdiscd.moves.jobs import Jobs
 
 log = logging.getLogger(__name__)
 
-PREFIX = "mig-age-"
-GUESTS = "mig-guests"
-"""The v1 group in which guests have their priority against local work; their shares divide what that gets."""
+PREFIX = paths.AGE_GROUP
 _V2, _V1 = 100, 1024
 """The weights of an ordinary group."""
 
@@ -50,7 +51,7 @@ class Shares:
         self.guest_weight: Callable[[int], float] = lambda count: float(_V2)
         """cgroup v2: the weight of a new guest, given how many guests are here."""
         self._v1 = own_cgroup("cpu") or _v1_root()
-        self._groups: set[Path] = set(self._v1.glob(f"{PREFIX}*")) if self._v1 is not None else set()
+        self._groups: set[Path] = set(top.rglob(f"{PREFIX}*")) if (top := _v1_root()) is not None else set()
         self._said = False
 
     @property
@@ -95,11 +96,12 @@ class Shares:
         # a group does not inherit what nice(1) took from its members
         w = replace(w, part=w.part / 1.25 ** os.getpriority(os.PRIO_PROCESS, w.root))
         if self._v1 is not None:
-            guests = self._v1 / GUESTS
-            group = guests / str(w.root) if w.guest and guests.is_dir() else self._v1 / f"{PREFIX}{w.root}"
+            if (parent := hierarchies.find(hierarchies.of(w.root), "cpu")) is None:
+                return None
+            group = parent.path / f"{PREFIX}{w.root}"
             group.mkdir(exist_ok=True)
             _put(group / "cpu.shares", str(max(2, round(_V1 * w.part))))
-            _gather(group, w.pids)
+            _gather(group, tuple(set(w.pids).intersection(Cgroup(parent.path).procs())))
             return group
         own = cgroup.of(w.root)
         if own.parent.name.startswith(paths.CELL_GROUP):
@@ -109,8 +111,8 @@ class Shares:
             whole = self.guest_weight(count) if w.guest else _V2
             _put(own.parent / "cpu.weight", str(min(10000, max(1, round(whole * w.part)))))
             return None
-        if own == cgroup.root() or own.name.startswith("mig-P"):
-            return None  # it is about to move
+        if own == cgroup.root() or own.name.startswith((paths.CAPTURED_GROUP, paths.HOME_GROUP)) or _binding(own):
+            return None
         group = own if own.name == f"{PREFIX}{w.root}" else own.parent / f"{PREFIX}{w.root}"
         if not group.exists():
             controllers = own.parent / "cgroup.subtree_control"
@@ -120,6 +122,13 @@ class Shares:
         _put(group / "cpu.weight", str(min(10000, max(1, round(_V2 * w.part)))))
         _gather(group, w.pids)
         return group
+
+
+def _binding(own: Path) -> bool:
+    """Whether a job must stay in this v2 group: somebody stops it by the group, or has given the group limits."""
+    if any(name.endswith((".scope", ".service")) for name in own.relative_to(cgroup.root()).parts):
+        return True
+    return bool(cgroup_limits.read([Membership((), own.parent, own)]).controllers)
 
 
 def _gather(group: Path, pids: tuple[int, ...]) -> None:

@@ -13,19 +13,17 @@ import sys
 from pathlib import Path
 
 from mig.deputy.hold_at_exec import hold_at_exec
-from mig.kernel import cgroup
 from mig.kernel.cgroup import Cgroup
 
 
-def release(group: Cgroup, back: Path) -> None:
-    """Thaw the job and give it back to the cgroup that it came from."""
+def release(group: Cgroup) -> None:
+    """Thaw the job and give it back to the cgroup that it came from, which is the parent of ``group``."""
     if not group.exists():
         return
     group.thaw()
-    home = Cgroup(back)
     for p in group.procs():
         try:
-            (home if home.exists() else Cgroup(cgroup.root())).add(p)
+            Cgroup(group.path.parent).add(p)
         except ProcessLookupError:
             continue  # ended meanwhile
     group.remove()
@@ -41,16 +39,14 @@ def main() -> int:
     group = Cgroup(a.cgroup)
     with socket.socket(fileno=a.fd) as s:
         try:
-            back = cgroup.of(a.pid)
             hold_at_exec(a.pid, group, lambda: s.sendall(b"R\n"))
             s.sendall(b"H\n")
         except Exception as e:  # whatever it was: the job must not stay frozen, and omdiscd must hear why
-            if group.exists():
-                release(group, cgroup.root())
+            release(group)
             s.sendall(f"E{type(e).__name__}: {e}\n".encode())
             return 1
         if s.recv(1) != b"D":
-            release(group, back)
+            release(group)
     return 0
 
 

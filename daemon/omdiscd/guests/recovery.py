@@ -45,8 +45,7 @@ class Recovery:
                 continue
             if journal.Journal(mid, "source").names()[:1] == [journal.DAMAGED]:  # nobody knows whom to ask: it stays as it is
                 if procfs.state(int(pid)) in (None, "Z"):
-                    if (group := Cgroup(cgroup.root() / f"mig-P{pid}")).exists():
-                        self._tasks.spawn(asyncio.to_thread(holding.end_group, group))
+                    self._tasks.spawn(asyncio.to_thread(_end_captured, int(pid)))
                     journal.Journal(mid, "source").forget()
             elif mid in unfinished:
                 self._resolve(mid, pid)
@@ -74,14 +73,21 @@ class Recovery:
 
         It stands frozen, and only its agent knew.
         """
-        group = Cgroup(cgroup.root() / f"mig-P{pid}")
         try:
-            if not pidfd.still(ProcessId(pid, start, pidfd.boot_id())) or cgroup.of(pid) != group.path:
+            group = Cgroup(cgroup.of(pid))
+            if not pidfd.still(ProcessId(pid, start, pidfd.boot_id())) or group.path.name != f"{paths.CAPTURED_GROUP}{pid}":
                 return False
         except OSError:  # it ends just now, or is in a cgroup that we do not see
             return False
         self._tasks.spawn(asyncio.to_thread(holding.end_group, group))
         return True
+
+
+def _end_captured(pid: int) -> None:
+    """End what is left of the tree of a process that is gone, in whichever unit that was."""
+    for where, _, _ in os.walk(cgroup.root()):
+        if os.path.basename(where) == f"{paths.CAPTURED_GROUP}{pid}":
+            holding.end_group(Cgroup(where))
 
 
 def _comm(pid: int) -> str | None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from mig import paths, patience
 from mig.errors import CannotMove, MigError, OutcomeUnknown
-from mig.kernel import cgroup, procfs
+from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.model import GuestState, Mapped, NodeInfo
 from mig.records import dataclass
@@ -149,8 +149,7 @@ class Jobs:
         Raises :class:`CannotMove` when the holder cannot attach; the job then is as before.
         """
         await self.spawner.ready()
-        group = cgroup.root() / f"mig-P{job.pid}"
-        back = cgroup.of(job.pid)
+        group = hierarchies.captured(job.pid)
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs:
@@ -163,14 +162,14 @@ class Jobs:
             writer.close()
             if child in self.spawner.pids:
                 os.kill(child, signal.SIGKILL)  # it has not ended, so the pid is its own; the kernel detaches it from the job
-            await asyncio.to_thread(release, Cgroup(group), back)
+            await asyncio.to_thread(release, Cgroup(group))
             raise
-        task = asyncio.ensure_future(self._send_away(job, to, Cgroup(group), Cgroup(back), child, reader, writer))
+        task = asyncio.ensure_future(self._send_away(job, to, Cgroup(group), child, reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _send_away(
-        self, job: Job, to: NodeInfo, group: Cgroup, back: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, job: Job, to: NodeInfo, group: Cgroup, holder: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         given = False
         self._held.add(job.pid)
@@ -203,7 +202,7 @@ class Jobs:
             if holder in self.spawner.pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(holder, signal.SIGKILL)
-            await asyncio.to_thread(release, group, back.path)
+            await asyncio.to_thread(release, group)
         finally:
             self._held.discard(job.pid)
             writer.close()

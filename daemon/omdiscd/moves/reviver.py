@@ -6,6 +6,7 @@ Each is started as ``mosctl recover`` would be by its user, whose terminal is go
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import stat
@@ -13,13 +14,14 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from mig.agent.unit import Placement
 from mig.checkpoints import disk
 from mig.checkpoints.disk import About, Damaged, Kept
 from mig.guard import returning
 from mig.kernel import pidfd
-from mig.kernel.cgroup import leave_unit
 from mig.model import ProcessId
 from omdiscd.events import Events
+from omdiscd.moves import rehousing
 
 log = logging.getLogger(__name__)
 
@@ -105,10 +107,15 @@ async def start(kept: Kept, about: About, events: Events) -> None:
     try:
         command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
         child = await asyncio.create_subprocess_exec(
-            "/bin/sh", "-c", 'exec "$@" >>"$0" 2>&1', str(file), *command, user=about.uid, group=about.gid, extra_groups=about.groups,
-            cwd=directory, stdin=asyncio.subprocess.DEVNULL, start_new_session=True,
+            "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', str(file), *command, user=about.uid, group=about.gid,
+            extra_groups=about.groups, cwd=directory, stdin=asyncio.subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
-        leave_unit(child.pid)
+        assert child.stdin is not None
+        with contextlib.closing(child.stdin):  # it waits for that
+            was = Placement.from_map(about.placement)
+            # on a guard the record is another machine's word: it names no group of this one
+            if why := await rehousing.place(child.pid, about.uid, Placement(limits=was.limits) if about.root else was):
+                events.add("limits", pid=about.pid, comm=about.comm, outcome="failed", reason=f"it goes on without its limits: {why}")
     except OSError as e:
         events.add("recover", pid=about.pid, comm=about.comm, outcome="failed", error=str(e), reason=f"{kept.name} stays")
         return

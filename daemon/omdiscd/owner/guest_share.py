@@ -22,7 +22,7 @@ from omdiscd.guests.registry import Guests
 
 log = logging.getLogger(__name__)
 
-GROUP, MOVING = "mig-guests", "mig-moving"
+GROUP, MOVING = paths.GUESTS_GROUP, "mig-moving"
 _MOVING_NICE = -5
 """Three times an equal share.  Seen without: 64 MiB on a node of 0.6 CPUs with four busy loops of its owner's, at idle priority the move
 was rolled back after 7 s, again and again."""
@@ -47,7 +47,6 @@ class GuestShare:
         """What is in force, in words; "" without guests."""
         self._done: dict[int, object] = {}
         self._v1 = _v1_group()
-        self._home_again: set[int] = set()
         self._ask_at = 0.0
         self._refused = ""
 
@@ -57,9 +56,7 @@ class GuestShare:
 
     def apply(self) -> None:
         """Set what is not set yet."""
-        kept = [k.state for k in self.guests.keepers() if k.state and k.state.host_pid]
-        self._bring_home({s.host_pid for s in kept if s.home == self.home})
-        states = [s for s in kept if s.home != self.home]
+        states = [k.state for k in self.guests.keepers() if k.state and k.state.host_pid and k.state.home != self.home]
         here = {s.host_pid: s.state == "moving" for s in states}
         self._done = {p: d for p, d in self._done.items() if p in here}
         self._tidy(any(here.values()), bool(here))
@@ -78,16 +75,6 @@ class GuestShare:
                     self._done[pid] = wanted
                     self.how = f"as everybody: {e.filename}: {e.strerror}"
                     log.warning("guests keep their usual share of the CPU: %s: %s", e.filename, e.strerror)
-
-    def _bring_home(self, pids: set[int]) -> None:
-        """Guests that came home were started by us, but are this node's work."""
-        if (work := cgroup.work_group()) is not None:
-            for pid in pids - self._home_again:
-                with contextlib.suppress(OSError):
-                    for p in Cgroup(cgroup.of(pid)).procs():
-                        if not _is_inside(p, work.name):
-                            _put(work / "cgroup.procs", str(p))
-        self._home_again = pids
 
     def _tidy(self, moving: bool, here: bool) -> None:
         for name, used in ((MOVING, moving), (GROUP, here)):

@@ -21,6 +21,7 @@ import time
 from pathlib import Path
 
 from mig import patience
+from mig.cell.groups import CellGroup
 from mig.kernel import libc
 from mig.kernel.ready import readable
 
@@ -66,6 +67,7 @@ def end(cell: Path) -> None:
     """Kill what is in the cell, frozen or not, and wait until it is gone."""
     deadline = time.monotonic() + patience.CELL_ENDED()
     with contextlib.suppress(FileNotFoundError):
-        (cell / "cgroup.kill").write_text("1")
-        while "populated 1" in (cell / "cgroup.events").read_text() and time.monotonic() < deadline:
+        group = CellGroup(cell)
+        group.begin_to_kill()
+        while group.populated() and time.monotonic() < deadline:
             time.sleep(0.002)

@@ -1,0 +1,79 @@
+"""The cgroups of a process in all mounted hierarchies: v2, and on a hybrid machine those of v1."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from pathlib import Path
+
+from mig import paths
+from mig.kernel import cgroup, mounts
+from mig.records import dataclass
+
+_OURS_V2 = re.compile(rf"{paths.CAPTURED_GROUP}\d+(-lent)?")
+_OURS_V1 = re.compile(rf"{paths.AGE_GROUP}\d+")
+
+
+@dataclass(frozen=True)
+class Membership:
+    """``path``: the directory of a group; ``mount``: the mount point of its hierarchy; ``controllers``: of v1, empty for v2."""
+
+    controllers: tuple[str, ...]
+    mount: Path
+    path: Path
+
+    def upwards(self) -> list[Path]:
+        """The group and its ancestors below the mount point, whose own limits are those of the whole node."""
+        return [p for p in (self.path, *self.path.parents) if p != self.mount and p.is_relative_to(self.mount)]
+
+
+@functools.cache
+def _mounted() -> list[tuple[frozenset[str] | None, str, Path]]:
+    """The superblock options (v2: None), the mounted group and the mount point of each cgroup mount."""
+    found = []
+    for fields in (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
+        kind, _, options = fields[fields.index(b"-") + 1 :][:3]
+        if kind in (b"cgroup", b"cgroup2"):
+            v1 = frozenset(os.fsdecode(options).split(",")) if kind == b"cgroup" else None
+            found.append((v1, mounts.unescape(fields[3]), Path(mounts.unescape(fields[4]))))
+    return found
+
+
+def of(pid: int | str = "self") -> list[Membership]:
+    """Where ``pid`` belongs: a child group that we made for a move or a CPU share counts as its parent.
+
+    A hierarchy is left out if it is not mounted, or if the group lies outside of what is mounted.  Raises ``ProcessLookupError``.
+    """
+    found = []
+    for controllers, name in cgroup.memberships(pid):
+        group = Path(name.removesuffix(" (deleted)"))
+        if (_OURS_V1 if controllers else _OURS_V2).fullmatch(group.name):
+            group = group.parent
+        for options, top, where in _mounted():
+            same = options.issuperset(controllers) and bool(controllers) if options is not None else not controllers
+            if same and ".." not in group.parts and group.is_relative_to(top):
+                found.append(Membership(tuple(controllers), where, where / group.relative_to(top)))
+                break
+    return found
+
+
+def find(groups: list[Membership], controller: str = "") -> Membership | None:
+    """The one in the v1 hierarchy of ``controller``; without a controller the one in v2."""
+    return next((g for g in groups if (controller in g.controllers if controller else not g.controllers)), None)
+
+
+def captured(pid: int) -> Path:
+    """The v2 group that holds the tree of ``pid`` during its first move.  Raises ``OSError``.
+
+    It is a child of the tree's own group, which so keeps its limits and never looks empty: systemd would end an empty scope.
+    """
+    own = cgroup.of(pid)
+    return (own.parent if _OURS_V2.fullmatch(own.name) else own) / f"{paths.CAPTURED_GROUP}{pid}"
+
+
+def frozen(groups: list[Membership]) -> bool:
+    """Whether somebody has frozen one of these groups or an ancestor, as ``systemctl freeze`` does.  Raises ``OSError``."""
+    if (v1 := find(groups, "freezer")) is not None and v1.upwards() and (v1.path / "freezer.state").read_text().strip() != "THAWED":
+        return True
+    return (v2 := find(groups)) is not None and cgroup.Cgroup(v2.path).told_to_freeze()

@@ -1,0 +1,31 @@
+"""Home agent to keeper, about the cgroups of the guest's deputy.
+
+They travel on the connection of :mod:`mig.messages.home`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from mig.kernel.cgroup_limits import Limits
+from mig.messages.message import Message
+from mig.records import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cgroups(Message):
+    """The directories of the deputy's cgroups."""
+
+    v2: str = ""
+    """Empty for the root."""
+    v1: list[str] = field(default_factory=list)
+    """One for each hierarchy but that of the cpu controller."""
+    v1_cpu: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Unit(Message, op="unit", by="the agent"):
+    """The state of the deputy's cgroups; sent after an arrival and at each change."""
+
+    limits: Limits
+    frozen: bool = False
