@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import time
 from collections.abc import Iterator, Sequence
 
-from mig.kernel import libc, procfs
+from mig.kernel import ipc, procfs
 
-_GETPID = 11  # semctl(2): who changed a semaphore last
 _TICKS = os.sysconf("SC_CLK_TCK")
 _CLOCK_S = 2
 """Seconds by which times of the kernel's coarse clock and of a process's start may disagree."""
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def used(pids: Sequence[int]) -> dict[int, list[str]]:
     """What the processes of a tree (root first) have made or used: by pid, such as ``semaphores 3``.
 
-    Semaphores that somebody has only looked up, and what was used by processes that have ended, tell nothing of themselves.
-    In a namespace of its own, as a cell has one, everything is the tree's.
+    Of semaphores and queues that nobody has used yet the kernel knows only the user who made them, and when: one that the root's user made
+    in its lifetime counts as the root's.  What was only looked up tells nothing (see :mod:`mig.cell.ipc`).  In a namespace of its own, as a
+    cell has one, everything is the tree's.
     """
     try:
         if procfs.ns(pids[0], "ipc") != procfs.ns(os.getpid(), "ipc"):
@@ -28,44 +26,42 @@ def used(pids: Sequence[int]) -> dict[int, list[str]]:
     except OSError:
         return {}  # it has ended, or may not be looked into
     out: dict[int, list[str]] = {}
-    for what, pid, when in _objects():
-        if pid in pids and _lived(pid, when) and what not in out.setdefault(pid, []):
-            out[pid].append(what)
+    for what, row, users in _objects():
+        if not any(pid for pid, _ in users) and _may_have_made(pids[0], row):
+            out.setdefault(pids[0], []).append(f"{what} (unused so far, and made by its user since it started)")
+        for pid, when in users:
+            if pid in pids and _lived(pid, when) and what not in out.setdefault(pid, []):
+                out[pid].append(what)
     return {p: found for p, found in out.items() if found}
 
 
 def _inside(pid: int) -> list[str]:
     """All that there is in the ipc namespace of ``pid``."""
-    ours, theirs = (os.open(f"/proc/{p}/ns/ipc", os.O_RDONLY | os.O_CLOEXEC) for p in ("thread-self", pid))
+    with ipc.namespace_of(pid):
+        return sorted(what for what, row, _ in _objects() if not ipc.is_placeholder(row))
+
+
+def _objects() -> Iterator[tuple[str, dict[str, int], list[tuple[int, int]]]]:
+    """Each object with the processes that have made or used it last (0: nobody is known), and the seconds at which they did."""
+    for kind, name in ipc.KINDS.items():
+        for row in ipc.rows(kind):
+            if kind == "shm":
+                users = [(row[who], max(row["atime"], row["dtime"], row["ctime"])) for who in ("cpid", "lpid")]
+            elif kind == "msg":
+                users = [(row["lspid"], row["stime"]), (row["lrpid"], row["rtime"])]
+            else:
+                users = [(ipc.last_pid(row["id"], n), max(row["otime"], row["ctime"])) for n in range(row["nsems"])]
+            yield f"{name} {row['id']}", row, users
+
+
+def _may_have_made(pid: int, row: dict[str, int]) -> bool:
+    """Times of use are 0 until the first; pids are 0 also for processes of another pid namespace.  Root's are mostly services'."""
+    if any(row.get(used_at) for used_at in ("otime", "stime", "rtime")) or "cpid" in row or not row["cuid"]:
+        return False
     try:
-        libc.setns(theirs, libc.CLONE_NEWIPC)  # of this thread alone
-        try:
-            return sorted({what for what, _, _ in _objects()})
-        finally:
-            libc.setns(ours, libc.CLONE_NEWIPC)
-    finally:
-        os.close(ours)
-        os.close(theirs)
-
-
-def _objects() -> Iterator[tuple[str, int, int]]:
-    """Each object with somebody who has made or used it, 0 where nobody is known, and the seconds at which it was last used."""
-    for row in _rows("shm"):
-        when = max(row["atime"], row["dtime"], row["ctime"])
-        yield from ((f"shared memory {row['shmid']}", row[who], when) for who in ("cpid", "lpid"))
-    for row in _rows("msg"):
-        yield f"message queue {row['msqid']}", row["lspid"], row["stime"]
-        yield f"message queue {row['msqid']}", row["lrpid"], row["rtime"]
-    for row in _rows("sem"):
-        for n in range(row["nsems"]):
-            yield f"semaphores {row['semid']}", _libc.semctl(row["semid"], n, _GETPID), max(row["otime"], row["ctime"])
-
-
-def _rows(kind: str) -> Iterator[dict[str, int]]:
-    with open(f"/proc/sysvipc/{kind}") as f:
-        names = f.readline().split()
-        for line in f:
-            yield dict(zip(names, map(int, line.split()), strict=True))
+        return row["cuid"] in procfs.status(pid).uids and _lived(pid, row["ctime"])
+    except ProcessLookupError:
+        return False
 
 
 def _lived(pid: int, when: int) -> bool:

@@ -1,0 +1,85 @@
+"""System V objects and POSIX message queues of the calling thread's IPC namespace."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from mig.kernel import libc
+
+KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
+_IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
+_CREATE = 0o3000  # IPC_CREAT | IPC_EXCL
+_RMID, _GETPID = 0, 11
+_NR_MQ_OPEN, _NR_MQ_UNLINK = 240, 241
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def rows(kind: str) -> Iterator[dict[str, int]]:
+    """/proc/sysvipc/``kind``, with each object's number as ``id``; empty where the kernel has no System V IPC."""
+    with contextlib.suppress(FileNotFoundError), open(f"/proc/sysvipc/{kind}") as f:
+        names = ["id" if name == _IDS[kind] else name for name in f.readline().split()]
+        for line in f:
+            yield dict(zip(names, map(int, line.split()), strict=True))
+
+
+def is_placeholder(row: dict[str, int]) -> bool:
+    """Whether :func:`reserve` may have made it."""
+    return not row["perms"] and not row["cuid"]
+
+
+def last_pid(number: int, semaphore: int) -> int:
+    """Who has changed a semaphore last; 0 for nobody, -1 if the set is gone."""
+    return int(_libc.semctl(number, semaphore, _GETPID))
+
+
+def queues() -> list[str]:
+    """The names of POSIX message queues, where their file system is mounted."""
+    with contextlib.suppress(OSError):
+        return sorted(os.listdir("/dev/mqueue"))
+    return []
+
+
+@contextlib.contextmanager
+def namespace_of(pid: int) -> Iterator[None]:
+    """This thread alone is in the IPC namespace of ``pid`` meanwhile."""
+    with contextlib.ExitStack() as held:
+        ours, theirs = (held.enter_context(open(f"/proc/{p}/ns/ipc", "rb", buffering=0)).fileno() for p in ("thread-self", pid))
+        libc.setns(theirs, libc.CLONE_NEWIPC)
+        held.callback(libc.setns, ours, libc.CLONE_NEWIPC)
+        yield
+
+
+def reserve(kind: str, key: int, number: int) -> int:
+    """Create an object that only root may use, with this number if it is free; returns the one it has.  Raises ``OSError``."""
+    Path(f"/proc/sys/kernel/{kind}_next_id").write_text(str(number))
+    size = () if kind == "msg" else (ctypes.c_size_t(1),)
+    made = int(getattr(_libc, f"{kind}get")(key, *size, _CREATE))
+    if made < 0:
+        error = ctypes.get_errno()
+        Path(f"/proc/sys/kernel/{kind}_next_id").write_text("-1")
+        raise OSError(error, os.strerror(error))
+    return made
+
+
+def remove(kind: str, number: int) -> None:
+    """Remove an object, if it is still there."""
+    _libc.semctl(number, 0, _RMID) if kind == "sem" else getattr(_libc, f"{kind}ctl")(number, _RMID, None)
+
+
+def reserve_queue(name: str) -> None:
+    """Create a POSIX message queue that only root may use.  Raises ``OSError``."""
+    smallest = (ctypes.c_long * 8)(0, 1, 1)  # struct mq_attr: flags, messages, bytes of each
+    flags = os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    fd = int(_libc.syscall(ctypes.c_long(_NR_MQ_OPEN), os.fsencode(name), ctypes.c_long(flags), ctypes.c_long(0), smallest))
+    if fd < 0:
+        libc.oserror("mq_open")
+    os.close(fd)
+
+
+def remove_queue(name: str) -> None:
+    """Remove one, if it is still there."""
+    _libc.syscall(ctypes.c_long(_NR_MQ_UNLINK), os.fsencode(name))
