@@ -21,6 +21,7 @@ from mig.deputy.helper import Helper
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
+from mig.migration import robust_locks
 from mig.network import sockets
 
 if TYPE_CHECKING:
@@ -49,8 +50,9 @@ class StandIn:
         served = _terminals_served(source.group.procs())
         try:
             await let_go.let_go(source.group.procs(), source.home.belongings.locks)
-            self._keep_members(source)
             await holding.keep_exit_writes(source)
+            await robust_locks.disown(source.group.procs(), source.carrier)
+            self._keep_members(source)
             deputy = await self._convert(source, holds)
             self.holder = deputy.holder or 0
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)

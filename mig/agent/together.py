@@ -37,6 +37,8 @@ AGAIN_S = 5.0
 """Seconds until it is looked again for a file that nobody here had."""
 WAITS_S = 1.0, 60.0
 """Seconds that the guest stands still after it could not come home: at first, and at the most."""
+SAVED_WAIT_S = 8.0
+"""A job with checkpoints can share memory only where none are taken of it.  It first waits for the other to let go, 1 + 2 + 4 s."""
 
 
 def lacking(path: str) -> str:
@@ -72,6 +74,14 @@ class Together:
         self.waits_for = ""
         """Why the guest stands still now for such a file, and what to do."""
         self._last_lack: file_questions.Lacks | None = None
+        self._waited_at = 0.0
+        self.is_saved: Callable[[], bool] = lambda: False
+        """Whether checkpoints are taken of the guest."""
+        self.needs_home = False
+        """While it is being brought home, to use home's files directly."""
+        self.unwritten = ""
+        """See :class:`mig.messages.file_questions.Unwritten`."""
+        self.on_unwritten: Callable[[str], None] = log.error
 
     def arrived(self, able: bool, offers: bool) -> None:
         """The guest is in another cell, whose keeper is ``able`` to answer us and ``offers`` it home's sockets; what its last one was asked
@@ -94,6 +104,12 @@ class Together:
                         self._tasks.spawn(self._dying(files, number))
                     case file_questions.Used() as used:
                         self._tasks.spawn(self._used(files, used))
+                    case file_questions.Opened() as opened if not self._restores_here():
+                        self._tasks.spawn(self._used(files, opened))
+                    case file_questions.Unwritten(why=why):
+                        self.unwritten = why
+                        if why:
+                            self.on_unwritten(why)
         except (EOFError, OSError):
             self._tasks.cancel()
 
@@ -126,15 +142,20 @@ class Together:
         if self._last_lack is m:  # it was not asked again, so the file is there
             self.waits_for = ""
 
-    async def _used(self, files: FileServer, m: file_questions.Used) -> None:
+    def _restores_here(self) -> bool:
+        """Whether the guest is on its way home: then CRIU opens its files here."""
+        return self._moving() and (order := self._order()) is not None and order.to.id == self._node.id
+
+    async def _used(self, files: FileServer, m: file_questions.Used | file_questions.Opened) -> None:
         name = os.path.basename(m.path.removesuffix(" (deleted)"))
         await self._settled()
-        comes = self._comes or (self._able and await self._has_mapped(m.file[1], name))
+        comes = self._comes or (self._able and await self._has_mapped(m.file[1], name, sleeps=isinstance(m, file_questions.Opened)))
         first = comes and not self._comes
         self._comes = self._comes or comes
         if comes and self._able:  # each time: a move that was under way has thawed it, here or elsewhere
             await self._ask(StandStill(id=next(self._numbers), on=True))
-        await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=comes).to_map())
+        if isinstance(m, file_questions.Used):
+            await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=comes).to_map())
         if first:
             try:
                 await self._bring_home(files, m.file, m.path, m.pid)
@@ -147,7 +168,7 @@ class Together:
         while self._moving() and (order := self._order()) is not None and order.copy_may_run and time.monotonic() < until:
             await asyncio.sleep(0.01)
 
-    async def _has_mapped(self, ino: int, name: str) -> bool:
+    async def _has_mapped(self, ino: int, name: str, *, sleeps: bool) -> bool:
         try:
             return await asyncio.wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name)), patience.FACTS())
         except TimeoutError:
@@ -161,13 +182,22 @@ class Together:
         if not self._able:
             return
         who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
-        why = await self._come(f"{who} at home uses memory of {path} that it uses too")
+        if time.monotonic() - self._waited_at > WAITS_S[1]:
+            self._wait = WAITS_S[0]
+        reason = f"{who} at home uses memory of {path} that it uses too"
+        if not self.is_saved():
+            why = await self._come(reason)
+        elif self._wait < SAVED_WAIT_S:
+            why = "no checkpoints would be taken there"
+        else:
+            why = await self._come(f"{reason}; it has no checkpoints until it leaves home again")
         if not why:
             self._wait = WAITS_S[0]
             return
         log.warning("the guest uses memory of %s together with %s and cannot come home, so it waits: %s", path, who, why)
+        self.waits_for = f"{reason}, and it has not come home: {why}"
         await asyncio.sleep(self._wait)
-        self._wait = min(2 * self._wait, WAITS_S[1])
+        self.waits_for, self._wait, self._waited_at = "", min(2 * self._wait, WAITS_S[1]), time.monotonic()
         await self._let_go(files, key, path)  # what it was given since
         await self._ask(StandStill(id=next(self._numbers), on=False))
 
@@ -185,7 +215,11 @@ class Together:
                 failure = MigError.from_wire(m.error).message
 
         order = Move(to=self._node, kind="home", reason=reason, auto=True, memory_mode="post-copy", hold_s=STAY_S)
-        await self._obey(order, reply)
+        self.needs_home = True
+        try:
+            await self._obey(order, reply)
+        finally:
+            self.needs_home = False
         return failure
 
     async def _ask(self, question: Offer | StandStill | Mapped | Dying) -> bool:

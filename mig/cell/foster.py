@@ -97,7 +97,7 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()
         inherit.key, inherit.fd = g.external.key, g.alt_fd if g.external.id in word.alternatives else g.fd
-    shared.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
+    files += shared.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
     if spec.mode == "remote":  # at home opening a file asks nobody
         once.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(word.same_mapped))
         unlinked.to_cell(f"/proc/self/fd/{spec.img_fd}")

@@ -23,6 +23,7 @@ from mig.cell.house import House
 from mig.cell.network import CellNetwork
 from mig.cell.proxies import Proxies
 from mig.cell.services import Services
+from mig.cell.write_back import write_back
 from mig.cpu.abilities import Abilities
 from mig.criu import images, pipe_data
 from mig.criu.credentials import Withheld
@@ -36,9 +37,10 @@ from mig.kernel import filelocks, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.ladder import LEAVING
 from mig.messages import home
+from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.moving import HomesPart
-from mig.migration import home_locks
+from mig.migration import home_locks, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -299,7 +301,16 @@ class HostSource(SourceBase):
             return filelocks.has_records(self.group.procs())
         return any(lock["kind"] != "flock" for lock in await self._held())
 
+    def _refuse_copies(self, originals: list[Original]) -> None:
+        """See :mod:`mig.homefs.unlinked`."""
+        if originals and (self.store or self.request.get("saves") or self.dest.node.id != self.keeper.home.id):
+            remedy = "bring it home, or wait until the other has let go of it"
+            reasons = [f"it shares the deleted file {o.path} with {o.holder} at home: {remedy}" for o in originals]
+            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=reasons)
+
     async def _dump(self) -> None:
+        if self.keeper.mode == "remote":  # first: CRIU asks home where an unlinked file has holes
+            await asyncio.to_thread(write_back, list(self.targets))
         with self.keeper.harm.risked():
             await self.dump(self.facts.pid, self.house.cell.freezer)
         self.keeper.withheld.give_back(self.img)
@@ -335,6 +346,8 @@ class HostSource(SourceBase):
 
     async def settled(self, outcome: Outcome) -> None:
         """As :meth:`SourceBase.settled`.  Here at home the frozen originals have record locks, which the copy was promised."""
+        if outcome is Outcome.ARRIVED:
+            await robust_locks.disown(self.group.procs(), self.carrier)
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
             await let_go.let_go(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:

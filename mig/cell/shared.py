@@ -16,6 +16,7 @@ from mig import wire
 from mig.criu import unlinked
 from mig.homefs import syscalls
 from mig.kernel.fullio import pwrite_all
+from mig.messages.file_server import Original
 from mig.messages.moving import Ahead
 from mig.migration.shared_ahead import MOST
 
@@ -33,6 +34,7 @@ class Shared:
 
     def __init__(self) -> None:
         self._files: dict[int, int] = {}
+        self._originals: dict[str, int] = {}
 
     def _make(self, m: Ahead, root: str) -> int:
         if m.file:  # CRIU gives it a name
@@ -62,9 +64,13 @@ class Shared:
                 pwrite_all(fd, view[:n], start)
                 start += n
 
+    def take_originals(self, img_dir: str, originals: Iterable[Original]) -> None:
+        """At home: see :mod:`mig.criu.unlinked`."""
+        self._originals = unlinked.open_originals(img_dir, originals)
+
     def whole(self, areas: Iterable[tuple[str, int, int]]) -> dict[str, int]:
         """The files of ``areas`` (:attr:`mig.messages.moving.Images.shared`), by their images.  Raises :class:`wire.WireError`."""
-        files = {}
+        files = dict(self._originals)
         for image, number, size in areas:
             if number not in self._files or not 0 < size <= _LARGEST or not _IMAGE.fullmatch(image):
                 raise wire.WireError(f"{size} bytes of shared memory {number} are to be here, and not in {image!r}")
@@ -74,14 +80,22 @@ class Shared:
 
     def close(self) -> None:
         """The guest has them, or needs them no more.  Idempotent."""
-        for fd in self._files.values():
+        for fd in (*self._files.values(), *self._originals.values()):
             os.close(fd)
-        self._files = {}
+        self._files, self._originals = {}, {}
 
 
-def lead(img_dir: str, files: Mapping[str, int]) -> None:
-    """Have CRIU, which this process has started, take these files of this process.  Without the shim it fails, as it finds no image."""
+def lead(img_dir: str, files: Mapping[str, int]) -> list[int]:
+    """Have CRIU, which this process has started, take these files of this process.  Without the shim it fails, as it finds no image.
+
+    Returns further descriptors, to be kept until it has.
+    """
+    opened = []
     for image, fd in files.items():
+        if image.startswith(unlinked.ORIGINAL):
+            opened += unlinked.lead_to_original(img_dir, image, fd)
+            continue
         os.rename(f"{img_dir}/{image}", f"{img_dir}/{image}{_EMPTY}")
         with open(f"{img_dir}/{image}{_OURS}", "x") as f:
             f.write(f"{os.getpid()} {fd}")
+    return opened

@@ -40,7 +40,7 @@ from mig.criu.settings import Settings
 from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import mount
-from mig.kernel import libc, priority, procfs
+from mig.kernel import libc, priority, procfs, robust
 from mig.messages import home, pager
 from mig.messages.message import read
 from mig.messages.moving import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready
@@ -332,6 +332,9 @@ class TakingIn(KeeperBase):
 
     def _end_copy(self) -> None:
         try:
+            for pid in self._guest.pids() if self._guest is not None else ():  # its robust mutexes stay locked for the original
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    robust.empty(pid, robust.in_use(pid))
             if self.mode == "home" and self._guest is not None:  # its connections go on elsewhere
                 for s in sockets.of_tree(self._guest.pids()).values():
                     s.silence()

@@ -3,17 +3,26 @@
 CRIU restores such a file by creating it under its old name and unlinking it again.  On a host ``/dev/shm`` is home's, so the contents would
 be written to home in the pause, and again whenever they are dirty.  A cell on a host therefore restores them in :data:`LOCAL`, a tmpfs of
 its own.  Images always travel with the names under ``/dev/shm``.
+
+An unlinked file, of any directory, that a process at home holds too must not become a copy: a guest that comes home gets the original.
 """
 
 from __future__ import annotations
 
 import os
+import struct
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from mig.criu import images, layout
+from mig.errors import MigError
+from mig.messages.file_server import Original
 
 SHM = "/dev/shm/"
 LOCAL = "/.cell/shm/"
+ORIGINAL = "original-"
+"""Followed by the number of a ghost image: names the descriptor of its original in the order to restore."""
 
 
 def to_cell(img_dir: str | os.PathLike[str]) -> None:
@@ -26,12 +35,60 @@ def from_cell(img_dir: str | os.PathLike[str]) -> None:
     _rename(Path(img_dir), LOCAL, SHM)
 
 
-def _rename(img: Path, old: str, new: str) -> None:
+def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original]) -> dict[str, int]:
+    """Descriptors, for the caller to close, of those that the images have as ghost files.  Raises ``OSError``."""
+    img, by_ino, found = Path(img_dir), {o.ino: o for o in originals}, dict[str, int]()
+    if by_ino and (ghosts := _ghosts(img)):
+        for e in images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]:
+            if e.id not in ghosts or (key := f"{ORIGINAL}{ghosts[e.id]}") in found:
+                continue
+            o = by_ino.get(_inode(img / layout.DELETED.format(ghosts[e.id])))
+            # a file of the cell's tmpfs may have the same number, and a semaphore has had two names
+            if o is not None and len({_stem(o.path), _stem(images.name_of(e.reg.name))}) == 1:
+                found[key] = os.open(o.link, (os.O_RDWR if o.writes else os.O_RDONLY) | os.O_CLOEXEC)
+    return found
+
+
+def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list[int]:
+    """Have CRIU, which this process has started, use that file for its ghost.  Returns descriptors to be kept until it has."""
+    img, number, opened = Path(img_dir), int(key.removeprefix(ORIGINAL)), []
+    ids = {file for file, ghost in _ghosts(img).items() if ghost == number}
+    magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
+    for reg in [e.reg for e in files if e.id in ids]:
+        if reg.flags & os.O_ACCMODE and not os.lstat(f"/proc/self/fd/{fd}").st_mode & 0o200:
+            raise MigError(f"{images.name_of(reg.name)} is to be opened for writing, and the guest could only read it")
+        opened.append(os.open(f"/proc/self/fd/{fd}", reg.flags & ~(os.O_TMPFILE | os.O_NOFOLLOW) | os.O_CLOEXEC))
+        reg.name = f"/.cell/master/{os.getpid()}/{opened[-1]}"  # see mig.cell.ptys
+    images.write_entries(img / "files.img", magic, files)
+    magic, remaps = _remaps(img)
+    images.write_entries(img / "remap-fpath.img", magic, [e for e in remaps if e.orig_id not in ids])
+    return opened
+
+
+def _stem(path: str) -> str:
+    return SHM + "sem." if path.startswith(SHM + "sem.") else path
+
+
+def _inode(ghost: Path) -> int:
+    with ghost.open("rb") as f:
+        (size,) = struct.unpack("<8xI", f.read(12))
+        return int(layout.image("ghost_file").ghost_file_entry.FromString(f.read(size)).ino)
+
+
+def _remaps(img: Path) -> tuple[bytes, list[Any]]:
+    return images.read_entries(img / "remap-fpath.img", layout.image("remap_file_path").remap_file_path_entry)
+
+
+def _ghosts(img: Path) -> dict[int, int]:
+    """The number of its ghost image for each unlinked file, by CRIU's id."""
     if not (img / "remap-fpath.img").exists():
+        return {}
+    return {e.orig_id: e.remap_id for e in _remaps(img)[1] if e.remap_type == layout.image("remap_file_path").GHOST}
+
+
+def _rename(img: Path, old: str, new: str) -> None:
+    if not (ghosts := _ghosts(img)):
         return
-    remap = layout.image("remap_file_path")
-    _, remaps = images.read_entries(img / "remap-fpath.img", remap.remap_file_path_entry)
-    ghosts = {e.orig_id for e in remaps if e.remap_type == remap.GHOST}
     magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
     found = [e.reg for e in files if e.id in ghosts and images.name_of(e.reg.name).startswith(old)]
     for reg in found:

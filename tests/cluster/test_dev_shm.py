@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 
 from mig.errors import MigError
 
-from .helpers import GUESTS, Servant, servant
+from .helpers import GUESTS, Servant, servant, where
 
 MAPS = """
 def mapped(name, size=4096):
@@ -20,6 +21,27 @@ def mapped(name, size=4096):
     address = libc.mmap(None, ctypes.c_size_t(size), mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, ctypes.c_long(0))
     os.close(fd)
     return (ctypes.c_char * size).from_address(address)
+"""
+SEMAPHORE = """
+libc = ctypes.CDLL(None)
+libc.sem_open.restype = ctypes.c_void_p
+semaphore = ctypes.c_void_p(libc.sem_open(b'/tested', os.O_CREAT, 0o600, 0))
+"""
+ROBUST = """
+libc, attributes = ctypes.CDLL(None), ctypes.create_string_buffer(8)
+libc.pthread_mutexattr_setpshared(attributes, 1), libc.pthread_mutexattr_setrobust(attributes, 1)
+memory = mapped(name)
+mutexes = [ctypes.byref(memory, at) for at in (0, 64)]
+locked, tell = os.pipe()
+def hold(mutex):
+    libc.pthread_mutex_init(mutex, attributes), libc.pthread_mutex_lock(mutex)
+    os.write(tell, b'x')
+    time.sleep(3600)
+if not os.fork():
+    libc.prctl(1, 9)
+    hold(mutexes[0])
+threading.Thread(target=hold, args=(mutexes[1],), daemon=True).start()
+os.read(locked, 1), os.read(locked, 1)
 """
 
 
@@ -76,3 +98,26 @@ def test_large_unlinked_memory_made_on_a_host(lab: Any, shm: str) -> None:
         for to in ("n3", "home"):
             s.move(to)
             assert s.ask("memory.raw == want"), to
+
+
+def test_a_post_at_home_wakes_a_guest(lab: Any, shm: str) -> None:
+    """It sleeps on a futex of its host's kernel and touches no page; who posts is gone at once."""
+    with servant(lab) as s, servant(lab) as other:
+        s.do(SEMAPHORE)
+        s.move("n2")
+        s.do("t = threading.Thread(target=libc.sem_wait, args=(semaphore,)); t.start()")
+        lab.wait_for(lambda: s.ask("'futex' in open(f'/proc/self/task/{t.native_id}/wchan').read()"), "it sleeps")
+        other.do(f"{SEMAPHORE}\nlibc.sem_post(semaphore); libc.sem_close(semaphore)")
+        assert s.ask("t.join()") is None
+
+
+@pytest.mark.thorough
+def test_robust_mutexes_stay_locked(lab: Any, shm: str) -> None:
+    """A child and a thread hold one each.  The originals that a move leaves behind end, and the kernel would mark them as abandoned."""
+    with servant(lab) as s:
+        s.do(f"{MAPS}\nname = '{shm}'\n{ROBUST}")
+        for to in ("n2", "home", "n3"):
+            s.move(to)
+            lab.wait_for(lambda: not any(g.get("arriving") for g in lab.guests("n1")), "all memory has arrived")
+        assert s.ask("[libc.pthread_mutex_trylock(m) for m in mutexes]") == [errno.EBUSY] * 2
+        assert where(lab, s.pid) == "n3"

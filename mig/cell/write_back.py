@@ -1,0 +1,34 @@
+"""Write a frozen guest's dirty pages of mapped files to home, and wait for them.
+
+syncfs(2) starts that, but on FUSE it neither waits nor reports errors.  close(2) does both, for all pages of the file.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+
+from mig.errors import MoveFailed
+from mig.homefs import ahead
+from mig.homefs.protocol import ONLY_FLUSHED
+from mig.kernel import procfs
+
+
+def write_back(pids: Iterable[int]) -> None:
+    """Blocking.  Raises :class:`MoveFailed` if home cannot store them."""
+    for link, path in _mapped(pids).values():
+        try:
+            os.close(os.open(link, ONLY_FLUSHED | os.O_CLOEXEC))
+        except OSError as e:
+            raise MoveFailed(f"what it wrote into its mapping of {path} could not be stored at home: {e.strerror}") from e
+
+
+def _mapped(pids: Iterable[int]) -> dict[tuple[str, int], tuple[str, str]]:
+    """Home's files that are mapped shared and were opened for writing: a link to each, and its path."""
+    found: dict[tuple[str, int], tuple[str, str]] = {}
+    for pid in pids:
+        for m in procfs.shared_maps(pid):
+            link = f"/proc/{pid}/map_files/{m.start:x}-{m.end:x}"
+            if (m.dev, m.ino) not in found and ahead.is_homes(m.path) and os.lstat(link).st_mode & 0o200:
+                found[m.dev, m.ino] = link, m.path
+    return found
