@@ -77,10 +77,11 @@ def test_a_guest_that_cannot_move_is_reported_at_home_with_the_reason(own_lab: C
 
 
 @pytest.mark.thorough
-def test_a_job_with_checkpoints_at_home_keeps_them_though_the_shutdown_signals_it(own_lab: Callable[..., LabUnderTest]) -> None:
+def test_a_job_with_checkpoints_at_home_outlives_the_shutdown_that_signals_it(own_lab: Callable[..., LabUnderTest]) -> None:
     lab, machine = booted(own_lab)
     machine.sh(f"systemd-run -q --unit=job -p User={USER} -p StandardOutput=null $(command -v mosrun) -h -A 1 {COUNT} 0.05 7 /never")
-    lab.wait_for(lambda: '"pid"' in machine.sh("mosctl checkpoints --json"), "it has a checkpoint")
+    lab.wait_for(lambda: " saved" in machine.sh("mosctl events"), "it has a checkpoint")
     shut_down(lab, machine)
-    lab.restart_daemon("n1")
-    assert lab.ask("n1", "checkpoints")["checkpoints"]
+    lab.kill("n1")
+    lab.start("n1")
+    lab.wait_for(lambda: lab.events("n1", kind="recover", outcome="stored"), "it goes on after the boot")
