@@ -207,6 +207,8 @@ class ProcessFacts(Mapped):
     connected: bool = False  # it has sockets of TCP or UDP
     loopback6: bool = False  # one of them at ::1
     reasons: list[str] = field(default_factory=list)
+    device: int = 0  # st_dev of its files in a cell that mounts home's; 0: it has home's own, or an older version does not tell
+    compares: list[str] = field(default_factory=list)  # reasons against a move that changes that number
     passing: bool = False  # the reasons, or some of them, are those of a moment: looking again may find none
     privileges: list[str] = field(default_factory=list)  # what a host refuses unless it takes root's processes
     uses: str = ""  # what it may use of a CPU (mig.cpu.abilities); "": an older version does not tell

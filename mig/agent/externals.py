@@ -116,6 +116,10 @@ class Externals:
         """Our descriptors of pipes, which a cell at home takes copies of."""
         return {i: p.fd for i, p in self._ends.items() if isinstance(p, HomePipe) and p.fd >= 0}
 
+    def files(self) -> dict[int, int]:
+        """Our descriptors of the open files whose position the guest shares with processes at home, by index in its facts."""
+        return dict(self._files)
+
     def attach(self, epoch: int, board: Switchboard, proxied: Collection[int]) -> None:
         """The guest runs in another cell: talk to its keeper, or stand back where the guest has the real descriptor."""
         for i, end in list(self._ends.items()):
@@ -202,7 +206,8 @@ class Externals:
         self._left_at = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._files.items()}
 
     def set_positions(self, positions: dict[int, int]) -> None:
-        """Where the guest left off in those files: home goes on from there, unless it is the only one that has gone on."""
+        """Where the guest left off in those files, if an older version has given it a position of its own: home goes on from there, unless
+        it is the only one that has gone on."""
         for i, at in positions.items():
             if i in self._files and at != (left_at := self._left_at.get(i)):
                 with contextlib.suppress(OSError):

@@ -16,6 +16,7 @@ import threading
 from mig import logs, patience, wire
 from mig.agent.questions import Questions
 from mig.errors import BadInput, MigError
+from mig.homefs.callers import nobody_knows
 from mig.homefs.dying import never_dying
 from mig.homefs.guest import Guest
 from mig.homefs.lock_wait import allow_interrupts
@@ -74,6 +75,9 @@ def answer(server: HomeServer, doors: Doors, m: wire.Map) -> Message:
         case f.Serve(guest=guest):
             server.guest = Guest.from_map(guest.to_map())
             return f.GuestKnown()
+        case f.Share(pid=pid, fds=fds):
+            server.descriptions.take(pid, fds)
+            return f.Shared()
         case f.Expire(heard=heard):
             misnamed = server.misnamed()  # asked first: afterwards nobody knows what the host took a name for
             return f.Expired(complete=server.expire(heard=heard), misnamed=misnamed)
@@ -184,8 +188,9 @@ def main() -> None:
 
             parts = Partial.of(questions.lacks)
     server = HomeServer(
-        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, stand_in=args.stand_in, parts=parts
-    )
+        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, stand_in=args.stand_in, parts=parts,
+        ask_caller=nobody_knows if questions is None else questions.caller,
+    )  # fmt: skip
     if not args.bare:
         links.start()
     control = socket.socket(fileno=args.control_fd)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from mig import wire
 from mig.homefs.guest import Key
-from mig.messages.file_questions import Answer, Dying, Lacks, Offer, Opened, Unwritten, Used
+from mig.messages.file_questions import Answer, Caller, Dying, Lacks, Offer, Opened, Unwritten, Used
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +43,10 @@ class Questions:
         """See :data:`mig.homefs.dying.AskDying`."""
         self._ask(Dying(id=next(self._numbers)), then)
 
+    def caller(self, what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None:
+        """See :class:`mig.homefs.callers.AskCaller`."""
+        self._ask(Caller(id=next(self._numbers), what=what, tid=tid, ino=ino), then)
+
     def opened(self, key: Key, path: str, pid: int) -> None:
         """See :class:`mig.homefs.mapped.Listener`."""
         self._tell(Opened(file=key, path=path, pid=pid))
@@ -55,7 +59,7 @@ class Questions:
         with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends
             wire.send(self._sock, **news.to_map())
 
-    def _ask(self, question: Used | Offer | Lacks | Dying, then: Callable[[bool], None]) -> None:
+    def _ask(self, question: Used | Offer | Lacks | Dying | Caller, then: Callable[[bool], None]) -> None:
         self._open[question.id] = then
         try:
             with self._sending:

@@ -113,6 +113,8 @@ def _lost_if_it_fails(p: Passing, work: Callable[[], None]) -> None:
 def _pass(p: Passing, pid: int) -> None:
     theirs = libc.pidfd_getfd(pid, p.taker[1])
     try:
+        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
+            return  # it shares this description with processes at home, and has got it back with its lock
         if p.flag != FL_FLOCK:
             handover.pass_record(p.lock, p.fd, theirs)
         elif not pass_flock(p.fd, theirs, p.lock[0]):

@@ -36,7 +36,7 @@ _DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
 
 def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     """Mount everything; the caller is pid 1 of the cell in a new mount namespace.  Returns the future root (``""`` at home)."""
-    libc.mount("none", "/", None, libc.MS_REC | libc.MS_PRIVATE)
+    libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # at home the guest gets what is mounted later
     if spec.mode == "home":
         libc.mount("proc", "/proc", "proc")
         if spec.terminals or spec.facts.terminals != 0:

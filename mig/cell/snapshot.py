@@ -19,6 +19,7 @@ from mig.cell import agent_link, locks
 from mig.cell.host_source import Host, HostSource, look
 from mig.criu.rings import STORES
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.inspect import comparing
 from mig.kernel import pidfd
 from mig.memory.ladder import LEAVING
 from mig.memory.source.carrier import FullDump
@@ -65,6 +66,7 @@ class Snapshot(HostSource):
                 if self.rounds:
                     self.facts = await self._look()  # that took a while
             case Step.DRAIN:
+                self.facts.compares = await asyncio.to_thread(comparing.reasons, self.targets, hdf5=False)
                 ended = self.proxies.ended()
                 self.facts.externals = [dataclasses.replace(e, ended=e.id in ended) for e in self.facts.externals]
                 self.rest = await self.proxies.drain()

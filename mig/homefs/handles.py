@@ -27,6 +27,7 @@ class OpenFile:
     key: Key
     close: Callable[[int, bool], None] = close
     duplicated: bool = False
+    salt: int = 0  # changes the owners of its record locks: mig.homefs.databases
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
 
     def duplicate(self) -> int:
@@ -93,6 +94,11 @@ class HandleTable:
             raise OSError(errno.EBADF, "no such file handle")
         return f
 
+    def owner(self, number: int, owner: int) -> int:
+        """The owner of record locks for which the host's ``owner`` stands when it uses this open file."""
+        f = self.files.get(number)
+        return owner if f is None else owner ^ f.salt
+
     def directory(self, number: int) -> OpenDirectory:
         """Raises ``OSError`` (``EBADF``) when there is no such open directory."""
         d = self.directories.get(number)
@@ -108,7 +114,7 @@ class HandleTable:
         return out + [READS for d in directories if d.key == key]
 
     def write(self, number: int, data: memoryview, offset: int) -> int:
-        """pwrite(2) at home; with O_APPEND home's end of file counts, whatever the offset."""
+        """pwrite(2) at home; with O_APPEND home's end of file counts, whatever the offset.  The guest gets a short count as it is."""
         return os.pwrite(self.file(number).fd, data, offset)
 
     def release(self, number: int) -> OpenFile | OpenDirectory | None:

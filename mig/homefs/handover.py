@@ -175,8 +175,8 @@ class GuestLocks:
 
     def arrived(self) -> None:
         """The copy is the guest: what it did not take over, or gave up meanwhile, is free."""
-        from_home = [o.fd for o in self._old if o.fd >= 0] if self.originals else []
-        shared = self._elsewhere(from_home)
+        # without an heir it has come home, where it may have got the very description back (mig.cell.positions)
+        shared = self._elsewhere([o.fd for o in self._old if o.fd >= 0 and (self.originals or o.heir is None)])
         with self.lock:
             for o in self._old:
                 o.shared |= o.fd in shared

@@ -57,7 +57,7 @@ class LockTable:
                 if flags & p.LK_FLOCK:
                     later = self._ask_flock(fh, pid, kind, wait=wait)
                 else:
-                    later = self._ask_record(Asked(node, owner, fh, pid, (kind, start, end)), wait=wait)
+                    later = self._ask_record(Asked(node, self._handles.owner(fh, owner), fh, pid, (kind, start, end)), wait=wait)
         except OSError as e:
             return answer(e.errno or errno.EIO)
         if later is None:
@@ -143,6 +143,7 @@ class LockTable:
     def test(self, node: int, body: memoryview) -> bytes:
         """GETLK: who would be in the way; a pid of home means nothing on the host and is given as 0."""
         fh, owner, start, end, kind, pid, _, _ = p.LK_IN.unpack_from(body)
+        owner = self._handles.owner(fh, owner)
         with self._guest.lock:
             if start == WHOSE:
                 self._records.open_files.add(owner)
@@ -154,6 +155,7 @@ class LockTable:
         """FLUSH: the owner closed a descriptor of the file, which drops all its fcntl locks there."""
         if not self._records.owners and not self._flocks.holders:
             return
+        owner = self._handles.owner(fh, owner)
         if (node, owner) in self._records.owners:
             self._keep_if_dying()
         with self._guest.lock:

@@ -8,24 +8,32 @@ go on with what it takes for an error of its files.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
+import logging
 import os
+import random
 import signal
 import socket
+import time
 from collections.abc import Callable, Sequence
 
 from mig import patience, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs import pump
-from mig.kernel import libc
+from mig.kernel import anon_devices, libc
 from mig.kernel.ready import readable
 from mig.trust import links
+
+log = logging.getLogger(__name__)
 
 FUSE_DEV_IOC_CLONE = 0x8004E500
 CHANNELS = 2
 """More do not help: the server's threads share one interpreter lock."""
+MINORS = range(256, 768)
+"""Of the device numbers that mounts get.  The kernel hands out the lowest first, so these are likely to be free on the next host too."""
 
 
 class MountError(MigError):
@@ -81,11 +89,15 @@ class FuseMount:
 
     ``checked``: this kernel checks permissions too.  That is needed where processes with different rights use the mount, as names that one
     of them has looked up are known here to all; but it knows no ACLs, and only those groups that the guest has here.
+
+    ``wanted``: the device number (``st_dev``) by which the guest knows its files, which the mount gets if it is free, in so many
+    ``tries``; ``device`` is what it has got.
     """
 
     def __init__(
-        self, mountpoint: str | os.PathLike[str], connections: Sequence[socket.socket], notify: socket.socket, *, checked: bool = True
-    ) -> None:
+        self, mountpoint: str | os.PathLike[str], connections: Sequence[socket.socket], notify: socket.socket, *, checked: bool = True,
+        wanted: int = 0, tries: int = 1,
+    ) -> None:  # fmt: skip
         self.mountpoint = os.fspath(mountpoint)
         self.pids: list[int] = []
         self._carried: list[int] = []
@@ -98,9 +110,8 @@ class FuseMount:
         devices: list[int] = []
         mounted = False
         try:
-            devices.append(os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC))
-            options = f"fd={devices[0]},rootmode=40000,user_id=0,group_id=0,allow_other{',default_permissions' * checked}"
-            libc.mount("homefs", self.mountpoint, "fuse.homefs", libc.MS_NOSUID | libc.MS_NODEV, options)
+            fuse, self.device = _mount(self.mountpoint, ",default_permissions" * checked, wanted, tries)
+            devices.append(fuse)
             mounted = True
             # alone: a clone cannot read before the connection is initialised
             _initialise(devices[0], connections[0])
@@ -190,6 +201,35 @@ class FuseMount:
         os.close(self.down)
         os.close(self._held)
         self.down = -1
+
+
+def _mount(mountpoint: str, options: str, wanted: int, tries: int) -> tuple[int, int]:
+    """The descriptor of /dev/fuse, and the device number.  Another keeper that is doing the same takes all low numbers for a moment."""
+    keeps = not os.major(wanted) and os.minor(wanted) in MINORS
+    minor = os.minor(wanted) if keeps else random.choice(MINORS)
+    left = tries + 2
+    while True:
+        left -= 1
+        with contextlib.ExitStack() as unless:
+            fuse = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
+            unless.callback(os.close, fuse)
+            with contextlib.ExitStack() as taken:
+                try:
+                    free = taken.enter_context(anon_devices.next_is(minor))
+                except OSError as e:
+                    log.warning("the device number of the guest's files cannot be chosen: %s", e)
+                    left = free = 0
+                options_here = f"fd={fuse},rootmode=40000,user_id=0,group_id=0,allow_other{options}"
+                libc.mount("homefs", mountpoint, "fuse.homefs", libc.MS_NOSUID | libc.MS_NODEV, options_here)
+                device = libc.identity(mountpoint)[0]
+            got = os.minor(device)
+            if not left or got == minor or (got == free and got in MINORS and (not keeps or left <= 2)):
+                unless.pop_all()
+                return fuse, device
+            libc.umount2(mountpoint, libc.MNT_DETACH)
+        if left <= 2 and got == free:  # it is taken for good
+            keeps, minor = False, random.choice(MINORS)
+        time.sleep(random.uniform(0.005, 0.05))
 
 
 def _initialise(device: int, connection: socket.socket) -> None:

@@ -14,8 +14,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from mig.homefs import directories, syscalls
+from mig.homefs import directories, ioctls, syscalls
 from mig.homefs import protocol as p
+from mig.homefs.databases import Databases
 from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks import LockTable
@@ -55,6 +56,7 @@ class Request:
     unique: int = 0
     uid: int = 0  # in whose name the host's kernel asks
     pid: int = 0
+    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.positions
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
     buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(p.OUT_HEADER.size + p.MAX_WRITE)))
 
@@ -81,9 +83,11 @@ class Operations:
         offered: Offered,
     ) -> None:
         self.nodes, self.handles, self.locks, self._mapped, self._synthetic = nodes, handles, locks, mapped, synthetic
-        self._sharing, self._drop, self._kept, self._in_order = sharing, drop, kept, in_order
+        self._sharing, self._drop, self._kept, self.in_order = sharing, drop, kept, in_order
         self._ahead: dict[int, Version | None] = {}
         self._offered = offered
+        self.databases = Databases()
+        self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.table: dict[int, Callable[[Request], bytes | int | Later]] = {
             p.LOOKUP: self.lookup, p.GETATTR: self.getattr, p.SETATTR: self.setattr, p.READLINK: self.readlink, p.SYMLINK: self.symlink,
@@ -114,7 +118,7 @@ class Operations:
             return entry
 
         def begin(answer: Callable[[], None]) -> None:
-            self._offered.found(node.id, self.nodes.get(node.id).fd, partial(self._in_order, answer))
+            self._offered.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
 
         return Later(begin, entry)
 
@@ -217,7 +221,7 @@ class Operations:
             syscalls.utimensat(path.encode(), a, m)
         reply = self.nodes.attributes(r.node)
         # who may go through a directory is known to the host before the guest goes on
-        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Later(self._in_order, reply)
+        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Later(self.in_order, reply)
 
     def getxattr(self, r: Request) -> bytes:
         size, _ = p.XATTR_IN.unpack_from(r.body)
@@ -313,6 +317,8 @@ class Operations:
     def _open(self, r: Request, node: Node, mode: int, flags: int) -> bytes | Later:
         """Open the node's file as ``mode`` says; ``flags`` are the guest's."""
         path, mode = f"/proc/self/fd/{node.fd}", mode & ~_NOT_AT_HOME | os.O_CLOEXEC
+        if _to_be_bound(r, flags):
+            mode &= ~ioctls.TO_BE_BOUND
         self.nodes.by_name(node)
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
@@ -332,13 +338,17 @@ class Operations:
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # past the host's page cache, which would file the data where *it* thinks the end is; home's other writers know better
             reply = p.FOPEN_DIRECT_IO
+        if node.regular and _to_be_bound(r, flags):
+            reply = p.FOPEN_DIRECT_IO
         if generated := node.regular and _is_generated(node, fd, flags):
             reply = p.FOPEN_DIRECT_IO  # the page cache reads no further than the size
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # to close it ends no lock
             self._ahead[node.id] = settled(version(os.fstat(fd)))
         ends = self._sharing.close if node.regular else close
-        return p.OPEN_OUT.pack(self.handles.add(OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, generated=generated)), reply, 0)
+        salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
+        opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated)
+        return p.OPEN_OUT.pack(self.handles.add(opened), reply, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """The guest stands frozen.  Nodes that its next host has opened before, and will not open again: those that are as they were, and
@@ -371,6 +381,8 @@ class Operations:
         self.nodes.contents(r.node)
         if flags & p.WRITE_CACHE:
             n = self._mapped.write_back((f := self.handles.file(fh)).key, f.fd, f.flags, data, offset)
+        elif r.through >= 0:
+            n = os.write(r.through, data)
         else:
             n = self.handles.write(fh, data, offset)
         self.nodes.changed(r.node)
@@ -474,6 +486,10 @@ def _is_generated(node: Node, fd: int, flags: int) -> bool:
     if kind in REMOTE and (st.st_size or flags & os.O_ACCMODE):
         return False  # a FUSE daemon need not count blocks, and direct I/O would keep its real files from being mapped
     return not os.fstatvfs(fd).f_blocks
+
+
+def _to_be_bound(r: Request, flags: int) -> bool:
+    return r.uid == 0 and flags & ioctls.TO_BE_BOUND == ioctls.TO_BE_BOUND
 
 
 def _only_flushes(r: Request, flags: int) -> bool:

@@ -26,6 +26,7 @@ from mig import patience, wire
 from mig.errors import MigError
 from mig.homefs import notices, unlinked
 from mig.homefs import protocol as p
+from mig.homefs.callers import AskCaller, Borders, nobody_knows
 from mig.homefs.changes import Changes
 from mig.homefs.channel import Channel
 from mig.homefs.credentials import Groups
@@ -41,6 +42,7 @@ from mig.homefs.nodes import NodeTable
 from mig.homefs.notices import Notices
 from mig.homefs.offered import Files, Offer, Offered, nobody_offers
 from mig.homefs.operations import Operations
+from mig.homefs.positions import Descriptions, SharedPositions
 from mig.homefs.sharing import Sharing
 from mig.homefs.synthetic import Synthetic
 from mig.homefs.undo.log import UndoLog
@@ -87,6 +89,8 @@ class Mount:
         )  # fmt: skip
         self.noted = Noted(self.operations, server.undo_log, server.sharing.peace)
         self._noticed, self._using = Noticed(self.nodes, server.using), server.using
+        self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
+        self._borders = Borders(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._parts = server.parts(server, self) if server.parts else None
         self.switch(notes=server.undo_log.on)
         self.over = False
@@ -98,6 +102,7 @@ class Mount:
     def switch(self, *, notes: bool) -> None:
         """Have requests done as it is wanted now; ``notes``: what they change is noted, so that it can be undone."""
         self.noted.switch(on=notes)
+        self.operations.table = self._borders.over(self._positions.over(self.operations.table))
         if self._parts is not None:
             self.operations.table = self._parts.over(self.operations.table)
         if self._using.on:
@@ -209,6 +214,7 @@ class Mount:
 
     def close(self) -> None:
         """Release locks, open files and nodes."""
+        self._positions.close()
         self.locks.close()
         self.offered.close()
         self.handles.close()
@@ -234,6 +240,7 @@ class HomeServer:
         ask: Ask = nobody_asks,
         offer: Offer = nobody_offers,
         ask_dying: AskDying = never_dying,
+        ask_caller: AskCaller = nobody_knows,
         listener: Listener | None = None,
         stand_in: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
@@ -247,6 +254,7 @@ class HomeServer:
         self.groups: Groups = {} if groups is None else groups
         self.guest = Guest()
         self.held = Held()
+        self.ask_caller, self.descriptions = ask_caller, Descriptions()
         self.names = GuestNames()
         self.guest_locks = GuestLocks()
         self.validity = validity or Validity()
@@ -443,10 +451,12 @@ class HomeServer:
             self.undo_log.mark(number, directory)
         except OSError as e:
             raise MigError(f"what the guest changes in home's files cannot be noted in {directory}: {e.strerror}") from e
+        self.descriptions.mark(number)
         self._note_changes(on=True)
 
     def forget_marks(self, before: int) -> None:
         """See :class:`mig.messages.file_server.ForgetMarks`."""
+        self.descriptions.forget(before)
         if before >= 0:
             return self.undo_log.forget(before)
         self._note_changes(on=False)
@@ -473,10 +483,15 @@ class HomeServer:
         """See :class:`mig.messages.file_server.Undo`.  Raises :class:`MigError`."""
         self._end_mounts()
         self.unwritten.undone()
+        if conflicts := self.descriptions.conflicts(to):
+            return Result(conflicts)
         try:
-            return self.undo_log.undo(to, directory)
+            result = self.undo_log.undo(to, directory)
         except OSError as e:
             raise failure("what the guest has changed in home's files could not be undone", e) from e
+        if not result.conflicts:
+            self.descriptions.rewind(to)
+        return result
 
     def _end_mounts(self) -> None:
         """Nothing that their hosts have asked or will ask is done any more, when this returns."""

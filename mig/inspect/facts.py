@@ -13,7 +13,7 @@ from pathlib import Path
 
 from mig.channels.desktop import X11
 from mig.cpu import abilities, programs
-from mig.inspect import look, own_sockets, rights, sockets, sysv
+from mig.inspect import comparing, look, own_sockets, rights, sockets, sysv
 from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.around import Around, used_in_turns
@@ -105,6 +105,7 @@ def _look(
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=cannot_move(scene),
+        compares=comparing.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
         # a child that was born in between passes for a stranger, and one that has not called exec yet has its parent's memory
         passing=any(m.borrows_memory_of for m in scene.members)
         or _half_seen(scene)

@@ -9,13 +9,14 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator
 
-from mig.inspect.against import files, ipc, locks, memory, objects, pipes, processes, sockets, terminals
+from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sockets, terminals
 from mig.inspect.against.obstacle import Kind, Obstacle, who
 from mig.inspect.scene import Member, OpenFile, Scene
 
 SUBJECTS: dict[str, dict[str, Kind]] = {
-    "Processes": processes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS, "Locks": locks.KINDS, "Pipes": pipes.KINDS,
-    "Sockets": sockets.KINDS, "Other kernel objects": objects.KINDS, "Memory": memory.KINDS, "System V and POSIX IPC": ipc.KINDS,
+    "Processes": processes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS, "Device numbers": devices.KINDS,
+    "Locks": locks.KINDS, "Pipes": pipes.KINDS, "Sockets": sockets.KINDS, "Other kernel objects": objects.KINDS, "Memory": memory.KINDS,
+    "System V and POSIX IPC": ipc.KINDS,
 }  # fmt: skip
 KINDS: dict[str, Kind] = {key: kind for kinds in SUBJECTS.values() for key, kind in kinds.items()}
 

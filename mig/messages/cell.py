@@ -90,6 +90,14 @@ class Barrier(Message, op="barrier", by="the cell"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Share(Message, op="share", by="the keeper"):
+    """At home, before ``restore``: open file descriptions that the guest shares with processes here.  They come along, in this order."""
+
+    files: list[int]
+    """By index in the guest's facts."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)):
     """Restore the guest from the images."""
 

@@ -16,7 +16,7 @@ class Answer(Message, by="the agent"):
     id: int
     comes: bool
     """To ``used``: the guest has the file mapped, so it stands still and comes home.  To ``offer``: its host has done so.  To ``lacks``:
-    look again.  To ``dying``: it is so."""
+    look again.  To ``dying`` and ``caller``: it is so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +58,16 @@ class Dying(Message, op="dying", by="the file server", answered=(Answer,)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Caller(Message, op="caller", by="the file server", answered=(Answer,)):
+    """A question for the keeper about a thread that waits for a request: see its ``caller?``."""
+
+    id: int
+    what: str
+    tid: int
+    ino: int
+
+
+@dataclass(frozen=True, kw_only=True)
 class Opened(Message, op="opened", by="the file server"):
     """A process at home has opened a file for writing, in which a thread of the guest may sleep on a futex."""
 
@@ -75,4 +85,4 @@ class Unwritten(Message, op="unwritten", by="the file server"):
     """Which file, and the error; empty: a restart from a checkpoint has undone the loss."""
 
 
-QUESTIONS = (Used, Offer, Lacks, Dying, Opened, Unwritten)
+QUESTIONS = (Used, Offer, Lacks, Dying, Caller, Opened, Unwritten)

@@ -68,6 +68,21 @@ class Serve(Message, op="guest", by="the agent", answered=(GuestKnown,)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Shared(Message, op="shared", by="the file server"):
+    """It has duplicates."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Share(Message, op="share", by="the agent", answered=(Shared,)):
+    """The open files whose position the guest shares with processes at home: before it is mounted anywhere."""
+
+    pid: int
+    """Of the agent, which has them open."""
+    fds: dict[int, int]
+    """Its descriptor for each, by index in the guest's facts."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Expired(Message, op="expired", by="the file server"):
     """Hosts look up every name again."""
 
@@ -363,5 +378,5 @@ class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals
 
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
-    LetGo, Listen, Service, NoteUse, Mark, ForgetMarks, Undo, Quit, AskOriginals,
+    LetGo, Listen, Service, NoteUse, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals,
 )  # fmt: skip

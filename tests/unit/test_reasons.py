@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from mig.inspect.against import devices
 from mig.inspect.against.ipc import MQUEUE
 from mig.inspect.against.memory import SECRETMEM
 from mig.inspect.against.obstacle import Obstacle
@@ -178,7 +179,7 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
 
 def test_every_kind_has_a_case_here() -> None:
     tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory"}
-    assert tried == set(KINDS)
+    assert tried | set(devices.KINDS) == set(KINDS)  # those are found in real processes: tests/kernel/test_device_numbers.py
 
 
 def test_a_member_of_another_session_whose_leader_is_elsewhere() -> None:

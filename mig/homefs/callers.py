@@ -1,0 +1,82 @@
+"""Requests that mean different things depending on the thread that makes them, which only the guest's keeper can see.
+
+A guest's root is one file system, so it cannot tell home's mount points by ``st_dev``.  A program that was told to stay on one file system
+would cross them; :class:`Borders` fails that with EXDEV.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections.abc import Callable
+from typing import Protocol
+
+from mig.homefs import protocol as p
+from mig.homefs.nodes import NodeTable
+from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.using import Table
+
+log = logging.getLogger(__name__)
+
+AT_POSITION, AT_OFFSET, MUST_NOT_ENTER = "position", "offset", "border"
+"""What can be asked of a thread: it is in a call that uses the file position; in one that does not; it must not enter this directory."""
+
+
+class AskCaller(Protocol):
+    """Ask the keeper about thread ``tid``; ``ino``: the directory that is meant.  ``then`` is called in any thread, with False also when
+    nobody could tell."""
+
+    def __call__(self, what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None: ...
+
+
+def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None:
+    """For a server without a home agent."""
+    then(what == AT_POSITION)
+
+
+class Borders:
+    """OPENDIR of home's mount points, on one mount."""
+
+    def __init__(self, operations: Operations, ask: AskCaller, is_guest: Callable[[int], bool]) -> None:
+        """``is_guest``: whether a request with this uid may be the guest's own, not CRIU's."""
+        self._o, self._ask, self._is_guest = operations, ask, is_guest
+
+    def over(self, table: Table) -> Table:
+        """``table`` with the check."""
+        inner = table[p.OPENDIR]
+
+        def opendir(r: Request) -> bytes | int | Later:
+            reply = inner(r)
+            if self._o.keeper_answers and self._is_guest(r.uid) and isinstance(reply, bytes) and _is_mount_point(self._o.nodes, r.node):
+                return self._checked(r.node, r.pid, reply)
+            return reply
+
+        return table | {p.OPENDIR: opendir}
+
+    def _checked(self, number: int, tid: int, opened: bytes) -> Later:
+        node, refused = self._o.nodes.get(number), False
+
+        def begin(answer: Callable[[], None]) -> None:
+            def heard(must_not: bool) -> None:
+                nonlocal refused
+                refused = must_not
+                self._o.in_order(answer)
+
+            self._ask(MUST_NOT_ENTER, tid, node.number, heard)
+
+        def reply() -> bytes:
+            if not refused:
+                return opened
+            log.warning("a program that stays on one file system was kept out of the mount point %s", os.fsdecode(node.name))
+            if self._o.handles.release(p.OPEN_OUT.unpack(opened)[0]) is not None:
+                node.handles -= 1
+            raise OSError(errno.EXDEV, "another file system")
+
+        return Later(begin, reply)
+
+
+def _is_mount_point(nodes: NodeTable, number: int) -> bool:
+    node = nodes.get(number)
+    above = nodes.by_id.get(node.parent)
+    return above is not None and above.key[0] != node.key[0]

@@ -1,0 +1,53 @@
+"""What a keeper tells home's file server by ioctl(2) on the mount, where the server knows which open file is meant.
+
+Only root may use them.  Servers of older versions answer ENOTTY.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from struct import Struct
+
+IN = Struct("=QIIQII")  # fuse_ioctl_in: fh, flags, cmd, arg, in_size, out_size; then the arguments
+OUT = Struct("=iIII")  # fuse_ioctl_out: result, flags, in_iovs, out_iovs; then the results
+ARGUMENTS = Struct("=QQ")
+HELLO, BIND, SETTLE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2))  # _IOWR
+TO_BE_BOUND = os.O_NOATIME | os.O_NONBLOCK
+"""Flags of open(2) by which CRIU says that a file will get :func:`bind`; F_SETFL can clear them afterwards."""
+
+
+def hello(mountpoint: str, *, renumbered: bool) -> int:
+    """Say that we answer questions about callers, and whether the guest has known its files by another device number.
+
+    Returns how many open file descriptions the server shares with processes at home; -1: it is too old.
+    """
+    try:
+        fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            return _call(fd, HELLO, renumbered, 0)[0]
+        finally:
+            os.close(fd)
+    except OSError as e:
+        if e.errno not in (errno.ENOTTY, errno.EACCES):
+            raise
+        return -1
+
+
+def bind(fd: int, index: int) -> None:
+    """This open file stands for the shared description with that index.  Raises ``FileNotFoundError`` if it is another file."""
+    _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
+
+
+def settle(fd: int) -> tuple[int, bool]:
+    """The guest is frozen or has ended: have home repeat its last lseek(2).  Returns the real position, and whether others use it."""
+    position, contended = _call(fd, SETTLE, os.lseek(fd, 0, os.SEEK_CUR), 0)
+    return position, bool(contended)
+
+
+def _call(fd: int, command: int, first: int, second: int) -> tuple[int, int]:
+    buffer = bytearray(ARGUMENTS.pack(first, second))
+    fcntl.ioctl(fd, command, buffer)
+    first, second = ARGUMENTS.unpack(buffer)
+    return first, second

@@ -1,0 +1,51 @@
+"""What the command line of a well-known program tells about its use of device numbers (``st_dev``).  No I/O."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from itertools import pairwise, takewhile
+
+_ONE_FILE_SYSTEM = {"-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem"}
+_SHORT_X = {"cp", "du", "rsync", "tree", "ncdu", "restic", "borg"}
+"""Programs whose ``-x`` means ``--one-file-system``."""
+_ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs"}
+"""They recognize hard links, or directories that they return to, by device and inode."""
+_WITH_OPTION = {
+    "cp": ("aRrd", "--archive", "--recursive"), "rm": ("Rr", "--recursive"), "chmod": ("R", "--recursive"), "chown": ("R", "--recursive"),
+    "chgrp": ("R", "--recursive"), "rsync": ("H", "--hard-links"), "tail": ("F", "--follow=name"),
+}  # fmt: skip
+"""These do with one of these short options, or long ones.  ``tail -F`` would take its file for a new one, and repeat it."""
+
+
+def stays_on_one_filesystem(argv: Sequence[str]) -> bool:
+    """Whether the program was told not to cross mount points."""
+    name, options = _parse(argv)
+    return (
+        any(o in _ONE_FILE_SYSTEM or (o.startswith("--one-f") and "--one-file-system".startswith(o)) for o in options)
+        or (name == "find" and "-mount" in options)
+        or (name in _SHORT_X and _has(options, "x"))
+    )
+
+
+def compares_devices(argv: Sequence[str]) -> bool:
+    """Whether the program compares device numbers that it has remembered."""
+    name, options = _parse(argv)
+    return name in _ALWAYS or (name in _WITH_OPTION and _has(options, *_WITH_OPTION[name])) or stays_on_one_filesystem(argv)
+
+
+def operands(argv: Sequence[str]) -> list[str]:
+    """Every path at which the program may have been told to start, relative to its working directory."""
+    paths = [a for a in argv[1:] if not a.startswith("-")]
+    bases = [b for a, b in pairwise(argv) if a in ("-C", "--directory")]  # of tar
+    bases += [a.removeprefix(o) for a in argv for o in ("-C", "--directory=") if a.startswith(o) and a != o]
+    return [".", *paths, *bases, *(os.path.join(base, path) for base in bases for path in paths)]
+
+
+def _parse(argv: Sequence[str]) -> tuple[str, list[str]]:
+    options = [a for a in takewhile(lambda a: a != "--", argv[1:]) if a.startswith("-")]
+    return os.path.basename(argv[0]) if argv else "", options
+
+
+def _has(options: Sequence[str], letters: str, *long: str) -> bool:
+    return any(o in long or (not o.startswith("--") and not set(letters).isdisjoint(o)) for o in options)

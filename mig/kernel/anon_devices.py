@@ -1,0 +1,60 @@
+"""Choosing the device number of a new file system that has no block device.
+
+The kernel gives each such superblock the lowest free minor number of major 0 (fs/super.c, get_anon_bdev).  So a mount gets a given free
+number if all lower ones are taken at that moment, here by empty superblocks that are never mounted anywhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+from collections.abc import Iterator
+
+from mig.kernel.libc import oserror
+
+_NR_FSOPEN, _NR_FSCONFIG, _NR_FSMOUNT = 430, 431, 432
+_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+@contextlib.contextmanager
+def next_is(minor: int) -> Iterator[int]:
+    """Within the block the lowest free number is the one that is yielded: ``minor`` if that is free, else the next free one above it.
+
+    Mounts and unmounts by others interfere, so the caller has to check what it got.  Needs ``minor`` descriptors; raises ``OSError``.
+    """
+    fillers: list[int] = []
+    try:
+        while len(fillers) < minor:
+            fillers.append(_superblock())
+        last = _minor(fillers[-1])
+        at = max(0, len(fillers) - 1 - (last - minor))  # their numbers ascend, so no earlier one has it
+        while at < len(fillers) - 1 and (found := _minor(fillers[at])) < minor:
+            at += 1
+        os.close(fillers.pop(at := min(at, len(fillers) - 1)))
+        yield found if at < len(fillers) else last
+    finally:
+        for fd in reversed(fillers):
+            os.close(fd)
+
+
+def _superblock() -> int:
+    fd = int(_libc.syscall(_NR_FSOPEN, b"ramfs", _CLOEXEC))
+    if fd < 0:
+        oserror("fsopen")
+    if _libc.syscall(_NR_FSCONFIG, fd, _FSCONFIG_CMD_CREATE, None, None, 0) < 0:
+        os.close(fd)
+        oserror("fsconfig")
+    return fd
+
+
+def _minor(superblock: int) -> int:
+    """Works once for each."""
+    fd = int(_libc.syscall(_NR_FSMOUNT, superblock, _CLOEXEC, 0))
+    if fd < 0:
+        oserror("fsmount")
+    try:
+        return os.minor(os.fstat(fd).st_dev)
+    finally:
+        os.close(fd)
