@@ -41,7 +41,7 @@ def test_it_suits_the_oldest_distribution(tree: Path) -> None:
     needs = field(tree, "Depends")
     glibc = re.search(r"libc6 \(>= 2\.(\d+)\)", needs)
     assert glibc and int(glibc[1]) <= 36 and "libssl3 (>= 3.0.0)" in needs, needs
-    for name in ("python3-zmq", "python3-protobuf", "python3-nacl"):
+    for name in ("python3-msgpack", "python3-protobuf", "python3-nacl"):
         assert name in needs
 
 
@@ -58,6 +58,8 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
     unit = (tree / "usr/lib/systemd/system/omdiscd.service").read_text()
     assert "ExecStart=/usr/bin/omdiscd -n\n" in unit
     assert (tree / "usr/lib/systemd/system/omdiscd.service.wants/omdiscd-criu.service").is_file()
+    assert (tree / "usr/lib/systemd/system/omdiscd.service.wants/omdiscd-criu-update.timer").is_file()
+    assert "mosctl setup --update\n" in (tree / "usr/lib/systemd/system/omdiscd-criu-update.service").read_text()
     assert (tree / "DEBIAN/conffiles").read_text() == "/etc/mig/omdiscd.toml\n"
 
 

@@ -14,6 +14,7 @@ from mig.criu import features, layout
 from mig.errors import MigError
 from mig.kernel import cgroup, cpu_control, mounts, ports
 from mig.network import cell, wiring
+from omtools.setup import criu_origin
 
 
 @dataclass(frozen=True)
@@ -39,6 +40,7 @@ def diagnose() -> list[Check]:
         _root(root),
         _kernel(),
         *_criu(found),
+        *_criu_updates(),
         _kerndat(found),
         _capability(found),
         _shim(),
@@ -79,6 +81,15 @@ def _criu(found: features.Features) -> list[Check]:
         return [Check("criu", False, f"{found.version}: {found.problem}", f"{installation.remedy('criu')}, which tries newer ones")]
     have = [name for name in ("mem_track", "lazy_pages", "pidfd_store") if getattr(found, name)]
     return [Check("criu", True, f"{found.version}, `criu check` passes; features: {', '.join(have) or 'none'}")]
+
+
+def _criu_updates() -> list[Check]:
+    home = paths.libexec() / "criu"
+    if not (home / "criu").exists():
+        return []
+    current, detail = criu_origin.status(home)
+    remedy = "" if current else f"it may lack security fixes: {installation.setup()} --update"
+    return [Check("criu updates", current or None, detail, remedy)]
 
 
 def _kerndat(found: features.Features) -> Check:

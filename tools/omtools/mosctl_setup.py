@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from mig.errors import MigError, NotPermitted
+from mig.errors import BadInput, MigError, NotPermitted
 from omtools import output
 
 if TYPE_CHECKING:
@@ -18,21 +18,28 @@ def add_verbs(verb: Callable[..., None]) -> None:
     verb(
         "setup", _setup, "compile the helpers, find a CRIU that suits the kernel and install the packages for that, where they are missing",
         ("--check", {"action": "store_true", "help": "only tell what is missing; exit status 1 if something is"}),
+        ("--update", {"action": "store_true", "help": "also fetch updates of the private CRIU and its libraries"}),
     )  # fmt: skip
 
 
 def _setup(a: argparse.Namespace) -> int:
     from mig import installation
-    from omtools.setup import machine
+    from omtools.setup import criu, machine
     from omtools.setup.base import SetupError
 
+    if a.check and a.update:
+        raise BadInput("--check and --update do not go together", hint="mosctl doctor tells whether an update is due")
     place = machine.here()
     lacks = machine.lacks(place)
-    if lacks and not a.check:
+    if (lacks or a.update) and not a.check:
         if os.geteuid() != 0:
-            raise NotPermitted(f"only root can set up this machine; missing: {'; '.join(lacks)}", hint=f"sudo {installation.setup()}")
+            missing = f"; missing: {'; '.join(lacks)}" if lacks else ""
+            raise NotPermitted(f"only root can set up this machine{missing}", hint=f"sudo {installation.setup()}{' --update' * a.update}")
         try:
-            machine.bring(place)
+            if lacks:
+                machine.bring(place)
+            if a.update and criu.update(place):
+                lacks.append("an update of the private CRIU")
         except SetupError as e:
             first, *more = str(e).splitlines()
             raise MigError(first, reasons=[line.strip() for line in more], hint=e.hint) from e

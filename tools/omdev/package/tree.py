@@ -72,13 +72,15 @@ def _helpers(into: Path) -> None:
 
 
 def _units(into: Path) -> None:
-    """omdiscd's service, which brings another along: after a boot into another kernel the CRIU that is there may not do."""
+    """omdiscd's service, which brings others along: after a boot into another kernel CRIU may not suit, and it needs updates."""
     unit = UNIT.format(program="/usr/bin/omdiscd", directory="/usr/bin")
     _write(into / "omdiscd.service", re.sub(r"\A#.*\n", "", unit))
-    criu = "omdiscd-criu.service"
-    shutil.copyfile(control.SCRIPTS / criu, into / criu)
+    wanted = ("omdiscd-criu.service", "omdiscd-criu-update.timer")
+    for name in (*wanted, "omdiscd-criu-update.service"):
+        shutil.copyfile(control.SCRIPTS / name, into / name)
     (into / "omdiscd.service.wants").mkdir()
-    (into / "omdiscd.service.wants" / criu).symlink_to(f"../{criu}")
+    for name in wanted:
+        (into / "omdiscd.service.wants" / name).symlink_to(f"../{name}")
 
 
 def _share(source: Path, share: Path, version: str) -> None:

@@ -226,6 +226,7 @@ complete -c mosctl -n '__mig_at 1 - pam' -a 'install remove show'
 complete -c mosctl -n '__mig_at 2+ - pam' -F
 complete -c mosctl -n '__mig_at any - setup' -s h -l help -d 'show this help message and exit'
 complete -c mosctl -n '__mig_at any - setup' -l check -d 'only tell what is missing; exit status 1 if something is'
+complete -c mosctl -n '__mig_at any - setup' -l update -d 'also fetch updates of the private CRIU and its libraries'
 complete -c mosctl -n '__mig_at any - setup' -l json -d 'print JSON'
 complete -c mosctl -n '__mig_at any - doctor' -s h -l help -d 'show this help message and exit'
 complete -c mosctl -n '__mig_at any - doctor' -l json -d 'print JSON'

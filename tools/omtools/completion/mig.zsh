@@ -283,6 +283,7 @@ _mig_mosctl() {
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
                         '--check[only tell what is missing; exit status 1 if something is]' \
+                        '--update[also fetch updates of the private CRIU and its libraries]' \
                         '--json[print JSON]' ;;
                 doctor)
                     _arguments \

@@ -16,16 +16,21 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from datetime import date
+from functools import partial
 from pathlib import Path
 
-from omtools.setup import debian, trial
+from omtools.setup import criu_origin, debian, trial
 from omtools.setup.base import Place, SetupError, environment, need_root, put_stamp, run, say, stamped
+from omtools.setup.criu_origin import Origin
 
 _SUITS = "suits"
 """The file of CRIU's directory that says for which kernel it was tried."""
+_SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 _LOADER = "ld-linux-x86-64.so.2"
+_SYSTEM_LOADER = Path("/lib64") / _LOADER
 _PRELOADED, _NOTHING = b"/etc/ld.so.preload\0", b"/proc/self/fd/none\0"
 """In a cell CRIU is root of this machine in the tree of another, whose list of libraries for every program must not count for it.  The
 loader has no switch for that, but it is a copy of our own: it looks for the list where there is none, by a name of the same length."""
@@ -38,6 +43,15 @@ _REMEDY = (
 )
 
 
+@dataclass(frozen=True)
+class _Candidate:
+    """A CRIU that can be had; ``fetch`` makes its self-contained directory, and raises :class:`SetupError`."""
+
+    name: str
+    origin: Origin
+    fetch: Callable[[], Path]
+
+
 def suits(place: Place) -> bool:
     """Whether the CRIU of an installation is there, was tried on this kernel, and is for this version of the project."""
     home = place.libexec / "criu"
@@ -45,34 +59,63 @@ def suits(place: Place) -> bool:
 
 
 def install(place: Place) -> None:
-    """Put a CRIU that works on this kernel in place; raises :class:`SetupError` that lists what was tried."""
+    """Put a CRIU that works on this kernel in place, and follow updates of the system's; raises :class:`SetupError` with what was tried."""
     home = place.libexec / "criu"
-    if suits(place):
+    if suits(place) or _present_one_suits(place):
         _finish(home)
-        return
+        if criu_origin.changed(home):
+            update(place)
+    else:
+        _replace(place, None)
+
+
+def update(place: Place) -> bool:
+    """Replace the CRIU if it or one of its libraries has changed where it came from; whether it was replaced.
+
+    Raises :class:`SetupError` if that source cannot be reached or its CRIU fails the trial; the present one then stays.
+    """
+    need_root("to update CRIU")
+    return _replace(place, criu_origin.load(place.libexec / "criu"))
+
+
+def _present_one_suits(place: Place) -> bool:
+    """After a change of the kernel or of the project's version, or for a CRIU that was put there by hand."""
+    home = place.libexec / "criu"
     need_root("to try out CRIU")
-    if (home / "criu").exists():
-        # another kernel or version of the project than last time, or a CRIU that was put there by hand
-        problem = _our_problem(home, place.python) or trial.problem(home)
-        if not problem:
-            _finish(home)
-            put_stamp(home / _SUITS, _key(home))
-            return
+    if not (home / "criu").exists():
+        return False
+    if problem := _our_problem(home, place.python) or trial.problem(home):
         say(f"the present CRIU does not suit: {problem}")
+        return False
+    put_stamp(home / _SUITS, _key(home))
+    return True
+
+
+def _replace(place: Place, present: Origin | None) -> bool:
+    """Install the first candidate that passes the trial, unless it is the ``present`` one; whether one was installed."""
+    home = place.libexec / "criu"
     tried: list[str] = []
     with tempfile.TemporaryDirectory(prefix="mig-criu-", dir="/var/tmp") as scratch:
-        for name, candidate in _candidates(Path(scratch), tried):
-            problem = _our_problem(candidate, place.python) or trial.problem(candidate)
+        for candidate in _candidates(Path(scratch), tried, present.source if present else ""):
+            if candidate.origin == present:
+                candidate.origin.save(home)
+                return False
+            try:
+                directory = candidate.fetch()
+                problem = _our_problem(directory, place.python) or trial.problem(directory)
+            except SetupError as e:
+                problem = _gist(e)
             if not problem:
-                _put(candidate, home)
-                say(f"CRIU: {name}")
-                break
-            tried.append(f"{name}: {problem}")
-        else:
-            said = "".join(f"\n    {t}" for t in tried)
-            raise SetupError(f"no CRIU was found that works here:{said}", _REMEDY)
-    _finish(home)
-    put_stamp(home / _SUITS, _key(home))
+                shutil.copy(home.with_name("shim.so"), directory.with_name("shim.so"))
+                _finish(directory)  # before it is in place: omdiscd may be moving something
+                candidate.origin.save(directory)
+                put_stamp(directory / _SUITS, _key(directory))
+                _put(directory, home)
+                say(f"CRIU: {candidate.name}")
+                return True
+            tried.append(f"{candidate.name}: {problem}")
+    said = "".join(f"\n    {t}" for t in tried)
+    raise SetupError(f"{'CRIU was not updated' if present else 'no CRIU was found that works here'}:{said}", _REMEDY)
 
 
 def _key(home: Path) -> str:
@@ -82,26 +125,33 @@ def _key(home: Path) -> str:
         return "none"
 
 
-def _candidates(scratch: Path, tried: list[str]) -> Iterator[tuple[str, Path]]:
-    """Self-contained directories to try, best first; what cannot be had goes to ``tried``."""
-    system = shutil.which("criu", path="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin")
+def _candidates(scratch: Path, tried: list[str], updated: str) -> Iterator[_Candidate]:
+    """What to try, best first; what cannot be had goes to ``tried``.
+
+    ``updated``: the source of the CRIU that is being updated, if any.  An update looks at no other suite of the mirror.
+    """
+    system = shutil.which("criu", path=_SYSTEM_PATH)
     if system:
         python = next((Path(p) for p in (*sys.path, "/usr/lib/python3/dist-packages") if (Path(p) / "pycriu").is_dir()), None)
         if python:
-            _collect(scratch / "system", Path(system), python / "pycriu", [], Path("/lib64") / _LOADER)
-            yield "the system's", scratch / "system"
+            criu, pycriu, loader = Path(system), python / "pycriu", _SYSTEM_LOADER
+            origin = criu_origin.of_files([criu, loader, *_libraries(criu, [], loader), *pycriu.rglob("*.py")])
+            yield _Candidate("the system's", origin, partial(_collect, scratch / "system", criu, pycriu, [], loader))
         else:
             tried.append("the system's: without pycriu (package python3-pycriu)")
+        if updated == criu_origin.SYSTEM:
+            return
     try:
         source, release = debian.main_source(), debian.os_release()
     except SetupError as e:
         tried.append(str(e))
         return
     say(f"looking for a CRIU that suits kernel {os.uname().release}")
+    suites = list(dict.fromkeys(filter(None, [release.get("VERSION_CODENAME"), *debian.newer_suites(release, date.today())])))
     seen: set[str] = set()
-    for suite in dict.fromkeys(filter(None, [release.get("VERSION_CODENAME"), *debian.newer_suites(release, date.today())])):
+    for suite in [updated] if updated in suites else suites:
         try:
-            private = PrivateApt(scratch / f"apt-{suite}", source, suite)
+            private = _with_updates(scratch / f"apt-{suite}", source, suite)
             version = private.candidate("criu")
             if not version:
                 tried.append(f"{suite}: carries no criu")
@@ -111,11 +161,26 @@ def _candidates(scratch: Path, tried: list[str]) -> Iterator[tuple[str, Path]]:
             if _too_old(version):
                 tried.append(f"{version} of {suite}: known to be too old for kernel {os.uname().release}")
                 continue
-            say(f"fetching CRIU {version} of {suite}")
-            yield f"{version} of {suite}", private.unpack(scratch / f"criu-{suite}")
+            origin = Origin(suite, private.versions("criu"))
         except SetupError as e:
-            lines = str(e).splitlines()
-            tried.append(f"{suite}: {next((line.strip() for line in lines if line.lstrip().startswith('E: ')), lines[-1].strip())}")
+            tried.append(f"{suite}: {_gist(e)}")
+        else:
+            yield _Candidate(f"{version} of {suite}", origin, partial(private.unpack, scratch / f"criu-{suite}"))
+
+
+def _with_updates(where: Path, source: debian.Source, suite: str) -> PrivateApt:
+    """The suite with its security updates, where the machine's sources have them."""
+    if security := debian.security_source(suite):
+        try:
+            return PrivateApt(where.with_name(f"{where.name}-security"), source, suite, security)
+        except SetupError as e:
+            say(f"no security updates of {suite}: {_gist(e)}")
+    return PrivateApt(where, source, suite)
+
+
+def _gist(e: SetupError) -> str:
+    lines = str(e).splitlines()
+    return next((line.strip() for line in lines if line.lstrip().startswith("E: ")), lines[-1].strip())
 
 
 def _too_old(version: str) -> bool:
@@ -128,16 +193,17 @@ def _too_old(version: str) -> bool:
 class PrivateApt:
     """An apt of our own: the machine's mirror and keys, another suite, no installed packages; it only downloads."""
 
-    def __init__(self, where: Path, source: debian.Source, suite: str) -> None:
+    def __init__(self, where: Path, source: debian.Source, suite: str, *more: debian.Source) -> None:
         self.where = where
         for d in ("lists/partial", "cache/archives/partial", "parts"):
             (where / d).mkdir(parents=True)
         (where / "status").touch()
-        signed = f"Signed-By: {source.signed_by}\n" if source.signed_by else ""
         components = "main universe" if debian.os_release().get("ID") == "ubuntu" else "main"
-        (where / "parts" / "newer.sources").write_text(
-            f"Types: deb\nURIs: {source.uri}\nSuites: {suite}\nComponents: {components}\nArchitectures: amd64\n{signed}"
-        )
+        for n, s in enumerate([debian.Source(source.uri, (suite,), source.signed_by), *more]):
+            signed = f"Signed-By: {s.signed_by}\n" if s.signed_by else ""
+            (where / "parts" / f"{n}.sources").write_text(
+                f"Types: deb\nURIs: {s.uri}\nSuites: {' '.join(s.suites)}\nComponents: {components}\nArchitectures: amd64\n{signed}"
+            )
         settings = {
             "Dir::Etc::sourcelist": "/dev/null",
             "Dir::Etc::sourceparts": where / "parts",
@@ -162,8 +228,13 @@ class PrivateApt:
         m = re.search(r"Candidate: (\S+)", self._apt("apt-cache", "policy", package))
         return m.group(1) if m and m.group(1) != "(none)" else ""
 
+    def versions(self, package: str) -> dict[str, str]:
+        """The versions of a package and of all that it depends on, by name; downloads nothing."""
+        return dict(re.findall(r"(?m)^Inst (\S+) \((\S+)", self._apt("apt-get", "-q", "--simulate", "install", package)))
+
     def unpack(self, target: Path) -> Path:
         """Download CRIU with all that it links, unpack it, and collect the self-contained directory."""
+        say(f"fetching CRIU {self.candidate('criu')}")
         self._apt("apt-get", "-q", "-y", "--download-only", "install", "criu")
         archives = self.where / "cache" / "archives"
         self._apt("apt-get", "-q", "download", "python3-pycriu", cwd=archives)
@@ -177,20 +248,25 @@ class PrivateApt:
         except StopIteration:
             raise SetupError("the packages lack criu, pycriu or the loader") from None
         libraries = sorted({p.parent for p in root.rglob("*.so.*") if p.parent.name.endswith("-linux-gnu")})
-        _collect(target, criu, pycriu, libraries, loader)
-        return target
+        return _collect(target, criu, pycriu, libraries, loader)
 
 
-def _collect(target: Path, criu: Path, pycriu: Path, libraries: list[Path], loader: Path) -> None:
-    """Copy program, loader, every library that the loader finds for it, and pycriu."""
+def _libraries(criu: Path, directories: list[Path], loader: Path) -> list[Path]:
+    """Every library that the loader finds for the program."""
+    path = ["--library-path", ":".join(map(str, directories))] if directories else []
+    return [Path(found) for found in re.findall(r"=> (/\S+)", run([loader, *path, "--list", criu]))]
+
+
+def _collect(target: Path, criu: Path, pycriu: Path, libraries: list[Path], loader: Path) -> Path:
+    """Copy program, loader, libraries and pycriu into ``target``, which is returned."""
     (target / "lib").mkdir(parents=True)
-    path = ["--library-path", ":".join(map(str, libraries))] if libraries else []
-    for found in re.findall(r"=> (/\S+)", run([loader, *path, "--list", criu])):
-        shutil.copy(found, target / "lib" / Path(found).name)
+    for found in _libraries(criu, libraries, loader):
+        shutil.copy(found, target / "lib" / found.name)
     (target / "lib" / _LOADER).unlink(missing_ok=True)
     shutil.copy(loader, target / "ld.so")
     shutil.copy(criu, target / "criu")
     shutil.copytree(pycriu, target / "python" / "pycriu", ignore=shutil.ignore_patterns("__pycache__"))
+    return target
 
 
 def _our_problem(candidate: Path, python: Path) -> str:

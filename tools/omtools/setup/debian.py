@@ -123,9 +123,7 @@ def newer_suites(release: dict[str, str], today: date) -> list[str]:
     return [*found, "devel"]
 
 
-def main_source() -> Source:
-    """The mirror from which this machine gets the release itself (not its security updates); raises where there is none."""
-    codename = os_release().get("VERSION_CODENAME", "")
+def _sources() -> list[Source]:
     etc = Path("/etc/apt")
     parts = sorted((etc / "sources.list.d").glob("*")) if (etc / "sources.list.d").is_dir() else []
     found: list[Source] = []
@@ -133,7 +131,20 @@ def main_source() -> Source:
         if path.suffix in (".list", ".sources") and path.is_file():
             text = path.read_text(errors="replace")
             found += _deb822(text) if path.suffix == ".sources" else _one_line(text)
-    for s in found:
+    return found
+
+
+def main_source() -> Source:
+    """The mirror from which this machine gets the release itself (not its security updates); raises where there is none."""
+    codename = os_release().get("VERSION_CODENAME", "")
+    for s in _sources():
         if {codename, "stable", "testing", "unstable", "sid", "devel"} & set(s.suites):
             return s
     raise SetupError(f"no package source of this machine carries {codename or 'its own release'}", "see /etc/apt/sources.list.d")
+
+
+def security_source(suite: str) -> Source | None:
+    """The security updates of a suite, from where this machine gets its own; None if it gets none, or the suite has none."""
+    own = {f"{name}-security" for name in (os_release().get("VERSION_CODENAME"), "stable", "testing")}
+    source = next((s for s in _sources() if own & set(s.suites)), None)
+    return Source(source.uri, (f"{suite}-security",), source.signed_by) if source and suite not in ("sid", "devel") else None

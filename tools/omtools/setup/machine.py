@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mig import helpers as compiled
 from mig import installation, paths
-from omtools.setup import criu, debian, helpers, starter
+from omtools.setup import criu, criu_origin, debian, helpers, starter
 from omtools.setup.base import Place, SetupError
 
 _FUSE = "/dev/fuse"
@@ -30,6 +30,8 @@ def lacks(place: Place) -> list[str]:
         found.append(_FUSE)
     if not criu.suits(place):
         found.append(f"a CRIU that was tried on kernel {os.uname().release}")
+    elif changed := criu_origin.changed(place.libexec / "criu"):
+        found.append(f"the system's update of {changed[0]}, in the private CRIU")
     return found
 
 
