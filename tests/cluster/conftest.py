@@ -41,7 +41,7 @@ def litter() -> list[Path]:
     """What others have put into the machine's temporary directories, where tests make files of short names."""
     ours = Path(tempfile.gettempdir()).resolve()
     found = [p for directory in ("/tmp", "/var/tmp") for p in Path(directory).iterdir()]
-    return [p for p in found if not p.name.startswith(("pytest-of-", "mig-installed-")) and not ours.is_relative_to(p)]
+    return [p for p in found if not p.name.startswith(("pytest-of-", "mig-installed-", "mig-programs-")) and not ours.is_relative_to(p)]
 
 
 class LabUnderTest:
@@ -225,8 +225,8 @@ class LabUnderTest:
     def pty(
         self, node: str, command: Command = ("bash", "-i"), uid: int | None = None, *, env: dict[str, str] | None = None, **kwargs: Any
     ) -> Any:
-        """An interactive session (``pexpect.spawn``) whose terminal is one of the node; closed at the end of the test."""
-        args = ["--lab", self.name, "run", node, "-u", str(uid or 0), "--", *argv_of(command)]
+        """An interactive session (``pexpect.spawn``) of :attr:`user` on a terminal of the node; closed at the end of the test."""
+        args = ["--lab", self.name, "run", node, "-u", str(self.user if uid is None else uid), "--", *argv_of(command)]
         environment = {**os.environ, "PS1": "$ ", "TERM": "dumb", **(env or {})}
         session = pexpect.spawn(MOSLAB, args, encoding="utf-8", timeout=PATIENCE, env=environment, cwd="/", **kwargs)
         self.sessions.append(session)
@@ -332,12 +332,15 @@ def shared_lab() -> Iterator[LabUnderTest]:
 
 LIVELY = {"test_adaptive_pool", "test_economy", "test_economy_mix", "test_moslab", "test_mosrun"}
 """Modules in whose tests processes move by themselves; elsewhere a guest that talks much would be drawn home in the middle of a test."""
-REAL = {
-    "test_admission", "test_economy", "test_files", "test_identity", "test_memory", "test_mosrun", "test_moves", "test_names",
-    "test_pipelines", "test_priority", "test_short_lived", "test_terminal", "test_trees",
-}  # fmt: skip
-"""Modules whose nodes take in what real ones do by default, and whose processes are an ordinary user's; others move root's by hand.  What
-:func:`helpers.migrate` moves goes in any module as its user's processes go in a real pool."""
+AS_ROOT = {"test_bad_input", "test_docs_sessions", "test_moslab", "test_shared_files"}
+"""Modules whose processes are root's, and whose nodes admit them.  All others spawn an ordinary user's, under the default admission.
+:func:`helpers.migrate` sets the admission that suits the owner of the process."""
+
+
+def _admit(lab: LabUnderTest, request: pytest.FixtureRequest) -> None:
+    ordinary = request.module.__name__.rpartition(".")[2] not in AS_ROOT
+    lab.admit_as_real(ordinary)
+    lab.user = 1000 if ordinary else 0
 
 
 @pytest.fixture
@@ -345,8 +348,7 @@ def lab(request: pytest.FixtureRequest, shared_lab: LabUnderTest) -> Iterator[La
     """Three nodes with running daemons that see each other."""
     module = request.module.__name__.rpartition(".")[2]
     shared_lab.let_move(module in LIVELY)
-    shared_lab.admit_as_real(module in REAL)
-    shared_lab.user = 1000 if module in REAL else 0
+    _admit(shared_lab, request)
     yield shared_lab
     if FAILED in request.node.stash:  # it broke off in the middle, and what it left must fail no other
         shared_lab.print_logs()
@@ -368,7 +370,7 @@ def bare_lab() -> Iterator[LabUnderTest]:
 
 
 @pytest.fixture
-def own_lab() -> Iterator[Callable[..., LabUnderTest]]:
+def own_lab(request: pytest.FixtureRequest) -> Iterator[Callable[..., LabUnderTest]]:
     """Make labs for this test alone: ``own_lab("--set", "auto=all", nodes=2)``; they end with it."""
     names: list[str] = []
     made: list[LabUnderTest] = []
@@ -376,6 +378,8 @@ def own_lab() -> Iterator[Callable[..., LabUnderTest]]:
     def make(*up: str, nodes: int = 3) -> LabUnderTest:
         names.append(make_name())
         made.append(LabUnderTest(names[-1], *up, nodes=nodes))
+        if "--no-wait" not in up:
+            _admit(made[-1], request)
         return made[-1]
 
     yield make

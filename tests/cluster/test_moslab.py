@@ -491,3 +491,18 @@ def test_plan() -> None:
     assert [n.quota for n in lab.nodes] == pytest.approx([1.8, 1.8, 0.45, 1.8])
     assert len({n.addr for n in lab.nodes} | {n.mac for n in lab.nodes}) == 8
     assert network.BRIDGE not in {n.name for n in lab.nodes}
+
+
+def test_nodes_have_their_own_uptime_and_a_boot_empties_tmp(own_lab: Any) -> None:
+    lab = own_lab("--no-wait", nodes=2)
+
+    def days(node: str) -> list[int]:
+        code = "import time; print(*(int(time.clock_gettime(c) // 86400) for c in (time.CLOCK_MONOTONIC, time.CLOCK_BOOTTIME)))"
+        return [int(word) for word in lab.run(node, [sys.executable, "-c", code], check=True).stdout.split()]
+
+    assert (days("n1"), days("n2")) == ([10, 10], [20, 20])
+    lab.run("n2", "mkdir /tmp/scratch; touch /tmp/scratch/file /var/tmp/kept", 1000, check=True)
+    lab.kill("n2")
+    lab.moslab("start", "n2", "--no-wait", check=True)
+    assert days("n2") == [0, 0]
+    assert not lab.path("n2", "/tmp/scratch").exists() and lab.path("n2", "/var/tmp/kept").exists()

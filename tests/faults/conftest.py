@@ -7,6 +7,7 @@ import mmap
 import os
 import re
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -265,13 +266,11 @@ def events(lab: LabUnderTest, job: Job, kind: str, node: str = HOME) -> list[dic
 
 
 @pytest.fixture(scope="session")
-def programs(tmp_path_factory: pytest.TempPathFactory) -> Guests:
-    """The self-verifying guests, compiled, in a directory that every user may read."""
-    directory = tmp_path_factory.mktemp("programs")
-    for d in (directory, *directory.parents):
-        if d.stat().st_uid == os.getuid() and d.is_relative_to(tmp_path_factory.getbasetemp().parent):
-            d.chmod(0o755)
-    return build(directory)
+def programs() -> Iterator[Guests]:
+    """The self-verifying guests, compiled, where every user may read them: each run of pytest closes its own directory to others."""
+    with tempfile.TemporaryDirectory(prefix="mig-programs-", dir="/var/tmp") as directory:
+        os.chmod(directory, 0o755)
+        yield build(Path(directory))
 
 
 @pytest.fixture

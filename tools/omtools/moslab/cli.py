@@ -67,7 +67,7 @@ def parser() -> argparse.ArgumentParser:
         v.add_argument("node", metavar="NODE")
         v.add_argument("-u", "--user", default="0", metavar="UID", help="as this user: a number or a name (default: root)")
         v.add_argument("command", nargs="*", metavar="CMD")
-    again = [verbs.add_parser("start", help="boot a node after kill: same disk, fresh /run")]
+    again = [verbs.add_parser("start", help="boot a node after kill: same disk; /run, /tmp and uptime start anew")]
     again.append(verbs.add_parser("restart-daemon", help="end the node's omdiscd if it runs, and start it"))
     for v in again:
         v.add_argument("node", metavar="NODE")

@@ -13,6 +13,7 @@ import shutil
 import socket
 import stat
 import sys
+import time
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import NoReturn
 import omtools
 from mig import config_sources, paths
 from mig.errors import MigError
-from mig.kernel import libc
+from mig.kernel import fullio, libc
 from omtools.moslab import init, limits
 from omtools.moslab.lab import Lab, Node
 
@@ -33,6 +34,10 @@ BOOT_ID = "/proc/sys/kernel/random/boot_id"
 OWN_SETTINGS = "net", "fs/mqueue", "kernel/*name", "kernel/ns_last_pid", "kernel/sem*", "kernel/msg*", "kernel/shm*", "kernel/auto_msgmni"
 """Below /proc/sys, what belongs to a namespace."""
 NAMESPACES = libc.CLONE_NEWNS | libc.CLONE_NEWUTS | libc.CLONE_NEWIPC | libc.CLONE_NEWPID | libc.CLONE_NEWNET | libc.CLONE_NEWCGROUP
+UPTIME_DAYS = 10
+"""In a new lab n1 has been up for so many days, n2 for twice as many, and so on."""
+BOOT_S = 15
+"""Uptime of a node that has just been started again."""
 
 
 @dataclass
@@ -87,6 +92,7 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         listener.bind(str(lab.socket(node)))
         listener.listen(64)
         libc.unshare(NAMESPACES)
+        _set_uptime(BOOT_S if disk is None else node.index * UPTIME_DAYS * 86400)
         pid = os.fork()
         if pid:
             os.write(report, f"pid {pid}\n".encode())
@@ -95,7 +101,10 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         socket.sethostname(node.name)
         if disk is not None:
             _hide(lab.hidden, directory / "upper")
+        inherited = {name for name in os.listdir("/tmp") if f"/tmp/{name}" not in lab.hidden}
         _make_tree(lab, node, directory)
+        if disk is None:
+            _empty_tmp(inherited)
         if limits.v1_cpu() is not None:
             Path(init.CPU_WORK, "cgroup.procs").write_text("0")
         _write_files(lab, node, disk)
@@ -104,6 +113,29 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         os.write(report, f"{type(e).__name__}: {e}\n".encode())
     finally:
         os._exit(1)
+
+
+def _set_uptime(seconds: int) -> None:
+    """Give our next child monotonic and boot clocks that start at ``seconds``.  Without time namespaces it keeps the machine's."""
+    offsets = Path("/proc/self/timens_offsets")
+    if not offsets.exists():
+        return
+    ours = {name: int(s) for name, s, _ in map(str.split, offsets.read_text().splitlines())}  # offsets count from the initial namespace
+    clocks = {"monotonic": time.CLOCK_MONOTONIC, "boottime": time.CLOCK_BOOTTIME}
+    libc.unshare(libc.CLONE_NEWTIME)
+    offsets.write_text("".join(f"{name} {seconds + ours[name] - int(time.clock_gettime(c))} 0\n" for name, c in clocks.items()))
+
+
+def _empty_tmp(inherited: set[str]) -> None:
+    """Remove what the node has put into /tmp, as a boot does.  What it ``inherited`` from the machine stays: the project may lie there."""
+    needed = {d for p in _own_places() for d in (p, *p.parents)}
+    for path in Path("/tmp").iterdir():
+        if path.name in inherited or path in needed:
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def _hide(paths: list[str], upper: Path) -> None:
@@ -223,7 +255,7 @@ def _write_files(lab: Lab, node: Node, disk: Disk | None) -> None:
     shutil.rmtree(config_sources.drop_ins(Path(CONFIG)), ignore_errors=True)  # the machine's are not the node's
     key = os.open(KEY, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     os.fchmod(key, 0o600)
-    os.write(key, disk.key)
+    fullio.write_all(key, disk.key)
     os.close(key)
 
 

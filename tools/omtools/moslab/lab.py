@@ -140,7 +140,7 @@ def load(name: str) -> Lab:
             raise BadInput(f"lab {name} is not complete: its start was interrupted", hint=f"moslab --lab {name} down") from None
         raise BadInput(f"there is no lab {name}", hint=f"moslab --lab {name} up") from None
     lab.nodes = [Node(**n) for n in m["nodes"]]
-    lab.link, lab.settings = m["link"], m["settings"]
+    lab.link, lab.settings, lab.hidden = m["link"], m["settings"], m.get("hidden", [])
     return lab
 
 
