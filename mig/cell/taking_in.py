@@ -33,7 +33,7 @@ from mig.cell.shared import Shared
 from mig.cpu import abilities
 from mig.cpu.abilities import Abilities
 from mig.cpu.programs import Stay, together
-from mig.criu import images, layout, pipe_data, rehearsal, rings
+from mig.criu import images, layout, opened, pipe_data, rehearsal, rings
 from mig.criu.agreed import Agreement, objections, warm_up
 from mig.criu.credentials import Withheld
 from mig.criu.settings import Settings
@@ -49,8 +49,9 @@ from mig.migration.journal import RUNNING
 from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
 from mig.model import NodeInfo
-from mig.network import carried, sockets
+from mig.network import carried, plain, sockets
 from mig.network import cell as cells
+from mig.network.internal import Internal
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class TakingIn(KeeperBase):
         self._to_network: socket.socket | None = None
         self._namespace: cells.Namespace | None = None
         self._network: CellNetwork | None = None
+        self._internal: Internal | None = None
         self.settings = Settings()
         self._no_network = ""
         self._connects = False
@@ -128,6 +130,7 @@ class TakingIn(KeeperBase):
             self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
         if self._to_network is not None:
             self._network.carry(self._to_network)
+            self._internal = Internal(self.house.cell.init_pid)
 
     async def _connect_home(self) -> None:
         """Connect to the agent: one link, and one connection for each external."""
@@ -194,6 +197,9 @@ class TakingIn(KeeperBase):
             images.no_huge_pages(self.work / "img")
         locks = await self._brought_home()
         alternatives = self.proxies.settle(rest, await self._busy())
+        if self._internal is not None:
+            self._internal.note((local, remote) for protocol, local, remote in opened.sockets(img) if protocol == "tcp" and remote[1])
+            self._internal.pin()
         await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
         self.shared.close()
         if self.house.files is not None:
@@ -201,6 +207,8 @@ class TakingIn(KeeperBase):
         await self.memory.restored()
         cell.guest_cgroup.freeze()  # the barrier: guest and CRIU stand still together, whatever dies now
         self._guest = Guest(cell)
+        if self._internal is not None:
+            self._internal.release()
         if head.sockets:
             carried.apply([carried.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
         await reach(Fault.AT_BARRIER)
@@ -257,6 +265,8 @@ class TakingIn(KeeperBase):
                 case Connections(each=each) if self._connects:
                     priority.group_high(in_cell)
                     await self.house.cell.connect(each)
+                    if self._internal is not None:
+                        self._internal.note((c.local, c.remote) for c in map(plain.Saved._make, each))
                 case _:
                     return word
 
@@ -351,6 +361,8 @@ class TakingIn(KeeperBase):
         self.shared.close()
         if self._network is not None:
             self._network.close()
+        if self._internal is not None:
+            self._internal.close()
         if self._house is not None:
             self._house.close()
         super().close()

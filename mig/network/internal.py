@@ -14,7 +14,7 @@ from mig.kernel.netlink import ACK, CREATE, REQUEST, ROUTE, Message, Netlink, at
 from mig.network import nft
 from mig.network.nft import DROP, EQ, GOTO, NE, NETWORK, TRANSPORT, R, among, compare, meta, payload, verdict
 from mig.network.rules import CRIU, FAMILIES, Connection, Family, of_port
-from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, listening
+from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, listening, plain_address
 
 _TCP, _MARK, _OIF = b"\x06", CRIU.to_bytes(4, "little"), 5
 _AFTER_DEAF = -350
@@ -58,30 +58,27 @@ class Internal:
     that its sockets have, and home has not.
     """
 
-    def __init__(self, pid: int, pairs: Collection[Connection], ports: Iterable[tuple[str, int]], addresses: Collection[str]) -> None:
+    def __init__(self, pid: int, ports: Iterable[tuple[str, int]] = (), addresses: Collection[str] = ()) -> None:
+        self._known: list[Connection] = []
         with netlink.within(pid):
             if addresses:
                 _add_addresses(addresses)
-            t = self._table = nft.Table("mig-internal")
-        here = verdict(GOTO, "here")
-        made = [t.table(), t.chain("here"), t.rule("here", verdict(DROP)), t.chain("out", nft.OUTPUT, _AFTER_DEAF, kind="route")]
-        made += [t.rule("out", meta(nft.MARK), compare(EQ, _MARK), verdict(nft.ACCEPT))]
-        made += [t.chain("early", nft.OUTPUT, _AFTER_DEAF - 1)]
-        by_loopback = meta(_OIF), compare(EQ, _LOOPBACK.to_bytes(4, "little"))
-        made += [t.rule("early", *by_loopback, meta(nft.MARK), compare(NE, _MARK), verdict(DROP))]
-        for number, f in enumerate(FAMILIES, 1):
-            name, keys = f"pairs{f.name}", [_key(c) for c in pairs if c.family is f]
-            made += [t.set(name, number, (f.size, 2, f.size, 2), (f.type, 13, f.type, 13)), *t.add(name, keys)]
-            made += [t.rule("out", meta(nft.L4PROTO), compare(EQ, _TCP), *_load_key(f), among(name), here)]
-        if keys := [of_port(protocol, port) for protocol, port in ports]:
-            made += [t.set("ports", len(FAMILIES) + 1, (1, 2), (12, 13)), *t.add("ports", keys)]
-            local = nft.address_type(_DESTINATION), compare(EQ, _LOCAL_TYPE)
-            made += [t.rule("out", meta(nft.L4PROTO), payload(TRANSPORT, at, 2, R + 1), among("ports"), *local, here) for at in (0, 2)]
+            self._table = nft.Table("mig-internal")
         try:
-            t.make(made)
+            self._table.make(_rules(self._table, [of_port(protocol, port) for protocol, port in ports]))
         except BaseException:
-            t.close()
+            self._table.close()
             raise
+
+    def note(self, ends: Iterable[tuple[tuple[str, int], tuple[str, int]]]) -> None:
+        """The tree has TCP connections with these local and remote ends."""
+        self._known += [Connection("tcp", plain_address(local), plain_address(remote)) for local, remote in ends]
+
+    def pin(self) -> None:
+        """All are noted, and CRIU is about to restore them."""
+        pairs, self._known = paired(self._known), []
+        if pairs:
+            self._table.make(m for f in FAMILIES for m in self._table.add(_pairs(f), [_key(c) for c in pairs if c.family is f]))
 
     def release(self) -> None:
         """All sockets are restored.  A cell routes packets with the mark of CRIU by its local table (:mod:`mig.network.cell`)."""
@@ -91,6 +88,28 @@ class Internal:
     def close(self) -> None:
         """Idempotent."""
         self._table.close()
+
+
+def _rules(t: nft.Table, ports: list[bytes]) -> list[Message]:
+    here, drop, loopback = verdict(GOTO, "here"), verdict(DROP), _LOOPBACK.to_bytes(4, "little")
+    made = [t.table(), t.chain("here"), t.rule("here", drop), t.chain("into", nft.INPUT, _AFTER_DEAF)]
+    made += [t.chain("early", nft.OUTPUT, _AFTER_DEAF - 1), t.chain("out", nft.OUTPUT, _AFTER_DEAF, kind="route")]
+    made += [t.rule("early", meta(_OIF), compare(EQ, loopback), meta(nft.MARK), compare(NE, _MARK), drop)]
+    made += [t.rule("out", meta(nft.MARK), compare(EQ, _MARK), verdict(nft.ACCEPT))]
+    for number, f in enumerate(FAMILIES, 1):
+        is_pinned = meta(nft.L4PROTO), compare(EQ, _TCP), *_load_key(f), among(_pairs(f))
+        made += [t.set(_pairs(f), number, (f.size, 2, f.size, 2), (f.type, 13, f.type, 13)), t.rule("out", *is_pinned, here)]
+        # from home comes only what is stale, or a reset by a kernel that does not know the connection
+        made += [t.rule("into", meta(nft.MARK), compare(NE, _MARK), *is_pinned, drop)]
+    if ports:
+        made += [t.set("ports", len(FAMILIES) + 1, (1, 2), (12, 13)), *t.add("ports", ports)]
+        local = nft.address_type(_DESTINATION), compare(EQ, _LOCAL_TYPE)
+        made += [t.rule("out", meta(nft.L4PROTO), payload(TRANSPORT, at, 2, R + 1), among("ports"), *local, here) for at in (0, 2)]
+    return made
+
+
+def _pairs(f: Family) -> str:
+    return f"pairs{f.name}"
 
 
 def _key(c: Connection) -> bytes:

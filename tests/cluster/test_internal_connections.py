@@ -1,0 +1,14 @@
+"""Connections with both ends in one tree keep their data on every hop, and so do unread datagrams."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.cluster import round
+
+OBJECTS = ["network.full", "network.closed_with_data", "network.unread_of_both_families"]
+
+
+def test_unread_and_unsent_data_survives_every_hop(lab: Any) -> None:
+    round.install(lab.lab)
+    round.go_round(lab.lab, round.chosen(OBJECTS), 1000)
