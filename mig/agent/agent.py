@@ -74,7 +74,7 @@ class Agent:
         self.services = Services(self.stand_in, self.externals)
         self.moving = asyncio.Lock()
         self.together = Together(node, self._tell_keeper, self._move_order, self.moving.locked, lambda: self._order)
-        network = HomeNetwork(0 in procfs.status(pid).uids, self)
+        network = HomeNetwork(pid, 0 in procfs.status(pid).uids, self)
         self.belongings = Belongings(pid, self.token, self.externals, self.together, network, self._at_home)
         self.epoch = 0
         self.links: dict[int, KeeperLink] = {}
@@ -331,7 +331,7 @@ class Agent:
             version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.board.addr, self.board.port),
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=self.survival.checkpoints.wanted or None,
-            network=self.belongings.network.offer() if kind == "remote" else None,
+            network=self.belongings.network.offer(self.facts) if kind == "remote" else None,
             taken=self.belongings.network.in_use() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
         ).to_map()  # fmt: skip
@@ -431,6 +431,7 @@ class Agent:
             await k.send(home.Joined())
         except OSError as e:
             log.warning("the guest on %s cannot use our network: %s", self.row.where, e or type(e).__name__)
+            self.network_failed(f"on {self.row.where} it cannot use its home's network ({e or type(e).__name__}): bring it home")
 
     # -- keepers ---------------------------------------------------------------------------------------------------------------
 
@@ -654,6 +655,14 @@ class Agent:
     def lend(self, network: HomesNetwork) -> None:
         """As :class:`mig.network.home.Owner`."""
         self._tell_keeper(home.Network(network=network))
+
+    def deliver(self, packet: bytes) -> None:
+        """As :class:`mig.network.home.Owner`."""
+        self._tell_keeper(home.Datagram(packet=packet))
+
+    def network_failed(self, reason: str) -> None:
+        """As :class:`mig.network.home.Owner`."""
+        self.tasks.spawn(self.event("network", "failed", reason=reason))
 
     def keeps(self, ports: list[str]) -> None:
         """As :class:`mig.network.home.Owner`."""

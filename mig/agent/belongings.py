@@ -140,6 +140,10 @@ class Belongings:
             case home.LetFinish(connections=connections):
                 self.network.let_finish(_connections(connections))
                 await k.send(home.NetworkHeld())
+            case home.PortsWanted(count=count):
+                self.network.wants(k.epoch, count)
+            case home.PortsUsed() as report:
+                self.network.used(k.epoch, report)
             case home.Unhold():
                 self.externals.resume()
                 self.network.stays()

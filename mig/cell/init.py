@@ -150,7 +150,7 @@ class Init:
     def _cast(self, cast: Family, up: int) -> None:
         """Fork leader and parent, as far as init is not that itself; they fork the rest."""
         if cast.parent == INIT:
-            self.launch = Launch(str(self.spec.criu_dir), cast.worker, cast.group, self.spec.img_fd, self.spec.facts.uid)
+            self.launch = self._launch(cast)
         if cast.leader == INIT:
             self._lead(cast)
         if cast.host == INIT:
@@ -206,7 +206,7 @@ class Init:
         if cast.joins:
             os.setpgid(0, cast.joins)
         self.step = "CRIU"
-        launch = Launch(str(self.spec.criu_dir), cast.worker, cast.group, self.spec.img_fd, self.spec.facts.uid)
+        launch = self._launch(cast)
         self._start_worker(launch, sibling=False)
         worker = launch.worker()
         say(self.control, messages.Worker(pid=cast.worker))
@@ -220,6 +220,11 @@ class Init:
     def _stand_ins(self, pids: Iterable[int]) -> None:
         for pid in pids:
             processes.stand_in(pid)
+
+    def _launch(self, cast: Family) -> Launch:
+        facts = self.spec.facts
+        groups = () if facts.groups is None else (facts.gid, *facts.groups)
+        return Launch(str(self.spec.criu_dir), cast.worker, cast.group, self.spec.img_fd, facts.uid, groups)
 
     def _start_worker(self, launch: Launch, *, sibling: bool) -> None:
         launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)

@@ -43,7 +43,6 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
-from mig.network import sockets
 from mig.tasks import lasting
 from mig.trust import links
 from mig.unforeseen import failure
@@ -83,6 +82,7 @@ class Keeper(TakingIn):
         await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
         if self.request.leased:
             self._tasks.spawn(self._lease.watch())
+        self.network.begin(self.tell_agent)
         self._tasks.spawn(self._read_agent())
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()
@@ -223,10 +223,12 @@ class Keeper(TakingIn):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
             case home.Network(network=lent):
                 self.network.change(lent)
+            case home.Datagram(packet=packet):
+                self.network.deliver(packet)
             case home.InUse(taken=taken):
                 self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
             case home.AskBound(protocol=protocol, local=local):
-                address = sockets.who_has(self.guest.pid, protocol, local)
+                address = self.network.who_has(protocol, local)
                 await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:

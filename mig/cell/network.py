@@ -9,10 +9,12 @@ import time
 from collections.abc import Awaitable, Callable
 
 from mig import patience
+from mig.cell.ports import CellPorts, Tell
 from mig.cell.taken import Placeholders
 from mig.messages.moving import HomesNetwork
-from mig.network import cell, sockets
+from mig.network import cell, census, oversized, sockets
 from mig.network.inside import Inside
+from mig.tasks import all_of, lasting
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -35,6 +37,7 @@ class CellNetwork:
         self.placeholders = Placeholders(pid if device >= 0 else 0)
         self._tunnel = 0
         self._inside: Inside | None = None
+        self._ports: CellPorts | None = None
         self._joining = asyncio.Lock()
 
     @property
@@ -59,14 +62,38 @@ class CellNetwork:
         if self._tunnel:
             links.pause(self._tunnel, False)
 
+    def begin(self, tell: Tell) -> None:
+        """The guest runs; ``tell`` sends a message to home."""
+        if self._lent is not None:
+            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, tell)
+
     async def watch(self) -> None:
-        """Join home when the guest uses its network; returns then."""
-        if not self.is_homes or self.used:
+        """Join home when the guest uses its network, and keep home informed of its ports."""
+        if self._ports is None or self._lent is None:
+            return
+        if not self._lent.pool:  # a home of version 0.1 has fixed ports
+            await self._first_use()
+            return
+        await all_of(lasting(self._ports.report), self._supply(self._ports))
+
+    async def _supply(self, ports: CellPorts) -> None:
+        await self._first_use()
+        try:
+            await ports.supply()
+        except OSError as e:
+            log.warning("the guest gets more ports only once a second, and may run out of them in between: %s", e)
+
+    def who_has(self, protocol: str, local: tuple[str, int]) -> str:
+        """See :meth:`mig.cell.ports.CellPorts.who_has`."""
+        return self._ports.who_has(protocol, local) if self._ports is not None else ""
+
+    async def _first_use(self) -> None:
+        if self.used:
             return
         loop, says = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._device, says.set)
         try:
-            while not says.is_set() and not sockets.in_use(self._pid):
+            while not says.is_set() and sum(census.counts(self._pid)) <= len(self.placeholders.datagrams):
                 try:
                     await asyncio.wait_for(says.wait(), _LOOK_S)
                 except TimeoutError:
@@ -91,11 +118,22 @@ class CellNetwork:
         """Home has other addresses or ways, or keeps other ports for the guest."""
         if self._lent is None:
             return
-        if (lent.addresses, lent.routes) != (self._lent.addresses, self._lent.routes):
-            cell.change(self._pid, lent)
-        if self._inside is not None:
-            self._inside.keep(lent)
-        self._lent = lent
+        try:
+            cell.change(self._pid, self._lent, lent)
+            self._lent = lent
+            if self._inside is not None:
+                self._inside.keep(lent)
+            if self._ports is not None:
+                self._ports.change(lent)
+        except OSError as e:  # the keeper would take it for the end of its link, and end the guest
+            log.error("the cell could not follow a change of home's network: %s", e)
+
+    def deliver(self, packet: bytes) -> None:
+        """See :mod:`mig.network.oversized`."""
+        try:
+            oversized.deliver(self._device, packet)
+        except OSError as e:
+            log.warning("a datagram for the guest is lost: %s", e)
 
     def deafen(self, on: bool) -> None:
         """See :meth:`mig.network.inside.Inside.deafen`."""
@@ -114,6 +152,8 @@ class CellNetwork:
     def close(self) -> None:
         """Idempotent."""
         self.placeholders.close()
+        if self._ports is not None:
+            self._ports.close()
         if self._inside is not None:
             self._inside.close()
             self._inside = None

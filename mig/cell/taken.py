@@ -6,12 +6,13 @@ So the guest finds those names and ports in use, and can connect to the names.  
 from __future__ import annotations
 
 import logging
+import os
 import socket
 from typing import NamedTuple
 
 from mig.kernel import netlink
 from mig.messages.moving import Taken
-from mig.network.taken import MOST
+from mig.network.taken import MOST, MOST_PORTS
 
 log = logging.getLogger(__name__)
 
@@ -38,13 +39,16 @@ class Placeholders:
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self.names: dict[Name, socket.socket] = {}
-        self._ports: dict[tuple[str, int], socket.socket] = {}
+        self._ports: dict[tuple[int, str, int], socket.socket] = {}
+        self.datagrams: set[int] = set()
+        """The inodes of those of UDP, which the kernel lists among the guest's."""
 
     def have(self, taken: Taken, *, ports: bool = True) -> bool:
         """These and no others; whether all could be had."""
         if not self._pid:
             return True
-        names, places = names_of(taken), {(address, port) for address, port in taken.ports[:MOST] if ports}
+        kinds = {socket.SOCK_STREAM: taken.ports, socket.SOCK_DGRAM: taken.datagrams} if ports else {}
+        names, places = names_of(taken), {(int(kind), address, port) for kind, some in kinds.items() for address, port in some[:MOST_PORTS]}
         for n in self.names.keys() - names:
             self.names.pop(n).close()
         for place in self._ports.keys() - places:
@@ -55,9 +59,11 @@ class Placeholders:
                     self.names[n] = s
                     if n.answers:
                         let_reach(s)
-            for place in places - self._ports.keys():  # they do not listen, so no packet finds them, and no dump
-                if s := _bound(socket.AF_INET6 if ":" in place[0] else socket.AF_INET, socket.SOCK_STREAM, place):
-                    self._ports[place] = s
+            for kind, address, port in places - self._ports.keys():  # they do not listen, and home sends no datagram to them
+                if s := _bound(socket.AF_INET6 if ":" in address else socket.AF_INET, kind, (address, port)):
+                    self._ports[kind, address, port] = s
+        self.datagrams.clear()
+        self.datagrams.update(os.fstat(s.fileno()).st_ino for place, s in self._ports.items() if place[0] == socket.SOCK_DGRAM)
         return len(self.names) + len(self._ports) == len(names) + len(places)
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
 from mig.cell.processes import hearing, next_pid
@@ -31,7 +31,8 @@ class Launch:
     descriptors of requests in that process.
     """
 
-    def __init__(self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int) -> None:
+    def __init__(self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = ()) -> None:
+        """``groups``: of a tree whose processes all are user ``uid``'s, their group and supplementary groups."""
         self.pid = pid
         self.group = group
         self.uid = uid
@@ -39,6 +40,8 @@ class Launch:
         self.stderr_fd = os.memfd_create("criu-stderr")
         self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         self.env = {**os.environ, **layout.ENVIRONMENT, "MIG_LEADERS": f"/proc/{os.getpid()}/fd/{img_fd}/{LEADERS}"}
+        if groups:
+            self.env["MIG_OWNER"] = " ".join(map(str, (uid, *groups)))
         self.argv = [*layout.command(criu_dir, shim=True), "swrk", str(self.theirs.fileno())]
 
     def fork(self, *, sibling: bool, pass_fds: Iterable[int]) -> None:

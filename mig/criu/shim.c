@@ -36,6 +36,9 @@
  *
  * 10. For a dump of a file of /dev/shm that has lost the name by which it was opened and has another in the same directory, as every
  *    semaphore that sem_open(3) creates.  CRIU is told that other name; it would make a link of its own, which no checkpoint can keep.
+ *
+ * 11. For a restore of a tree of one user: MIG_OWNER is "UID GID GROUP...".  Firewall rules by user and SO_REUSEPORT go by the credentials
+ *    with which a socket was created, and CRIU creates them as root.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -615,6 +618,28 @@ ssize_t sendmsg(int fd, const struct msghdr *m, int flags)
 	    (ask->wanted.sdiag_family == AF_INET || ask->wanted.sdiag_family == AF_INET6))
 		ask->wanted.idiag_states &= 1 << 10; /* TCP_LISTEN */
 	return shim_syscall(SYS_sendmsg, fd, (long)m, flags, 0, 0, 0);
+}
+
+int socket(int family, int type, int protocol)
+{
+	static gid_t ours[65536], its[65536];
+	char *owner = getenv("MIG_OWNER");
+	if (!owner || (family != AF_INET && family != AF_INET6))
+		return (int)shim_syscall(SYS_socket, family, type, protocol, 0, 0, 0);
+
+	long uid = strtol(owner, &owner, 10), gid = strtol(owner, &owner, 10), n = 0;
+	while (*owner == ' ' && n < 65536)
+		its[n++] = (gid_t)strtoul(owner + 1, &owner, 10);
+	long had = shim_syscall(SYS_getgroups, 65536, (long)ours, 0, 0, 0, 0);
+	if (had < 0 || shim_syscall(SYS_setgroups, n, (long)its, 0, 0, 0, 0))
+		return -1;
+	gid = raw_syscall(SYS_setfsgid, gid, 0, 0, 0, 0, 0);
+	uid = raw_syscall(SYS_setfsuid, uid, 0, 0, 0, 0, 0);
+	int fd = (int)shim_syscall(SYS_socket, family, type, protocol, 0, 0, 0);
+	raw_syscall(SYS_setfsuid, uid, 0, 0, 0, 0, 0);
+	raw_syscall(SYS_setfsgid, gid, 0, 0, 0, 0, 0);
+	raw_syscall(SYS_setgroups, had, (long)ours, 0, 0, 0, 0);
+	return fd;
 }
 
 pid_t setsid(void)

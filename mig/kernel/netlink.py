@@ -18,6 +18,7 @@ ERROR, DONE = 2, 3
 NESTED = 0x8000
 _ANSWER_S = 10.0
 _MOST = 1 << 17
+_SO_SNDBUFFORCE, _SOL_NETLINK, _CAP_ACK = 32, 270, 10
 
 Message = tuple[int, int, bytes]
 """Type, flags, and what follows the header."""
@@ -100,14 +101,21 @@ class Netlink:
         self.sock = connection(protocol, pid)
         self.sock.bind((0, 0))
         self.sock.settimeout(_ANSWER_S)
+        self.sock.setsockopt(_SOL_NETLINK, _CAP_ACK, 1)  # an error does not quote the request, which may be larger than our buffer
 
     def close(self) -> None:
         """Idempotent."""
         self.sock.close()
 
+    def _send(self, data: bytes) -> None:
+        """A transaction must be one datagram, and the kernel refuses one that is larger than the socket's buffer."""
+        if len(data) > 1 << 16 and 2 * len(data) > self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF):
+            self.sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(data))
+        self.sock.sendall(data)
+
     def change(self, messages: Sequence[Message], what: str) -> None:
         """Send all, the last of which must ask for an acknowledgement; raises ``OSError`` with ``what`` for the first that is refused."""
-        self.sock.send(packed(messages))
+        self._send(packed(messages))
         last = max(n for n, (_, flags, _) in enumerate(messages, 1) if flags & ACK)
         failed = 0
         while True:
@@ -119,18 +127,29 @@ class Netlink:
                             raise OSError(failed, f"{what}: {os.strerror(failed)}")
                         return
 
+    def ask(self, kind: int, body: bytes, *, ack: bool = False) -> bytes:
+        """The content of the one answer to a request; ``ack``: for a request that has no answer but success.  Raises ``OSError``."""
+        self._send(packed([(kind, REQUEST | (ACK if ack else 0), body)]))
+        answer, _, content = next(_each(self.sock.recv(_MOST)))
+        if answer == ERROR:
+            _check(content)
+        return content
+
     def dump(self, kind: int, body: bytes) -> list[tuple[int, bytes]]:
-        """Everything of a table: type and content of each message."""
-        self.sock.send(packed([(kind, REQUEST | DUMP, body)]))
+        """Everything of a table: type and content of each message.  Raises ``OSError``."""
+        self._send(packed([(kind, REQUEST | DUMP, body)]))
         out: list[tuple[int, bytes]] = []
         while True:
             for answer, _, content in _each(self.sock.recv(_MOST)):
-                if answer == DONE:
+                if answer in (DONE, ERROR):
+                    _check(content)
                     return out
-                if answer == ERROR:
-                    error = -int.from_bytes(content[:4], "little", signed=True)
-                    raise OSError(error, os.strerror(error))
                 out.append((answer, content))
+
+
+def _check(content: bytes) -> None:
+    if (error := -int.from_bytes(content[:4], "little", signed=True)) > 0:
+        raise OSError(error, os.strerror(error))
 
 
 def _each(data: bytes) -> Iterator[tuple[int, int, bytes]]:

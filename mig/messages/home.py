@@ -612,9 +612,41 @@ class AskBound(Message, op="bound?", by="the agent", answered=(Bound,)):
 
 @dataclass(frozen=True, kw_only=True)
 class Network(Message, op="network", by="the agent"):
-    """Home has other addresses, or other ways into the world."""
+    """Home has other addresses or routes, or other ports for the guest."""
 
     network: HomesNetwork
+
+
+@dataclass(frozen=True, kw_only=True)
+class PortsWanted(Message, op="ports wanted", by="the keeper", answered=(Network,)):
+    """The guest is running out of ephemeral ports."""
+
+    count: int
+    """How many it needs in all."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PortsUsed(Message, op="ports used", by="the keeper"):
+    """The guest uses other ports than before, or the cell has another pool."""
+
+    pool: list[tuple[int, int]]
+    """The pool that the cell had when this was counted."""
+    wanted: int
+    """How many ephemeral ports the guest needs."""
+    bound: list[tuple[str, str, int]]
+    """Protocol, address and port at which it takes connections or datagrams; ``::`` stands for IPv6 only."""
+    tcp: list[tuple[int, int]]
+    """The ranges of ports at which it has any TCP socket."""
+    udp: list[tuple[int, int]]
+    """The same of UDP."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Datagram(Message, op="datagram", by="the agent"):
+    """A datagram for the guest that is too large for a netfilter queue."""
+
+    packet: bytes
+    """With its IP header."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -660,8 +692,9 @@ NEWS = (
 )
 QUESTIONS = (
     Hold, HoldNetwork, LetFinish, Unhold, Expire, AskReplaced, KeepNames, NamesBack, AskLocks, Unlock, Relock, Inherit, Leaves, AskClocks,
-    AskEnds, AskRefused, AskBusy, Answer,
+    AskEnds, AskRefused, AskBusy, Answer, PortsWanted, PortsUsed,
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
+    Datagram,
 )  # fmt: skip

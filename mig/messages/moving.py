@@ -67,14 +67,20 @@ class HomesNetwork(Mapped):
     """Bytes of its largest packet."""
     addresses: list[str]
     routes: list[tuple[str, str]]
-    """Prefixes that home reaches, and from which address."""
+    """Prefixes, and the address from which home reaches each; empty: it has no route there."""
     ports: tuple[int, int]
-    """First and last of those from which the guest connects."""
+    """First and last of those from which the guest connects if there is no ``pool``, or its keeper knows none."""
     kept: list[str] = field(default_factory=list)
     """Ports that home keeps for it, so that nobody but itself is there: ``tcp 8080`` at each of home's IPv4 addresses, ``tcp
     127.0.0.1:8080`` or ``tcp ::1:8080`` at one."""
     loopback6: bool = False
     """Whether home has ``::1``, and lends it."""
+    pool: list[tuple[int, int]] = field(default_factory=list)
+    """The ranges of ports from which the guest connects, first and last of each; empty: an older home has only ``ports``."""
+    lost: list[tuple[str, str, int]] = field(default_factory=list)
+    """Protocol, address and port of what the guest has bound though another program has it at home: its sockets there are aborted."""
+    required: bool = False
+    """Whether the guest may not have its host's network instead, because home's firewall has rules by user or cgroup."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +91,8 @@ class Taken(Mapped):
     """Abstract names of unix sockets, each with its socket's type, whether that takes connections or datagrams, and its inode."""
     ports: list[tuple[str, int]] = field(default_factory=list)
     """Addresses and ports at which TCP connections are taken; ``::`` stands for those of IPv6 only."""
+    datagrams: list[tuple[str, int]] = field(default_factory=list)
+    """The same of UDP."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,28 +1,37 @@
-"""Home's addresses, and from which of them it reaches what: a guest's cell gets the same."""
+"""Home's addresses, and from which of them it reaches what: a guest's cell gets the same.
+
+Home may route by rules and many tables, as VPNs do.  The prefixes of all tables and rules divide the addresses into regions that home
+routes alike, so the kernel is asked for the route to one address of each region, as the guest's user.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
-import itertools
+import errno
+import logging
+import os
 import socket
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
-from mig.kernel.netlink import ROUTE, Netlink, attributes, connection
+from mig.kernel.netlink import ROUTE, Netlink, attribute, attributes, connection
 from mig.messages.moving import HomesNetwork
 
-_GET_LINK, _GET_ADDRESS, _GET_ROUTE = 18, 22, 26
-_MAIN, _UNICAST = 254, 1
+log = logging.getLogger(__name__)
+
+_GET_LINK, _GET_ADDRESS, _GET_ROUTE, _GET_RULE = 18, 22, 26, 34
+_DESTINATION, _DEVICE, _SOURCE, _UID = 1, 4, 7, 25
 _LINK_SCOPE = 253
 _LOOPBACK, _UP = 8, 1
-_ANYWHERE: dict[int, str] = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses kept for documentation: a connection of UDP to one sends nothing, but the kernel chooses the way."""
-_MOST_ROUTES = 256
+_BITS: dict[int, int] = {socket.AF_INET: 32, socket.AF_INET6: 128}
+_NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL, errno.EAGAIN)
+"""What a lookup gives for no route, and for one of the types unreachable, prohibit, blackhole and throw."""
+_MOST_PREFIXES = 20000
 _MTU = 1500
-_GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
-"""Links, and addresses and routes of IPv4 and IPv6."""
+_GROUPS = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 1 << 18
+"""Links, and addresses, routes and rules of IPv4 and IPv6."""
 _TOGETHER_S = 0.3
 
 
@@ -59,25 +68,56 @@ class Changes:
             self._sock.close()
 
 
-def of_home(ports: tuple[int, int], kept: list[str]) -> HomesNetwork:
-    """As it is now; ``ports``: the first and last from which the guest connects; ``kept``: those that home has for it."""
-    link = Netlink(ROUTE)
-    try:
+class Prefix(NamedTuple):
+    """Sorted, each comes after those that contain it."""
+
+    family: int
+    first: int
+    length: int
+
+    @property
+    def end(self) -> int:
+        """The first address after it."""
+        return self.first + (1 << _BITS[self.family] - self.length)
+
+    def has(self, other: Prefix) -> bool:
+        """Whether it contains the other."""
+        return self.family == other.family and self.first <= other.first and other.end <= self.end
+
+    def packed(self, address: int) -> bytes:
+        """An address of its family."""
+        return address.to_bytes(_BITS[self.family] // 8, "big")
+
+    def __str__(self) -> str:
+        return f"{socket.inet_ntop(self.family, self.packed(self.first))}/{self.length}"
+
+
+_SPECIAL = [
+    Prefix(socket.AF_INET, 0, 8), Prefix(socket.AF_INET, 127 << 24, 8), Prefix(socket.AF_INET, 224 << 24, 3),
+    Prefix(socket.AF_INET6, 0, 80), Prefix(socket.AF_INET6, 0x3FA << 118, 10), Prefix(socket.AF_INET6, 0xFF << 120, 8),
+]  # fmt: skip
+"""Unspecified, loopback, link-local and multicast addresses, whose routes say nothing about the prefix around them."""
+
+
+def of_home(uid: int) -> HomesNetwork:
+    """As it is now for this user, without ports."""
+    with contextlib.closing(Netlink(ROUTE)) as link:
         cards = {number: (name, mtu) for number, name, mtu in _cards(link)}
-        addresses = [a for a, card in _addresses(link) if card in cards]
-        routes = list(itertools.islice(_routes(link), _MOST_ROUTES))
-    finally:
-        link.close()
+        addresses = [a for a, card in _addresses(link) if card in cards or card == 1]
+        prefixes = sorted({*_prefixes(link)}, key=lambda p: p.length)
+        if len(prefixes) > _MOST_PREFIXES:
+            log.warning("home has %d routes: guests choose their source address by the %d widest", len(prefixes), _MOST_PREFIXES)
+        routes = list(_routes(link, prefixes[:_MOST_PREFIXES], uid))
+        loopback6 = os.path.exists("/proc/sys/net/ipv6") and _lookup(link, Prefix(socket.AF_INET6, 1, 128), 1, uid)[0] == "::1"
     via = {card for _, _, card in routes if card in cards}
-    device = next((cards[card][0] for prefix, _, card in routes if prefix.endswith("/0") and card in cards), "eth0")
+    device = next((cards[card][0] for prefix, _, card in routes if not prefix.length and card in cards), "eth0")
     return HomesNetwork(
         device=device,
         mtu=min([_MTU, *(cards[card][1] for card in via)]),
         addresses=addresses,
-        routes=[(prefix, source) for prefix, source, _ in routes],
-        ports=ports,
-        kept=kept,
-        loopback6=_source(socket.AF_INET6, "::1/128") == "::1",
+        routes=[(str(prefix), source) for prefix, source in condensed((prefix, source) for prefix, source, _ in routes)],
+        ports=(0, 0),
+        loopback6=loopback6,
     )
 
 
@@ -95,29 +135,60 @@ def _addresses(link: Netlink) -> Iterator[tuple[str, int]]:
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
         family, _, _, scope, card = struct.unpack_from("=BBBBI", body)
         about = dict(attributes(body[8:]))
-        if family in _ANYWHERE and scope < _LINK_SCOPE and (raw := about.get(2, about.get(1))):
+        if family in _BITS and scope < _LINK_SCOPE and (raw := about.get(2, about.get(1))):
             yield socket.inet_ntop(family, raw), card
 
 
-def _routes(link: Netlink) -> Iterator[tuple[str, str, int]]:
-    """Where a packet can go: the prefix, the address from which it goes there, and the device."""
-    for _, body in link.dump(_GET_ROUTE, bytes(12)):
-        family, size, _, _, table, _, _, kind = struct.unpack_from("=8B", body)
-        if family not in _ANYWHERE or table != _MAIN or kind != _UNICAST:
-            continue
-        about = dict(attributes(body[12:]))
-        raw = about.get(1, bytes(4 if family == socket.AF_INET else 16))
-        prefix = f"{socket.inet_ntop(family, raw)}/{size}"
-        source = socket.inet_ntop(family, about[7]) if 7 in about else _source(family, prefix)
-        if source and not ipaddress.ip_address(source).is_link_local:
-            yield prefix, source, int.from_bytes(about.get(4, b""), "little")
+def _prefixes(link: Netlink) -> Iterator[Prefix]:
+    """The destinations of routes and rules, whose messages have the same layout."""
+    for kind in (_GET_ROUTE, _GET_RULE):
+        for _, body in link.dump(kind, bytes(12)):
+            family, length = body[:2]
+            if family in _BITS:
+                first = int.from_bytes(dict(attributes(body[12:])).get(_DESTINATION, b""), "big")
+                yield Prefix(family, first >> _BITS[family] - length << _BITS[family] - length, length)
 
 
-def _source(family: int, prefix: str) -> str:
-    """From which address home would speak to this network; "" for none."""
-    network = ipaddress.ip_network(prefix)
-    to = str(network[1]) if 0 < network.prefixlen < network.max_prefixlen else str(network[0]) if network.prefixlen else _ANYWHERE[family]
-    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as s:
-        s.connect((to, 9))
-        return str(s.getsockname()[0])
-    return ""
+def samples(prefixes: Iterable[Prefix]) -> dict[Prefix, int]:
+    """For each prefix an address that lies in no longer one; none for a prefix that longer ones cover."""
+    found: dict[Prefix, int] = {}
+    around: list[Prefix] = []
+    for p in sorted({*prefixes, *_SPECIAL}):
+        while around and not around[-1].has(p):
+            around.pop()
+        if around and found[around[-1]] == p.first:
+            found[around[-1]] = p.end
+        found[p] = p.first
+        around.append(p)
+    return {p: address for p, address in found.items() if address < p.end and not any(s.has(p) for s in _SPECIAL)}
+
+
+def condensed(routes: Iterable[tuple[Prefix, str]]) -> Iterator[tuple[Prefix, str]]:
+    """Sorted routes without those that have the source of the route around them; the source "" stands for no route."""
+    around: list[tuple[Prefix, str]] = []
+    for p, source in routes:
+        while around and not around[-1][0].has(p):
+            around.pop()
+        if source != (around[-1][1] if around else ""):
+            around.append((p, source))
+            yield p, source
+
+
+def _routes(link: Netlink, prefixes: Iterable[Prefix], uid: int) -> Iterator[tuple[Prefix, str, int]]:
+    """Sorted: each prefix, the address from which packets go there, and the device."""
+    for p, address in samples(prefixes).items():
+        yield p, *_lookup(link, p, address, uid)
+
+
+def _lookup(link: Netlink, p: Prefix, address: int, uid: int) -> tuple[str, int]:
+    """Source address and device for packets to this address; "" and 0 where there is no route that a guest could use."""
+    head = struct.pack("=BB10x", p.family, _BITS[p.family])
+    try:
+        answer = link.ask(_GET_ROUTE, head + attribute(_DESTINATION, p.packed(address)) + attribute(_UID, struct.pack("=I", uid)))
+    except OSError as e:
+        if e.errno not in _NO_ROUTE:
+            raise
+        return "", 0
+    about = dict(attributes(answer[12:]))
+    source = socket.inet_ntop(p.family, about[_SOURCE]) if _SOURCE in about else ""
+    return ("", 0) if source.startswith("fe80:") else (source, int.from_bytes(about.get(_DEVICE, b""), "little"))

@@ -14,10 +14,11 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 
+from mig.errors import CannotMove
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
 from mig.messages.moving import HomesNetwork
-from mig.network import loopback6
+from mig.network import loopback6, portset
 from mig.network.nft import Table
 from mig.network.rules import CRIU
 
@@ -28,14 +29,17 @@ _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 _DEVICE, _NO_HEADER, _VNET_HEADER = 0x1, 0x1000, 0x4000
 _CHECKSUM, _TCP4, _TCP6 = 1, 2, 4
 """What the device leaves to home: checksums, and cutting what is sent into packets."""
-_NEW_LINK, _GET_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE, _GET_ROUTE = 16, 18, 20, 21, 22, 24, 25, 26
+_NEW_LINK, _GET_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE = 16, 18, 20, 21, 22, 24, 25
 _NEW_RULE, _DEL_RULE = 32, 33
 _LINK_SCOPE = 253
+_REPLACE, _UNICAST, _UNREACHABLE = 0x100, 1, 7
+_AT_ONCE = 64
+"""Messages whose acknowledgements surely fit into the socket's buffer."""
 _UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
 """The second is switched off: the kernel would say something by itself."""
 _HOME, _LOCAL = 100, 255
 """Tables of routes: to home, and of what is delivered here."""
-_QUEUE = 10000
+_QUEUE = 30000
 _NO_CAP_NET_ADMIN = "omdiscd may not make networks there (CAP_NET_ADMIN)"
 
 
@@ -63,16 +67,19 @@ def unable() -> str:
 
 
 def take(home: HomesNetwork | None) -> tuple[Namespace | None, str]:
-    """The network of a cell, or why it has none."""
+    """The network of a cell, or why it has none.  Raises :class:`CannotMove` if the guest may not do without."""
     if home is None:
         return None, "its home lends none"
-    if why := unable():
-        return None, why
     try:
-        return Namespace(home), ""
+        if not (why := unable()):
+            return Namespace(home), ""
     except OSError as e:
         log.warning("the guest has no network: %s", e)
-        return None, e.strerror or str(e)
+        why = e.strerror or str(e)
+    if home.required:
+        reason = f"its home's firewall has rules by user or cgroup, and there it would have the host's network ({why}): choose another node"
+        raise CannotMove("the destination cannot give it its home's network", reasons=[reason])
+    return None, why
 
 
 class Namespace:
@@ -102,34 +109,49 @@ def _furnish(home: HomesNetwork) -> int:
         device = fcntl.ioctl(tun, _TUNSETIFF, wanted)[:16].rstrip(b"\0").decode()
         fcntl.ioctl(tun, _TUNSETOFFLOAD, _CHECKSUM | _TCP4 | _TCP6)
         _settings(home, device)
-        link = Netlink(ROUTE)
-        try:
-            link.change(list(_tables(home, device)), "the network of a cell")
-        finally:
-            link.close()
+        _ports(home)
+        with contextlib.closing(Netlink(ROUTE)) as link:
+            _apply(link, list(_tables(home, device)))
     except BaseException:
         os.close(tun)
         raise
     return tun
 
 
-def change(pid: int, home: HomesNetwork) -> None:
-    """Give the cell of process ``pid`` what its home has now.  Raises ``OSError``."""
+def _apply(link: Netlink, messages: list[Message]) -> None:
+    for at in range(0, len(messages), _AT_ONCE):
+        link.change(messages[at : at + _AT_ONCE], "the network of a cell")
+
+
+def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
+    """Give the cell of process ``pid`` what its home has now.  What stays is never missing in between.  Raises ``OSError``."""
     with netlink.within(pid):
-        link = Netlink(ROUTE)
+        if home.pool != was.pool:
+            _ports(home)
+        if (home.addresses, home.routes, home.mtu) == (was.addresses, was.routes, was.mtu):
+            return
         (name,) = (n for _, n in socket.if_nameindex() if n != "lo")
         _settings(home, name)
-    try:
+        rules = list(_rules(socket.AF_INET6, name)) if _v6(home) and not _v6(was) else []
+        link = Netlink(ROUTE)
+    with contextlib.closing(link):
         device, had = _had(link)
-        wanted = {_parsed(a) for a in home.addresses}
-        old = [(_DEL_ADDRESS, REQUEST | ACK, _address(a, device)) for a in had - wanted]
-        for message in [*old, *_routes_of(link)]:
-            with contextlib.suppress(OSError):  # a route may have gone with its address
-                link.change([message], "the network of a cell")
+        wanted, routes = {_parsed(a) for a in home.addresses}, _routes(home)
         new = [(_NEW_ADDRESS, REQUEST | ACK | CREATE, _address(a, device)) for a in sorted(wanted - had)]
-        link.change([_link(device, _mtu(home)), *new, *_routes(home, device)], "the network of a cell")
-    finally:
-        link.close()
+        _apply(link, [_link(device, _mtu(home)), *new, *(_route(prefix, source, device) for prefix, source in routes.items())])
+        gone = [(_DEL_ROUTE, REQUEST | ACK, _route(p, source, device)[2]) for p, source in _routes(was).items() if p not in routes]
+        for message in [*rules, *gone, *((_DEL_ADDRESS, REQUEST | ACK, _address(a, device)) for a in had - wanted)]:
+            with contextlib.suppress(FileExistsError, FileNotFoundError, ProcessLookupError):  # it is so already
+                _apply(link, [message])
+
+
+def _ports(home: HomesNetwork) -> None:
+    """The kernel picks ephemeral ports only among those that home lends."""
+    pool = portset.of(home.pool or [home.ports])
+    ranges = portset.ranges(pool)
+    others = ",".join(f"{first}-{last}" for first, last in portset.ranges(portset.ALL & ~pool))
+    Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text(others)
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{ranges[0][0]} {ranges[-1][1]}")
 
 
 def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
@@ -146,21 +168,13 @@ def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
     return device, had
 
 
-def _routes_of(link: Netlink) -> Iterator[Message]:
-    """What removes the ways home."""
-    for _, body in link.dump(_GET_ROUTE, bytes(12)):
-        if body[4] == _HOME:
-            yield _DEL_ROUTE, REQUEST | ACK, body
-
-
 def _settings(home: HomesNetwork, device: str) -> None:
     """Home's own addresses come in by the device, which the kernel takes for a forgery elsewhere."""
     v4, v6 = Path("/proc/sys/net/ipv4"), Path("/proc/sys/net/ipv6")
     values = {
         v4 / "conf" / device / "accept_local": 1, v4 / "conf" / device / "route_localnet": 1,
         v4 / "conf" / device / "rp_filter": 0, v4 / "conf/all/rp_filter": 0,
-        v4 / "ip_local_port_range": "{} {}".format(*home.ports), v4 / "tcp_tw_reuse": 1,
-        v4 / "ping_group_range": "0 2147483647",
+        v4 / "tcp_tw_reuse": 1, v4 / "ping_group_range": "0 2147483647",
         v6 / "conf" / device / "accept_ra": 0, v6 / "conf" / device / "accept_dad": 0,
         v6 / "conf" / device / "addr_gen_mode": 1, v6 / "conf" / device / "disable_ipv6": int(not _v6(home)),
     }  # fmt: skip
@@ -185,17 +199,21 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     yield _link(device, _mtu(home), attribute(13, struct.pack("=I", _QUEUE)))
     for a in home.addresses:
         yield _NEW_ADDRESS, REQUEST | ACK | CREATE, _address(_parsed(a), device)
-    yield from _routes(home, device)
+    yield from (_route(prefix, source, device) for prefix, source in _routes(home).items())
     if has_loopback6(home):
         yield from loopback6.routes(device)
         yield _rule(socket.AF_INET6, 1, loopback6.IN, attribute(3, name.encode() + b"\0"))
         yield _rule(socket.AF_INET6, 2, loopback6.OUT)
     for family in (socket.AF_INET, *([socket.AF_INET6] if _v6(home) else [])):
-        yield _rule(family, 1, _LOCAL, attribute(3, name.encode() + b"\0"))
-        yield _rule(family, 1, _LOCAL, attribute(10, struct.pack("=I", CRIU)))
-        yield _rule(family, 2, _HOME)
-        yield _rule(family, 10, _LOCAL)
-        yield _rule(family, 0, _LOCAL, kind=_DEL_RULE)
+        yield from _rules(family, name)
+
+
+def _rules(family: int, name: str) -> Iterator[Message]:
+    yield _rule(family, 1, _LOCAL, attribute(3, name.encode() + b"\0"))
+    yield _rule(family, 1, _LOCAL, attribute(10, struct.pack("=I", CRIU)))
+    yield _rule(family, 2, _HOME)
+    yield _rule(family, 10, _LOCAL)
+    yield _rule(family, 0, _LOCAL, kind=_DEL_RULE)
 
 
 def _address(address: tuple[int, bytes], device: int) -> bytes:
@@ -208,10 +226,10 @@ def _mtu(home: HomesNetwork) -> bytes:
     return attribute(4, struct.pack("=I", home.mtu))
 
 
-def _routes(home: HomesNetwork, device: int) -> Iterator[Message]:
-    for prefix, source in [*home.routes, *((f"{a}/{len(_parsed(a)[1]) * 8}", a) for a in home.addresses), ("127.0.0.0/8", "127.0.0.1")]:
-        if source == "127.0.0.1" or source in home.addresses:
-            yield _route(prefix, source, device)
+def _routes(home: HomesNetwork) -> dict[str, str]:
+    """The source address by prefix; "" where home has no route."""
+    routes = {prefix: source for prefix, source in home.routes if not source or source in home.addresses}
+    return routes | {f"{a}/{len(_parsed(a)[1]) * 8}": a for a in home.addresses} | {"127.0.0.0/8": "127.0.0.1"}
 
 
 def _parsed(address: str) -> tuple[int, bytes]:
@@ -226,9 +244,10 @@ def _link(number: int, *fields: bytes) -> Message:
 def _route(prefix: str, source: str, device: int) -> Message:
     to, _, size = prefix.partition("/")
     family, raw = _parsed(to)
-    head = struct.pack("=8BI", family, int(size), 0, 0, _HOME, 4, 253 if family == socket.AF_INET else 0, 1, 0)
-    about = attribute(1, raw) + attribute(4, struct.pack("=I", device)) + attribute(7, _parsed(source)[1])
-    return _NEW_ROUTE, REQUEST | ACK | CREATE, head + about
+    scope = _LINK_SCOPE if source and family == socket.AF_INET else 0
+    head = struct.pack("=8BI", family, int(size), 0, 0, _HOME, 4, scope, _UNICAST if source else _UNREACHABLE, 0)
+    via = attribute(4, struct.pack("=I", device)) + attribute(7, _parsed(source)[1]) if source else b""
+    return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, raw) + via
 
 
 def _rule(family: int, priority: int, table: int, *fields: bytes, kind: int = _NEW_RULE) -> Message:

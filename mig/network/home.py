@@ -8,10 +8,9 @@ home's sockets.
 from __future__ import annotations
 
 import asyncio
-import errno
-import fcntl
+import contextlib
+import dataclasses
 import logging
-import os
 import socket
 import time
 from collections.abc import Iterable
@@ -19,18 +18,23 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from mig import paths
+from mig.errors import CannotMove
 from mig.kernel.netlink import Message
+from mig.messages.home import PortsUsed
 from mig.messages.moving import HomesNetwork, Taken
-from mig.network import addresses, rules, sockets, taken, wiring
-from mig.network.ports import Kept, Local, Question, about
+from mig.model import ProcessFacts
+from mig.network import addresses, oversized, policy, portset, rules, sender, sockets, taken, wiring
+from mig.network.guest_ports import GuestPorts
+from mig.network.ports import Local, Question, about
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
-from mig.network.rules import EACH, FAMILIES, PORTS, Connection, conns, of_connection, of_port
+from mig.network.rules import FAMILIES, Connection, conns, of_connection, of_port
 from mig.network.wiring import Wiring
-from mig.trust import links
 
 log = logging.getLogger(__name__)
 
 _LOOK_S, _COPY_ENDS_S = 0.005, 5.0
+_REVIEW_S, _SHARE = 0.2, 0.005
+"""Seconds between two looks at home's firewall and the other guests' leases; more where that would take more than this share of a CPU."""
 
 
 class Owner(Protocol):
@@ -42,8 +46,14 @@ class Owner(Protocol):
     def lend(self, network: HomesNetwork) -> None:
         """The guest's cell shall have this from now on."""
 
+    def deliver(self, packet: bytes) -> None:
+        """Have the keeper put this packet into the cell."""
+
     def keeps(self, ports: list[str]) -> None:
         """Home has these ports for the guest."""
+
+    def network_failed(self, reason: str) -> None:
+        """Tell the user."""
 
 
 @dataclass(frozen=True)
@@ -63,17 +73,29 @@ def _by_family(connections: Iterable[Connection]) -> dict[rules.Family, list[byt
 
 
 class HomeNetwork:
-    """Of one guest.  ``root``: whether it may have ports that are root's."""
+    """Of the guest for which process ``pid`` stands at home.  ``root``: whether it may have ports that are root's."""
 
-    def __init__(self, root: bool, owner: Owner) -> None:
-        self._root, self._owner = root, owner
+    def __init__(self, pid: int, root: bool, owner: Owner) -> None:
+        self._pid, self._root, self._owner = pid, root, owner
+        self._sender = sender.of(pid)
+        self._policy = policy.Policy()
         self.why_not: str | None = None
         """Why home cannot lend its network; "" if it can, None before anybody has asked."""
-        self._first = self._lock = -1
+        self._routes: HomesNetwork | None = None
+        """Home's addresses and routes; None before the first offer."""
         self._lent: HomesNetwork | None = None
         self._wires: Wiring | None = None
         self._changes: addresses.Changes | None = None
-        self._kept = Kept()
+        self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed)
+        self._kept = self._ports.kept
+        self._oversized = oversized.Collector(owner.deliver)
+        self._in_rules: tuple[int, list[bytes]] = 0, []
+        """The leased and the kept ports, as the rules have them."""
+        self._present = 0
+        """The epoch of the cell in which the guest is."""
+        self._offered = self._gated = False
+        """Whether the next cell may have an earlier lease than the present one, and whether the guest's sockets may be in two places."""
+        self._reviewing: asyncio.TimerHandle | None = None
         self._tunnels: dict[int, int] = {}
         """By epoch: what the relay calls it."""
         self._epoch = 0
@@ -92,59 +114,128 @@ class HomeNetwork:
 
     # -- making it -------------------------------------------------------------------------------------------------------------
 
-    def offer(self) -> HomesNetwork | None:
-        """What a cell must know to have home's network; None where that cannot be lent."""
+    def offer(self, facts: ProcessFacts) -> HomesNetwork | None:
+        """What the next cell must know to have home's network; None where that cannot be lent.
+
+        Raises :class:`CannotMove` if the guest would escape a rule of home's firewall there.
+        """
+        group = self._as_sender().cgroup
+        required, why = self._policy.by_sender(group), ""
         try:
-            if self.why_not is None:
-                self.why_not = wiring.unable()
-            if not self.why_not and self._first < 0:
-                self._take_ports()
+            self._prepare()
         except OSError as e:
-            self.why_not = e.strerror
-        if self.why_not:
+            why = f"home cannot lend it its network ({e.strerror}): try again later"
+        if policy.filters_sockets(group):
+            why = (
+                f"its cgroup {group} filters its sockets with BPF (systemd's IPAddressDeny=, IPAccounting=, SocketBindDeny=), which would "
+                "not hold on another node: run it at home, or outside of that unit"
+            )
+        elif required and self.why_not:
+            why = f"home's firewall has rules by user or cgroup, and home cannot lend its network ({self.why_not}): run it at home"
+        elif required and len(facts.uids) > 1:
+            why = "its processes have several users, which home's firewall rules by user could not tell apart: run it at home"
+        if why:
+            raise CannotMove(f"{facts.comm} ({self._pid}) cannot be moved", reasons=[why])
+        if self._routes is None:
             log.info("no network for the guest: %s", self.why_not)
             return None
-        if self._changes is None:
-            self._changes = addresses.Changes(self._changed)
-        self._lent = self._as_it_is()
-        return self._lent
+        self._offered = True
+        self._ports.adjust()
+        self._sync()
+        return dataclasses.replace(self._as_it_is(), required=required)
+
+    def _prepare(self) -> None:
+        if self.why_not is None:
+            self.why_not = wiring.unable()
+        if not self.why_not and self._routes is None:
+            self._ports.open()
+            self._changes = self._changes or addresses.Changes(self._routes_changed)
+            self._routes = addresses.of_home(self._sender.uid)
+
+    def _as_sender(self) -> sender.Sender:
+        """The user and groups with which the guest left, and the cgroup that it has at home now."""
+        with contextlib.suppress(ProcessLookupError):  # the deputy was killed, and the guest is about to end
+            self._sender = self._sender._replace(cgroup=sender.of(self._pid, self._sender).cgroup)
+        return self._sender
 
     def in_use(self) -> Taken:
         """Names and ports that others have here."""
-        return taken.now(self._kept.ports("tcp"))
+        return taken.now(self._kept.ports)
 
     def _as_it_is(self) -> HomesNetwork:
-        return addresses.of_home((self._first, self._first + EACH - 1), self._kept.alone())
+        assert self._routes is not None
+        return self._ports.added_to(self._routes)
 
-    def _changed(self) -> None:
-        """Home has got, or lost, an address or a way, or has a port for the guest: its cell has to know."""
+    def _routes_changed(self) -> None:
+        self._routes = addresses.of_home(self._sender.uid)
+        if self._wires is not None:
+            self._wires.route_again(not policy.routes_by_user())
+            self._check_policy()
+        self._sync()
+
+    def _sync(self) -> None:
+        """Bring the rules, the list of ports for users and the present cell up to date, in this order."""
+        if self._wires is not None:
+            table, (held, kept) = self._wires.table, self._in_rules
+            self._in_rules = now_held, now_kept = self._ports.held, self._kept.keys()
+            self._wires.change(
+                *(table.replace_ranges("own", portset.ranges(now_held)) if now_held != held else ()),
+                *([table.empty("ports"), *table.add("ports", now_kept)] if now_kept != kept else ()),
+            )
+            if now_kept != kept:
+                self._owner.keeps(self._kept.listed())
         if self._away and (now := self._as_it_is()) != self._lent:
             self._lent = now
             self._owner.lend(now)
 
-    def _take_ports(self) -> None:
-        """Those from which only this guest connects; they are ours as long as we have a file locked."""
-        directory = paths.RUN / "ports"
-        directory.mkdir(exist_ok=True)
-        for first in range(PORTS[0], PORTS[-1] + 2 - EACH, EACH):
-            f = os.open(directory / str(first), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            try:
-                fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                os.close(f)
-                continue
-            self._first, self._lock = first, f
+    def _review(self) -> None:
+        """Nothing tells of another guest's lease, of a port that has become free, or of a rule of iptables-legacy."""
+        self._reviewing = None
+        if not self._away:
             return
-        raise OSError(errno.EUSERS, "so many guests of this node have its network that no ports are left")
+        began = time.thread_time()
+        try:
+            self._check_policy()
+            if not self._gated:
+                self._ports.review(release=not self._offered, keep=self._epoch > 0)
+                self._sync()
+        finally:
+            pause = max(_REVIEW_S, min(10 * _REVIEW_S, (time.thread_time() - began) / _SHARE))
+            self._reviewing = asyncio.get_running_loop().call_later(pause, self._review)
+
+    def _check_policy(self) -> None:
+        if self._wires is not None and self._wires.large and self._policy.by_sender(self._as_sender().cgroup):
+            log.info("home has rules by user or cgroup: what the guest sends leaves in small packets, which is slower")
+            self._wires.segment_all()
+
+    def used(self, epoch: int, report: PortsUsed) -> None:
+        """The keeper of that cell tells which ports the guest uses."""
+        if epoch == self._present and self._away:
+            self._ports.reported(report)
+            if not self._gated:
+                self._ports.review(release=not self._offered, keep=self._epoch > 0)
+                self._sync()
+
+    def wants(self, epoch: int, count: int) -> None:
+        """It asks for so many ephemeral ports, and is answered even if it gets none."""
+        if epoch == self._present and self._away:
+            self._ports.adjust(count)
+            self._lent = None
+            self._sync()
 
     def open(self) -> None:
         """The guest uses its network, or is about to move with connections.  Idempotent; raises ``OSError``."""
-        if self._wires is not None or self.offer() is None:
+        if self._wires is not None:
             return
-        assert self._lent is not None
-        self._wires = Wiring(self._first, self._lent.mtu)
+        self._prepare()
+        if self._routes is None:
+            return
+        self._wires = Wiring(self._as_sender(), self._routes.mtu)
         self._kept.mark = self._wires.mark
         asyncio.get_running_loop().add_reader(self._wires.ask.sock, self._asked)
+        self._wires.route_again(not policy.routes_by_user())
+        self._check_policy()
+        self._sync()
 
     def join(self, epoch: int, tunnel: socket.socket | None) -> None:
         """That cell has a device behind ``tunnel``; None: it has none yet.  Blocking, for a moment."""
@@ -155,8 +246,9 @@ class HomeNetwork:
 
     def drop(self, epoch: int) -> None:
         """That cell will not run, or is gone."""
-        if number := self._tunnels.pop(epoch, 0):
-            links.end(number)
+        if (number := self._tunnels.pop(epoch, 0)) and self._wires is not None:
+            self._wires.end(number)
+        self._offered &= epoch <= self._present
         self._forget(epoch)
 
     def close(self) -> None:
@@ -166,16 +258,16 @@ class HomeNetwork:
             self.drop(epoch)
         sockets.close(self._its.values())
         self._its = {}
-        self._kept.close()
+        self._away = False
+        if self._reviewing is not None:
+            self._reviewing.cancel()
         if self._changes is not None:
             self._changes.close()
         if self._wires is not None:
             asyncio.get_running_loop().remove_reader(self._wires.ask.sock)
             self._wires.close()
             self._wires = None
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        self._ports.close()
 
     # -- while it moves --------------------------------------------------------------------------------------------------------
 
@@ -185,6 +277,7 @@ class HomeNetwork:
         if ports := sorted({*ports, *self._kept.ports("tcp")}):
             self.open()
         if self._wires is not None:
+            self._gated = True
             self._wires.change(*self._wires.table.add("gate", [of_port("tcp", p) for p in ports]))
 
     def rehearse(self, its: Iterable[sockets.Inet]) -> None:
@@ -207,24 +300,30 @@ class HomeNetwork:
         """It stands still in its cell, with these connections: what is for it waits here."""
         if self._wires is None or not self._epoch:
             return
-        links.pause(self._tunnels[self._epoch], True)
-        self._own = {c for c in own if self._is_its(c)}
+        self._wires.pause(self._tunnels[self._epoch], True)
+        self._own = self._its_among(own)
         self._wires.change(*self._connections(self._own))
 
-    def _is_its(self, c: Connection) -> bool:
+    def _its_among(self, told: Iterable[Connection]) -> set[Connection]:
         """What a host says of connections is true only of those that came from home, or are made from or to ports of the guest."""
-        own = c in self._own or self._first <= c.local[1] < self._first + EACH or c.local[1] in self._kept.ports(c.protocol)
-        if not own:
-            log.warning("%s is no connection of the guest's, whatever its host says", c)
-        return own
+        leased = f"{self._ports.held:065536b}"[::-1]
+        kept = {protocol: self._kept.ports(protocol) for protocol in rules.PROTOCOLS}
+        its = set()
+        for c in told:
+            if c in self._own or leased[c.local[1] & 0xFFFF] == "1" or c.local[1] in kept.get(c.protocol, ()):
+                its.add(c)
+            else:
+                log.warning("%s is no connection of the guest's, whatever its host says", c)
+        return its
 
-    def refuses(self, wanted: Iterable[Connection]) -> list[str]:
+    def refuses(self, wanted: list[Connection]) -> list[str]:
         """Those of the sockets with which its images would have it restored at home that it may not have here; see :meth:`make_room`."""
         kept = {*self._kept.ports("tcp"), *self._kept.ports("udp")}
+        its = self._its_among(c for c in wanted if c.protocol == "tcp" and c.remote[1])
         return [
             f"{c.protocol} port {c.local[1]}"
             for c in wanted
-            if not (self._is_its(c) if c.protocol == "tcp" and c.remote[1] else self._may(c.local) or c.local[1] in kept or not c.local[1])
+            if not (c in its if c.protocol == "tcp" and c.remote[1] else self._may(c.local) or c.local[1] in kept or not c.local[1])
         ]
 
     def _connections(self, own: Iterable[Connection]) -> list[Message]:
@@ -253,7 +352,7 @@ class HomeNetwork:
         if self._epoch in self._late:
             self._wires.read(self._tunnels[self._epoch], self._wires.guest)
             self._forget(self._epoch)
-        links.pause(self._tunnels[self._epoch], False)
+        self._wires.pause(self._tunnels[self._epoch], False)
         self._open_again(time.monotonic() + _COPY_ENDS_S)
 
     def _open_again(self, deadline: float) -> None:
@@ -269,7 +368,7 @@ class HomeNetwork:
         if self._wires is None:
             return
         if epoch in self._tunnels:
-            links.pause(self._tunnels[epoch], False)
+            self._wires.pause(self._tunnels[epoch], False)
         else:
             self._release_home()
 
@@ -281,20 +380,22 @@ class HomeNetwork:
 
     def arrived(self, epoch: int, *, home: bool) -> None:
         """It runs in the cell of this epoch: at ``home``, or elsewhere, where it does not use its network yet if there is no tunnel."""
-        self._away = not home and not self.why_not
-        if self._wires is None:
-            self._changed()
-            return
-        left, self._epoch = self._epoch, epoch if epoch in self._tunnels else 0
-        if not self._epoch:
-            self._at_home()
-            self._changed()
-            return
-        if not left:
-            self._keep_ports()
-        self._open_gate(REPEAT)
-        links.pause(self._tunnels[epoch], False)
-        self._changed()
+        self._away = not home and self._routes is not None
+        if epoch != self._present:  # its cell has what was offered, and has missed all changes since
+            self._present, self._offered, self._lent = epoch, False, None
+            self._ports.arrived(self._own if home else None)
+        if self._wires is not None:
+            left, self._epoch = self._epoch, epoch if epoch in self._tunnels else 0
+            if not self._epoch:
+                self._at_home()
+            else:
+                if not left:
+                    self._keep_ports()
+                self._open_gate(REPEAT)
+                self._wires.pause(self._tunnels[epoch], False)
+        self._sync()
+        if self._reviewing is None:
+            self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
     def _at_home(self) -> None:
         """Home's sockets are the guest's."""
@@ -302,8 +403,8 @@ class HomeNetwork:
         sockets.close(self._its.values())
         self._its = {}
         self._kept.close()
-        self._owner.keeps([])
-        self._wires.change(self._wires.table.empty("ports"), self._wires.table.clear("still"))
+        self._sync()
+        self._wires.change(self._wires.table.clear("still"))
         self._release_home()
         self._open_gate(ACCEPT)
 
@@ -315,6 +416,7 @@ class HomeNetwork:
     def _open_gate(self, verdict: int) -> None:
         assert self._wires is not None
         self._leave_shut()
+        self._gated = False
         self._wires.change(self._wires.table.empty("gate"))
         self._wires.wait.release(verdict)
         waiting, self._waiting = self._waiting, {}
@@ -328,14 +430,7 @@ class HomeNetwork:
             self._kept.adopt(s)
         self._its = {}
         self._wires.change(self._wires.table.clear("still"))
-        self._tell_ports()
-
-    def _tell_ports(self) -> None:
-        """To the rules, to users, and to the cell, where the guest may use them itself without asking home."""
-        assert self._wires is not None
-        self._wires.change(*self._wires.table.add("ports", self._kept.keys()))
-        self._owner.keeps(self._kept.listed())
-        self._changed()
+        self._sync()
 
     # -- last words ------------------------------------------------------------------------------------------------------------
 
@@ -344,13 +439,13 @@ class HomeNetwork:
         if self._wires is None or not self._epoch:
             return
         table = self._wires.table
-        late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(c for c in closed if self._is_its(c)))
+        late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(self._its_among(closed)))
         chain = table.chain(late.chain), table.rule(late.chain, self._wires.put(late.queue.number))
         named = [m for f, keys in late.keys.items() for m in (*table.add(conns(f), keys), *table.add(rules.late(f), keys, late.chain))]
         self._wires.change(*chain, *named)
         self._wires.guest.release(REPEAT)  # some of theirs may wait there by now
         self._wires.read(self._tunnels[self._epoch], late.queue)
-        links.pause(self._tunnels[self._epoch], False)
+        self._wires.pause(self._tunnels[self._epoch], False)
 
     def _forget(self, epoch: int) -> None:
         if (late := self._late.pop(epoch, None)) is None:
@@ -374,6 +469,13 @@ class HomeNetwork:
                 self._wires.ask.judge(packet, REPEAT if self._speaks_from(protocol, local, remote) else DROP)
             elif not self._epoch or not self._may(local):
                 self._wires.ask.judge(packet, ACCEPT)
+            elif protocol == "udp" and oversized.is_one(packet) and (kept := self._kept.sockets(question)):
+                if self._gated:
+                    self._waiting.setdefault(question, []).append(packet)
+                else:
+                    self._oversized.expect(packet, kept)
+                    self._wires.ask.judge(packet, ACCEPT)
+                    self._oversized.collect()
             else:
                 self._waiting.setdefault(question, []).append(packet)
                 if len(self._waiting[question]) == 1:
@@ -388,10 +490,10 @@ class HomeNetwork:
         if not self._may(local) or not self._kept.take(protocol, local, listens=False):
             return False
         if protocol == "tcp":
-            c = Connection(protocol, local, remote)
+            self._own.add(c := Connection(protocol, local, remote))
             self._wires.change(*self._wires.table.add(conns(c.family), [of_connection(c)]))
         else:
-            self._tell_ports()
+            self._sync()
         return True
 
     def answered(self, question: Question, bound: str) -> None:
@@ -399,8 +501,11 @@ class HomeNetwork:
         packets = self._waiting.pop(question, [])
         if self._wires is None or not packets:
             return
-        there = bool(bound) and self._epoch > 0 and self._kept.take(question.protocol, (bound, question.local[1]), listens=True)
+        if bound == "::" and ":" not in question.local[0]:  # how a keeper of version 0.1 names a socket for both families
+            bound = "0.0.0.0"
+        there = bool(bound) and self._epoch > 0
+        there = there and (self._kept.gets(question) or self._kept.take(question.protocol, (bound, question.local[1]), listens=True))
         if there:
-            self._tell_ports()
+            self._sync()
         for packet in packets:  # one that no kept socket gets would be asked about for ever
             self._wires.ask.judge(packet, REPEAT if there and self._kept.gets(question) else ACCEPT)

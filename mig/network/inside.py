@@ -8,7 +8,7 @@ import struct
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute
 from mig.messages.moving import HomesNetwork
-from mig.network import loopback6, nft
+from mig.network import loopback6, nft, portset
 from mig.network.cell import has_loopback6
 from mig.network.rules import CRIU
 
@@ -21,6 +21,8 @@ _LOCAL_TABLE, _BEFORE_HOME = 255, 1
 _TO, _FROM, _PRIORITY, _PROTOCOL, _FROM_PORTS, _TO_PORTS = 1, 2, 6, 22, 23, 24
 _MOST = 128
 """Ports of its own for which there is a shorter way."""
+_MOST_RANGES = 3
+"""The ranges of its ephemeral ports that answers reach by that way."""
 
 
 def _short_way(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
@@ -32,7 +34,7 @@ def _short_way(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -
     return _NEW_RULE, REQUEST | ACK | CREATE | EXCLUSIVE, head + b"".join([*ends, fixed, *about])
 
 
-def to_itself(kept: str, own: tuple[int, int]) -> list[Message]:
+def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
     """How the guest reaches a port that home keeps for it, and the answers reach its ``own`` ports, from which only it connects.
 
     ``kept``: as in :attr:`HomesNetwork.kept`; nothing for what is not understood, which goes by way of home.
@@ -46,17 +48,16 @@ def to_itself(kept: str, own: tuple[int, int]) -> list[Message]:
     except OSError:
         return []
     number = struct.pack("=HH", int(port), int(port))
-    return [
-        _short_way(_PROTOCOLS[protocol], there, attribute(_TO_PORTS, number)),
-        _short_way(_PROTOCOLS[protocol], b"", attribute(_FROM_PORTS, number), attribute(_TO_PORTS, struct.pack("=HH", *own)), source=there),
-    ]
+    back = (attribute(_FROM_PORTS, number) + attribute(_TO_PORTS, struct.pack("=HH", *ports)) for ports in own)
+    kind = _PROTOCOLS[protocol]
+    return [_short_way(kind, there, attribute(_TO_PORTS, number)), *(_short_way(kind, b"", ports, source=there) for ports in back)]
 
 
 class Inside:
     """Of the running cell in whose network process ``pid`` is.  Raises ``OSError``."""
 
     def __init__(self, pid: int, home: HomesNetwork) -> None:
-        self._own: set[str] = set()
+        self._ways: set[Message] = set()
         with netlink.within(pid):
             self._table, self._link = nft.Table("mig-cell"), Netlink(ROUTE)
             self._loopback6 = has_loopback6(home)
@@ -81,11 +82,12 @@ class Inside:
 
     def keep(self, home: HomesNetwork) -> None:
         """Home keeps these ports for the guest now."""
-        wanted = set(sorted(k for k in home.kept if self._loopback6 or "::" not in k)[:_MOST])
-        for name in wanted ^ self._own:
-            for kind, flags, rule in to_itself(name, home.ports):
-                self._link.change([(_DEL_RULE, REQUEST | ACK, rule) if name in self._own else (kind, flags, rule)], "the network of a cell")
-        self._own = wanted
+        own = portset.longest(portset.of(home.pool or [home.ports]), _MOST_RANGES)
+        kept = sorted(k for k in home.kept if self._loopback6 or "::" not in k)[:_MOST]
+        wanted = {way for name in kept for way in to_itself(name, own)}
+        for way in [*(self._ways - wanted), *(wanted - self._ways)]:
+            self._link.change([(_DEL_RULE, REQUEST | ACK, way[2]) if way in self._ways else way], "the network of a cell")
+            self._ways ^= {way}
 
     def close(self) -> None:
         """Idempotent."""

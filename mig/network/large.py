@@ -7,6 +7,8 @@ the original.  The copy gets the guest's mark before any other rule looks at it,
 The kernel routes such a copy by its destination alone, and hides it from connection tracking.  The change of the mark has it routed anew,
 through IPsec too; and to put it into a zone of tracking shows it to firewalls and NAT again, though that has home track connections even
 where no firewall asks for it.
+
+The copy has no socket, so no rule can tell who sent it.  This way is closed once home has such a rule (:mod:`mig.network.policy`).
 """
 
 from __future__ import annotations
@@ -16,11 +18,10 @@ import socket
 from mig.kernel.netlink import Message
 from mig.network import nft
 from mig.network.nft import DROP, EQ, MARK, NETWORK, OUTPUT, PREROUTING, Table, compare, meta, payload, verdict
-from mig.network.rules import FAMILIES, Family
+from mig.network.rules import BEFORE_ALL, FAMILIES, Family
 
 _ON_ITS_WAY = 0x00030000
 """The bits in which the mark of a segment differs from the guest's until it is home's own."""
-_BEFORE_ALL = -1000
 _SOL_PACKET, _VNET_HEADER = 263, 15
 
 
@@ -41,8 +42,8 @@ def _rules(t: Table, f: Family, mark: int) -> list[Message]:
     ours = meta(MARK), compare(EQ, (mark ^ _ON_ITS_WAY).to_bytes(4, "little"))
     return [
         t.table(),
-        t.chain("turn", PREROUTING, _BEFORE_ALL),
+        t.chain("turn", PREROUTING, BEFORE_ALL),
         t.rule("turn", *ours, payload(NETWORK, f.source + f.size, f.size), nft.send_copy(), verdict(DROP)),
-        t.chain("own", OUTPUT, _BEFORE_ALL, kind="route"),
+        t.chain("own", OUTPUT, BEFORE_ALL, kind="route"),
         t.rule("own", *ours, nft.tracked(), nft.set_mark(mark)),
     ]

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from mig.kernel.netlink import ACK, CREATE, NESTED, REQUEST, Message, Netlink, attribute, number, text
+from mig.kernel.netlink import ACK, APPEND, CREATE, NESTED, REQUEST, Message, Netlink, attribute, number, text
 
 _SUBSYSTEM = 10 << 8
 _BEGIN, _END = 16, 17
@@ -29,10 +29,10 @@ NETWORK, TRANSPORT = 1, 2
 EQ, NE, LTE, GTE = 0, 1, 3, 5
 ACCEPT, DROP, GOTO = 1, 0, -4 & 0xFFFFFFFF
 PREROUTING, INPUT, OUTPUT, INGRESS = 0, 1, 3, 5
-_MAP, _FORGETS, _BY_RULES, _VERDICTS = 0x8, 0x10, 0x20, 0xFFFFFF00
+_INTERVALS, _MAP, _FORGETS, _BY_RULES, _VERDICTS = 0x4, 0x8, 0x10, 0x20, 0xFFFFFF00
 _MOST_ELEMENTS = 500
 """In one message, whose attributes count their bytes in 16 bits."""
-REMEMBERED = 1 << 14
+REMEMBERED = 1 << 15
 """Keys that are not put together anew each time, because a guest stands still while those of its connections are set."""
 
 
@@ -91,8 +91,13 @@ def among(name: str, register: int = R) -> bytes:
 
 
 def remember(name: str, register: int = R) -> bytes:
-    """``add @name``"""
-    return _expression("dynset", text(1, name), number(3, 0), number(4, register))
+    """``update @name``"""
+    return _expression("dynset", text(1, name), number(3, 1), number(4, register))
+
+
+def every(n: int) -> tuple[bytes, ...]:
+    """``numgen inc mod n == 0``"""
+    return _expression("numgen", number(1, R), number(2, n), number(3, 0)), compare(EQ, bytes(4))
 
 
 def whose(name: str, register: int = R) -> bytes:
@@ -123,6 +128,12 @@ def untracked() -> bytes:
 def tracked() -> bytes:
     """``ct zone set 0``"""
     return _load(bytes(2)) + _expression("ct", number(2, _ZONE), number(4, R))
+
+
+def unconfirmed_reply() -> tuple[bytes, ...]:
+    """``ct direction reply ct status & confirmed == 0``"""
+    direction, status = (_expression("ct", number(1, R), number(2, key)) for key in (1, 2))
+    return direction, compare(EQ, b"\1"), status, masked((8).to_bytes(4, "little")), compare(EQ, bytes(4))
 
 
 def set_mark(mark: int) -> bytes:
@@ -200,10 +211,19 @@ class Table:
         flags = number(3, (_MAP if map else 0) | (_FORGETS | _BY_RULES if forgets else 0))
         return self._message(_NEW_SET, text(2, name), flags, number(4, kind), number(5, size), *to, number(10, number_in_batch))
 
-    def rule(self, chain: str, *expressions: bytes) -> Message:
-        """A rule at the end of its chain."""
+    def port_ranges(self, name: str, number_in_batch: int) -> Message:
+        """A set of ranges of ports."""
+        return self._message(_NEW_SET, text(2, name), number(3, _INTERVALS), number(4, 13), number(5, 2), number(10, number_in_batch))
+
+    def replace_ranges(self, name: str, ranges: Iterable[tuple[int, int]]) -> list[Message]:
+        """Such a set has these from now on: first and last port of each, the last below 65535."""
+        ends = [e for first, last in ranges for e in (_element(port(first), b""), _element(port(last + 1), number(3, 1)))]
+        return [self.empty(name), *self._listed(_NEW_ELEMENT, name, ends)]
+
+    def rule(self, chain: str, *expressions: bytes, first: bool = False) -> Message:
+        """A rule at the end of its chain, or the ``first`` there."""
         kind, flags, body = self._message(_NEW_RULE, text(2, chain), attribute(4 | NESTED, *expressions))
-        return kind, flags | 0x800, body
+        return kind, flags | (0 if first else APPEND), body
 
     def clear(self, chain: str) -> Message:
         """Take out all rules of a chain."""
@@ -214,11 +234,12 @@ class Table:
         return [self.clear(name), self._message(_DEL_CHAIN, text(3, name), create=False)]
 
     def _elements(self, kind: int, name: str, keys: Sequence[bytes], chain: str = "") -> list[Message]:
-        out, to = [], _verdict(2, GOTO, chain) if chain else b""
-        for i in range(0, len(keys), _MOST_ELEMENTS):
-            listed = [_element(k, to) for k in keys[i : i + _MOST_ELEMENTS]]
-            out.append(self._message(kind, text(2, name), attribute(3 | NESTED, *listed), create=kind == _NEW_ELEMENT))
-        return out
+        to = _verdict(2, GOTO, chain) if chain else b""
+        return self._listed(kind, name, [_element(k, to) for k in keys])
+
+    def _listed(self, kind: int, name: str, elements: Sequence[bytes]) -> list[Message]:
+        parts = (elements[i : i + _MOST_ELEMENTS] for i in range(0, len(elements), _MOST_ELEMENTS))
+        return [self._message(kind, text(2, name), attribute(3 | NESTED, *part), create=kind == _NEW_ELEMENT) for part in parts]
 
     def add(self, name: str, keys: Sequence[bytes], chain: str = "") -> list[Message]:
         """Put keys into a set, or into a map to this chain."""

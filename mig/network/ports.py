@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import socket
+from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from mig.network import sockets
+from mig.network.census import Bound
 from mig.network.queue import Packet
 from mig.network.rules import of_port
+from mig.network.sender import Sender
 
 log = logging.getLogger(__name__)
 
 Local = tuple[str, int]
+_EXTENSIONS = (socket.IPPROTO_HOPOPTS, socket.IPPROTO_ROUTING, socket.IPPROTO_FRAGMENT, socket.IPPROTO_DSTOPTS)
 
 
 class Question(NamedTuple):
@@ -31,25 +36,39 @@ class Place(NamedTuple):
     listens: bool
 
 
+def transport(packet: bytes) -> tuple[int, int]:
+    """The protocol of an IP packet, and where its header begins."""
+    if packet[0] >> 4 != 6:
+        return packet[9], (packet[0] & 15) * 4
+    protocol, at = packet[6], 40
+    while protocol in _EXTENSIONS and at + 8 <= len(packet):
+        protocol, at = packet[at], at + 8 + (0 if protocol == socket.IPPROTO_FRAGMENT else 8 * packet[at + 1])
+    return protocol, at
+
+
 def about(packet: Packet) -> tuple[str, Local, Local]:
     """Protocol, our address and port, and those of the other end."""
     data = packet.data
-    v6 = data[0] >> 4 == 6
-    family, size, at, head = (socket.AF_INET6, 16, 8, 40) if v6 else (socket.AF_INET, 4, 12, (data[0] & 15) * 4)
-    protocol = "tcp" if data[6 if v6 else 9] == 6 else "udp"
+    family, size, at = (socket.AF_INET6, 16, 8) if data[0] >> 4 == 6 else (socket.AF_INET, 4, 12)
+    number, head = transport(data)
+    protocol = "tcp" if number == socket.IPPROTO_TCP else "udp"
     source = socket.inet_ntop(family, data[at : at + size]), int.from_bytes(data[head : head + 2], "big")
     to = socket.inet_ntop(family, data[at + size : at + 2 * size]), int.from_bytes(data[head + 2 : head + 4], "big")
     return (protocol, source, to) if packet.leaves else (protocol, to, source)
 
 
 class Kept:
-    """The sockets that keep them."""
+    """The sockets that keep them.  ``sender`` tells whose they are to home's firewall."""
 
-    def __init__(self) -> None:
+    def __init__(self, sender: Callable[[], Sender]) -> None:
+        self._sender = sender
         self.mark = 0
         """By which the rules know them."""
         self._all: dict[Place, socket.socket] = {}
         self._freed: list[Place] = []
+
+    def __len__(self) -> int:
+        return len(self._all)
 
     def adopt(self, s: sockets.Inet) -> None:
         """One of home's own that was the guest's; it is ours from now on."""
@@ -82,12 +101,16 @@ class Kept:
     def _take(self, place: Place) -> None:
         if place in self._all:
             return
-        tcp = place.protocol == "tcp"
-        s = socket.socket(socket.AF_INET6 if ":" in place.address[0] else socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM)
+        tcp, v6 = place.protocol == "tcp", ":" in place.address[0]
+        kind = socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM, 0
+        s = self._sender().sockets(kind)[0] if place.listens or not tcp else socket.socket(*kind)
         try:
             if tcp:
                 s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            _bind(s, place.address)
+            if v6:
+                s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark if place.listens or not tcp else 0)  # before a packet can find it
+            s.bind(place.address)
             if tcp and place.listens:
                 s.listen(1)
         except OSError:
@@ -95,12 +118,45 @@ class Kept:
             raise
         self._keep(place, s)
 
+    def release(self, busy: dict[str, int]) -> None:
+        """Let go of the ports that the guest has closed; ``busy``: by protocol, the set of those that it uses."""
+        closed = {(protocol, port) for protocol, ports in busy.items() for port in self.ports(protocol) if not ports >> port & 1}
+        for place in [p for p in self._all if (p.protocol, p.address[1]) in closed]:
+            self._all.pop(place).close()
+
+    def have(self, place: Bound, bound: Container[Bound]) -> bool:
+        """Keep this place, one of all where the guest is ``bound``; False if another program at home has it."""
+        protocol, address, port = place
+        if self.gets(Question(protocol, (address, port))):
+            return True
+        for last in (False, True):
+            try:
+                self._take(Place(protocol, (address, port), True))
+            except OSError as e:
+                if e.errno != errno.EADDRINUSE:
+                    log.warning("%s port %d is not kept for the guest: %s", protocol.upper(), port, e)
+                    break
+                # the guest may have bound the port anew at another address, or listens where it was only bound
+                ours = [(p, s) for p, s in self._all.items() if (p.protocol, p.address[1]) == (protocol, port)]
+                stale = [p for p, s in ours if not _receives(p) or any((protocol, a, port) not in bound for a in _addresses(p, s))]
+                if last or not stale:
+                    return False
+                for p in stale:
+                    self._all.pop(p).close()
+            else:
+                break
+        return True
+
     def gets(self, question: Question) -> bool:
         """Whether a packet to there finds one of these sockets."""
+        return bool(self.sockets(question))
+
+    def sockets(self, question: Question) -> list[socket.socket]:
+        """Those that a packet to there may find."""
         protocol, (address, port) = question
-        anywhere = "::" if ":" in address else "0.0.0.0"
-        here = [(p, s) for p, s in self._all.items() if (p.protocol, p.address[1]) == (protocol, port)]
-        return any(a in (address, anywhere) for p, s in here for a in _addresses(p, s))
+        wanted = {address, "::" if ":" in address else "0.0.0.0"}
+        here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol and _receives(p))
+        return [s for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
 
     def ports(self, protocol: str) -> set[int]:
         """At which the guest takes connections or datagrams."""
@@ -123,7 +179,7 @@ class Kept:
 
     def free(self) -> list[Place]:
         """Let go of all; returns those where somebody may want to reach the guest."""
-        places = [*self._all, *self._freed]
+        places = [*(p._replace(address=(a, p.address[1])) for p, s in self._all.items() for a in _addresses(p, s)), *self._freed]
         self.close()
         self._freed = places
         return [p for p in places if p.listens or p.protocol == "udp"]
@@ -152,14 +208,8 @@ class Kept:
         self._freed = []
 
 
-def _bind(s: socket.socket, address: Local) -> None:
-    try:
-        s.bind(address)
-    except OSError:
-        if address[0] != "::":
-            raise
-        s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # many servers have a socket of each family
-        s.bind(address)
+def _receives(place: Place) -> bool:
+    return place.listens or place.protocol == "udp"
 
 
 def _addresses(place: Place, s: socket.socket) -> list[str]:

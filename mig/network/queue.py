@@ -6,20 +6,23 @@ import contextlib
 import errno
 import socket
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from mig.kernel.netlink import ACK, NETFILTER, REQUEST, Netlink, attribute, attributes, number, packed
+from mig.network import nft
 
 _SUBSYSTEM = 3 << 8
 _PACKET, _VERDICT, _CONFIG, _VERDICT_BATCH = (_SUBSYSTEM | n for n in range(4))
 DROP, ACCEPT, REPEAT = 0, 1, 4
 """What becomes of a packet; REPEAT: the rules that have put it here look at it once more."""
-_ALL = 0x7FFFFFFF
 _NUMBERS = range(0x2000, 0x4000)
 """Ours.  They are in the marks of packets, too, in which other programs take the bits 0x4000 and 0x8000 for theirs."""
 _SO_RCVBUFFORCE, _SOL_NETLINK, _NO_ENOBUFS = 33, 270, 5
 _BUFFER = 64 << 20
 _MOST_PACKETS = 16384
+_UNSEGMENTED = 4
+"""NFQA_CFG_F_GSO"""
 
 
 @dataclass(frozen=True)
@@ -32,38 +35,39 @@ class Packet:
 
 
 class Queue:
-    """The first free one of ours.  Packets come whole and uncut.  Raises ``OSError`` where this kernel has none."""
+    """The first free one of ours, ``number``, in which large segments stay whole.  Raises ``OSError`` where this kernel has none.
 
-    def __init__(self) -> None:
+    With ``datagrams`` the same socket reads a second one, whose number is in that attribute.  There the kernel splits what UDP_SEGMENT or
+    UDP_GRO have joined, which a reader could not do: it is not told the size of the parts.
+    """
+
+    def __init__(self, *, datagrams: bool = False) -> None:
         self._link = Netlink(NETFILTER)
         self.sock = self._link.sock
-        self.sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
-        self.sock.setsockopt(_SOL_NETLINK, _NO_ENOBUFS, 1)
-        self.number = 0
         try:
-            self._bind()
-            self._set(attribute(2, struct.pack(">IB", 0xFFFF, 2)), number(3, _MOST_PACKETS))
-            self._set(number(5, 4), number(4, 4))  # not cut into what a cable takes
+            self.sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER)
+            self.sock.setsockopt(_SOL_NETLINK, _NO_ENOBUFS, 1)
+            self.number = self._bind(_UNSEGMENTED)
+            self.datagrams = self._bind(0) if datagrams else self.number
         except BaseException:
             self.close()
             raise
         self.sock.setblocking(False)
 
-    def _bind(self) -> None:
-        for self.number in _NUMBERS:
+    def _bind(self, flags: int) -> int:
+        for queue in _NUMBERS:
             try:
-                self._set(attribute(1, struct.pack(">BBH", 1, 0, socket.AF_INET)))
+                self._set(queue, attribute(1, struct.pack(">BBH", 1, 0, socket.AF_INET)))
             except OSError as e:
-                if e.errno not in (errno.EPERM, errno.EBUSY) or self.number == _NUMBERS[-1]:
+                if e.errno not in (errno.EPERM, errno.EBUSY) or queue == _NUMBERS[-1]:
                     raise
             else:
-                return
+                break
+        self._set(queue, attribute(2, struct.pack(">IB", 0xFFFF, 2)), number(3, _MOST_PACKETS), number(5, flags), number(4, _UNSEGMENTED))
+        return queue
 
-    def _body(self, *fields: bytes) -> bytes:
-        return struct.pack(">BBH", 0, 0, self.number) + b"".join(fields)
-
-    def _set(self, *fields: bytes) -> None:
-        self._link.change([(_CONFIG, REQUEST | ACK, self._body(*fields))], "a queue for packets")
+    def _set(self, queue: int, *fields: bytes) -> None:
+        self._link.change([(_CONFIG, REQUEST | ACK, _body(queue, *fields))], "a queue for packets")
 
     def take(self) -> list[Packet]:
         """Those that have come since."""
@@ -79,19 +83,39 @@ class Queue:
 
     def judge(self, packet: Packet, verdict: int) -> None:
         """What becomes of one packet."""
-        self._say(_VERDICT, verdict, packet.id)
+        self._say(_VERDICT, self.number, verdict, packet.id)
 
     def release(self, verdict: int) -> None:
         """What becomes of all that wait; nothing else may read them meanwhile."""
+        last: dict[int, int] = {}  # the kernel compares ids modulo 2^32, so no fixed id stands for all packets
         with contextlib.suppress(BlockingIOError):
-            while self.sock.recv(1):
-                pass
-        self._say(_VERDICT_BATCH, verdict, _ALL)
+            while message := self.sock.recv(32):
+                kind, queue, packet = struct.unpack_from("=4xH", message)[0], *struct.unpack_from(">H4xI", message, 18)
+                if kind == _PACKET:
+                    last[queue] = packet
+        for queue, packet in last.items():
+            self._say(_VERDICT_BATCH, queue, verdict, packet)
 
-    def _say(self, kind: int, verdict: int, packet: int) -> None:
-        with contextlib.suppress(FileNotFoundError):  # none waits
-            self.sock.send(packed([(kind, REQUEST, self._body(attribute(2, struct.pack(">II", verdict, packet))))]))
+    def _say(self, kind: int, queue: int, verdict: int, packet: int) -> None:
+        self.sock.sendall(packed([(kind, REQUEST, _body(queue, attribute(2, struct.pack(">II", verdict, packet))))]))
 
     def close(self) -> None:
         """What still waits is lost.  Idempotent."""
         self._link.close()
+
+
+def _body(queue: int, *fields: bytes) -> bytes:
+    return struct.pack(">BBH", 0, 0, queue) + b"".join(fields)
+
+
+def way_in(table: nft.Table) -> Callable[[int], bytes]:
+    """Make the table; how a rule of this kernel puts a packet into a queue.  Raises ``OSError``."""
+    for way in (nft.queue, nft.old_queue):
+        try:
+            table.make([table.table(), table.chain("first"), table.rule("first", way(0))])
+        except FileNotFoundError:  # a kernel without that expression
+            if way is nft.old_queue:
+                raise
+        else:
+            return way
+    raise AssertionError

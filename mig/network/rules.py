@@ -6,7 +6,11 @@ What arrives is looked at where home's own sockets would get it, after home's fi
 * of a connection that a cell had closed, and whose last words it still sends, though the guest has moved on (``late``): that cell's;
 * of a connection that has moved (``conns``), or for a socket that keeps a port for the guest (by its mark): the guest's;
 * for any other socket of home: home's.  So no host can take what home has;
-* to one of the ports that only this guest connects from: the guest's;
+* a datagram to a leased port from which the guest has sent lately (``spoken``): the guest's.
+
+A server may listen at a port that another guest has leased, so a second chain gets only what no guest's first chain has taken:
+
+* of a connection from one of the guest's leased ports (``own``): the guest's;
 * the first packet to a port that nobody has: the guest is asked whether it is there.
 
 What the guest says is let out only from its own ports, connections and addresses of home.  Of home's own sockets a copy that was given up,
@@ -54,6 +58,7 @@ from mig.network.nft import (
     payload,
     port,
     remember,
+    set_mark,
     untracked,
     verdict,
     whose,
@@ -61,17 +66,17 @@ from mig.network.nft import (
 
 _TCP, _UDP, _ICMP, _ICMP6 = (bytes([n]) for n in (6, 17, 1, 58))
 _FIN, _SYN, _RST, _ACK = 1, 2, 4, 16
-_PING_S = 60
-"""Seconds for which the answer to a ping is awaited."""
+_PING_S, _SPOKEN_S = 60, 300
+"""Seconds for which the answer to a ping is awaited, and that to a datagram goes to the guest without a question."""
 _LOCAL = (2).to_bytes(4, "little")
-_AFTER_FIREWALLS, _BEFORE_TRACKING = 140, -310
+AFTER_FIREWALLS, _BEFORE_TRACKING, BEFORE_ALL = 140, -310, -1000
 CRIU = 0xC114
 """The mark of a packet by which CRIU tells a socket that the other end has said all: it is for the socket that was just restored here."""
-PORTS = range(10240, 32768)
-"""From which guests connect; home itself takes higher ones."""
-GUESTS = 128
-EACH = len(PORTS) // GUESTS
-"""Ports of one guest."""
+_UNROUTED = 0x000C0000
+"""The bits in which the mark of the guest's raw sockets differs from its own."""
+
+OVERSIZED = 65480
+"""From this length of UDP on a queue may cut off the end of a datagram (:mod:`mig.network.oversized`)."""
 
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
@@ -138,15 +143,18 @@ class Numbers:
     mark: int
     guest: bytes
     """The rule's end that puts a packet into the queue for the guest; likewise the others."""
+    datagrams: bytes
     wait: bytes
     ask: bytes
-    first: int
-    """Of the guest's own ports, :data:`EACH` of them."""
 
-    @property
-    def own(self) -> tuple[bytes, bytes]:
-        """First and last of them."""
-        return port(self.first), port(self.first + EACH - 1)
+
+def unrouted(mark: int) -> int:
+    """The mark for the raw sockets of a guest with this mark.
+
+    The kernel routes their packets by addresses and user.  A change of the mark has them routed again, by protocol and ports too, but in
+    IPv4 without the user.
+    """
+    return mark ^ _UNROUTED
 
 
 def all_of(t: Table, n: Numbers) -> list[Message]:
@@ -156,10 +164,24 @@ def all_of(t: Table, n: Numbers) -> list[Message]:
         fields, types = (1, f.size, 2, f.size, 2), (12, f.type, 13, f.type, 13)
         made += [t.set(conns(f), 1 + 2 * i, fields, types), t.set(late(f), 2 + 2 * i, fields, types, map=True)]
     made += [t.set("gate", 5, (1, 2), (12, 13)), t.set("ports", 6, (1, 2), (12, 13)), t.set("pings", 7, (2,), (13,), forgets=_PING_S)]
+    made += [t.set("spoken", 8, (2,), (13,), forgets=_SPOKEN_S), t.port_ranges("own", 9)]
     # those that are gone to come before those that go there
     for name, end in (("guest", n.guest), ("wait", n.wait), ("ask", n.ask)):
-        made += [t.chain(name), t.rule(name, end)]
+        made += [t.chain(name), *(_datagrams(t, n) if name == "guest" else ()), t.rule(name, end)]
     return made + _arriving(t, n) + _leaving(t, n)
+
+
+def _datagrams(t: Table, n: Numbers) -> list[Message]:
+    udp = meta(L4PROTO), compare(EQ, _UDP)
+    return [
+        t.rule("guest", *udp, payload(TRANSPORT, 4, 2), compare(GTE, port(OVERSIZED)), n.ask),
+        t.rule("guest", *udp, *_fragment6(), n.ask),
+        t.rule("guest", *udp, n.datagrams),
+    ]
+
+
+def _fragment6() -> tuple[bytes, ...]:
+    return meta(NFPROTO), compare(EQ, _V6.number), payload(NETWORK, _V6.protocol, 1), compare(EQ, b"\x2c")
 
 
 @lru_cache(1)
@@ -203,42 +225,43 @@ def _port(*, source: bool = False) -> tuple[bytes, ...]:
     return meta(L4PROTO), payload(TRANSPORT, 0 if source else 2, 2, R + 1)
 
 
-def _between(first: bytes, last: bytes, *load: bytes) -> tuple[bytes, ...]:
-    return (*load, compare(GTE, first), compare(LTE, last))
+SYN = (meta(L4PROTO), compare(EQ, _TCP), *_flags(_SYN | _ACK, _SYN))
+"""The first packet of a connection."""
 
 
 def _arriving(t: Table, n: Numbers) -> list[Message]:
-    to_guest, accept = verdict(GOTO, "guest"), verdict(ACCEPT)
-    to = payload(TRANSPORT, 2, 2)
-    made = [t.chain(name) for name in ("port", "from4", "from6", "about4", "about6")]
-    made += [
-        t.rule("port", its_socket(SOCKET_MARK), _its_mark(n), to_guest),
-        t.rule("port", its_socket(TRANSPARENT), accept),  # loading it is the question: who has no socket stays in the chain
-        t.rule("port", *_between(*n.own, to), to_guest),
-        t.rule("port", *_between(port(PORTS[0]), port(PORTS[-1]), to), accept),
-        t.rule("port", address_type(2), compare(NE, _LOCAL), accept),
-        t.rule("port", *_not_first(), accept),
-        t.rule("port", verdict(GOTO, "ask")),
-    ]  # fmt: skip
-    for f in FAMILIES:
-        made += [
-            t.rule(f"from{f.name}", *_connection(f, leaves=False), whose(late(f))),
-            t.rule(f"from{f.name}", *_connection(f, leaves=False), among(conns(f)), to_guest),
-            t.rule(f"from{f.name}", verdict(GOTO, "port")),
-            *_errors(t, n, f),
-        ]
-    made += [t.chain("into", INPUT, _AFTER_FIREWALLS), t.rule("into", *_from_criu(), accept)]
+    accept = verdict(ACCEPT)
+    made = [t.chain(f"about{f.name}") for f in FAMILIES]
+    made += [rule for f in FAMILIES for rule in _errors(t, f)]
+    made += [t.chain("into", INPUT, AFTER_FIREWALLS), t.chain("rest", INPUT, AFTER_FIREWALLS + 1)]
     made += [t.rule("into", meta(L4PROTO), compare(EQ, f.icmp), verdict(GOTO, f"about{f.name}")) for f in FAMILIES]
+    to_guest, to = verdict(GOTO, "guest"), payload(TRANSPORT, 2, 2)
+    for chain in ("into", "rest"):  # a packet that has waited in a queue repeats only its own chain, so the second has all of the first
+        made += [
+            t.rule(chain, *_from_criu(), accept),
+            t.rule(chain, meta(L4PROTO), compare(NE, _TCP), compare(NE, _UDP), accept),
+            t.rule(chain, *_fragment6(), payload(NETWORK, _V6.header + 2, 2), masked(b"\xff\xf8"), compare(NE, bytes(2)), accept),
+            t.rule(chain, *SYN, *_port(), among("gate"), verdict(GOTO, "wait")),
+            t.rule(chain, meta(L4PROTO), compare(EQ, _UDP), *_port(), among("gate"), verdict(GOTO, "wait")),
+        ]
+        for f in FAMILIES:
+            connection = meta(NFPROTO), compare(EQ, f.number), *_connection(f, leaves=False)
+            made += [t.rule(chain, *connection, whose(late(f))), t.rule(chain, *connection, among(conns(f)), to_guest)]
+        made += [
+            t.rule(chain, its_socket(SOCKET_MARK), _its_mark(n), to_guest),
+            t.rule(chain, its_socket(TRANSPARENT), accept),  # loading it is the question: who has no socket stays in the chain
+            t.rule(chain, meta(L4PROTO), compare(EQ, _UDP), to, among("spoken"), among("own"), to_guest),
+        ]
     return [
         *made,
-        t.rule("into", meta(L4PROTO), compare(NE, _TCP), compare(NE, _UDP), accept),
-        t.rule("into", meta(L4PROTO), compare(EQ, _TCP), *_flags(_SYN | _ACK, _SYN), *_port(), among("gate"), verdict(GOTO, "wait")),
-        t.rule("into", meta(L4PROTO), compare(EQ, _UDP), *_port(), among("gate"), verdict(GOTO, "wait")),
-        *(t.rule("into", meta(NFPROTO), compare(EQ, f.number), verdict(GOTO, f"from{f.name}")) for f in FAMILIES),
+        t.rule("rest", *_not_first(), to, among("own"), to_guest),
+        t.rule("rest", address_type(2), compare(NE, _LOCAL), accept),
+        t.rule("rest", *_not_first(), accept),
+        t.rule("rest", verdict(GOTO, "ask")),
     ]
 
 
-def _errors(t: Table, n: Numbers, f: Family) -> list[Message]:
+def _errors(t: Table, f: Family) -> list[Message]:
     """An error quotes the packet that it is about: one that the guest has sent."""
     chain, quoted, words = f"about{f.name}", 8, f.size // 4
     kind = payload(TRANSPORT, 0, 1)
@@ -257,7 +280,7 @@ def _errors(t: Table, n: Numbers, f: Family) -> list[Message]:
             among(conns(f)), verdict(GOTO, "guest"),
         ),
         t.rule(chain, protocol, local, among("ports"), verdict(GOTO, "guest")),
-        t.rule(chain, *_between(*n.own, payload(TRANSPORT, ports, 2)), verdict(GOTO, "guest")),
+        t.rule(chain, payload(TRANSPORT, ports, 2), among("own"), verdict(GOTO, "guest")),
     ]  # fmt: skip
 
 
@@ -293,9 +316,12 @@ def _leaving(t: Table, n: Numbers) -> list[Message]:
         ]
     made += [
         t.rule("said", *_port(source=True), among("ports"), accept),
-        t.rule("said", *_between(*n.own, payload(TRANSPORT, 0, 2)), accept),
+        t.rule("said", meta(L4PROTO), compare(EQ, _UDP), payload(TRANSPORT, 0, 2), among("own"), remember("spoken")),
+        t.rule("said", payload(TRANSPORT, 0, 2), among("own"), accept),
         t.rule("said", *_not_first(), drop),
         t.rule("said", verdict(GOTO, "ask")),
+        t.chain("route", OUTPUT, BEFORE_ALL, kind="route"),
+        t.rule("route", meta(MARK), compare(EQ, unrouted(n.mark).to_bytes(4, "little")), set_mark(n.mark)),
         t.chain("out", OUTPUT, _BEFORE_TRACKING),
         t.rule("out", *_from_criu(), accept),
         t.rule("out", meta(MARK), _its_mark(n), address_type(1), compare(NE, _LOCAL), drop),

@@ -1,4 +1,4 @@
-"""What programs at home have taken: abstract names of unix sockets, and TCP ports.  A cell has the same (:mod:`mig.cell.taken`).
+"""What programs at home have taken: abstract names of unix sockets, and ports.  A cell has the same (:mod:`mig.cell.taken`).
 
 No kernel tells when one is taken, nor lets anybody know that a guest asks for one, so home looks again and again.
 """
@@ -16,25 +16,31 @@ from collections.abc import Callable, Container, Iterator
 from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
 from mig.messages.home import InUse
 from mig.messages.moving import Taken
+from mig.network.census import Census
 
-MOST = 256
-"""Names, and ports: each costs the keeper a descriptor."""
+MOST, MOST_PORTS = 256, 1024
+"""Names, and ports of each protocol: each costs the keeper a descriptor."""
 _LOOK_S, _SHARE = 0.2, 0.005
 """Seconds between two looks, and more where those would take more than this share of a CPU."""
 _BY_FAMILY = 20
 _ESTABLISHED, _LISTEN = 1, 10
-_SHOW_NAME, _NAME, _V6ONLY = 1, 0, 11
+_SHOW_NAME, _NAME = 1, 0
 _KERNELS = re.compile(rb"\0[0-9a-f]{5}")
 """A name that the kernel has chosen for a client."""
 
 
-def now(own: Container[int] = ()) -> Taken:
-    """All but the guest's ``own`` ports."""
-    names, ports = [], []
+def now(own: Callable[[str], Container[int]]) -> Taken:
+    """All but the guest's ``own`` ports of each protocol."""
+    names = []
     with contextlib.suppress(FileNotFoundError), contextlib.closing(Netlink(SOCK_DIAG)) as link:  # a kernel without that part of sock_diag
         names = sorted(_names(link), key=lambda n: (not n[2], n))
-        ports = sorted({p for p in _ports(link) if p[1] not in own}, key=lambda p: (p[1], p))
-    return Taken(names=names[:MOST], ports=ports[:MOST])
+    with contextlib.closing(Census()) as census:
+        tcp, udp = (_others(census, protocol, own(protocol)) for protocol in ("tcp", "udp"))
+    return Taken(names=names[:MOST], ports=tcp, datagrams=udp)
+
+
+def _others(census: Census, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
+    return sorted(((a, port) for _, a, port in census.bound(protocol) if port not in own), key=lambda p: (p[1], p))[:MOST_PORTS]
 
 
 async def follow(look: Callable[[], Taken], tell: Callable[[InUse], None], wanted: Callable[[], bool]) -> None:
@@ -56,12 +62,3 @@ def _names(link: Netlink) -> Iterator[tuple[bytes, int, bool, int]]:
         name = dict(attributes(m[16:])).get(_NAME, b"")
         if name[:1] == b"\0" and (state == _LISTEN or not _KERNELS.fullmatch(name)):
             yield name, kind, state == _LISTEN or kind == socket.SOCK_DGRAM, int.from_bytes(m[4:8], "little")
-
-
-def _ports(link: Netlink) -> Iterator[tuple[str, int]]:
-    for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, 1 << _LISTEN)):
-            address, port = socket.inet_ntop(family, m[8 : 8 + size]).removeprefix("::ffff:"), int.from_bytes(m[4:6], "big")
-            yield address, port
-            if address == "::" and dict(attributes(m[72:])).get(_V6ONLY) == b"\0":
-                yield "0.0.0.0", port

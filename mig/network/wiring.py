@@ -9,12 +9,12 @@ import contextlib
 import logging
 import os
 import socket
-from collections.abc import Callable
 from typing import TypeVar
 
 from mig.kernel.netlink import Message
-from mig.network import large, nft, rules
-from mig.network.queue import Queue
+from mig.network import large, nft, rejects, rules
+from mig.network.queue import Queue, way_in
+from mig.network.sender import Sender
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -27,26 +27,35 @@ _BUFFER = 8 << 20
 
 
 class Wiring:
-    """Of a guest whose own ports begin at ``first``; ``mtu``: bytes of the largest packet of its cell.  Raises ``OSError``."""
+    """Of a guest that sends as ``sender``; ``mtu``: bytes of the largest packet of its cell.  Raises ``OSError``."""
 
-    def __init__(self, first: int, mtu: int) -> None:
+    def __init__(self, sender: Sender, mtu: int) -> None:
         self.mtu = mtu
         self._parts = contextlib.ExitStack()
+        self._tunnels: dict[int, tuple[Queue, bool]] = {}
+        """By what the relay calls it: the queue that it reads, and whether it is paused."""
         try:
-            self.guest, self.wait, self.ask = (self._with(Queue()) for _ in range(3))
+            self.guest, self.wait, self.ask = self._with(Queue(datagrams=True)), self._with(Queue()), self._with(Queue())
             self.mark = _MARK | self.guest.number
             self.table = self._with(nft.Table(f"mig-{os.getpid()}"))
-            self.put = _way_into_queues(self.table)
-            guest, wait, ask = (self.put(q.number) for q in (self.guest, self.wait, self.ask))
-            self.change(*rules.all_of(self.table, rules.Numbers(self.mark, guest, wait, ask, first)))
-            self._raw = [self._way_out(socket.AF_INET)]
-            with contextlib.suppress(OSError):  # a kernel without IPv6 gets no such packets
-                self._raw.append(self._way_out(socket.AF_INET6))
-            self._large: list[socket.socket] = []
+            self.put = way_in(self.table)
+            ends = (self.put(n) for n in (self.guest.number, self.guest.datagrams, self.wait.number, self.ask.number))
+            self.change(*rules.all_of(self.table, rules.Numbers(self.mark, *ends)))
+            families = [socket.AF_INET, *([socket.AF_INET6] if os.path.exists("/proc/sys/net/ipv6") else [])]
+            self._raw = [self._with(s) for s in sender.sockets(*((family, socket.SOCK_RAW, socket.IPPROTO_RAW) for family in families))]
+            for raw in self._raw:
+                raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER)
+                raw.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            self.route_again(True)
+            self.large: list[socket.socket] = []
             try:
-                self._large.append(self._with(large.way_out(self.table, self.mark)))
+                self.large.append(self._with(large.way_out(self.table, self.mark)))
             except OSError as e:
                 log.info("what the guest sends leaves in small packets, which is slower: %s", e)
+            try:
+                self.change(*rejects.rules(self.table, self.mark))
+            except OSError as e:
+                log.info("a connection that home's firewall rejects may time out instead: %s", e)
         except BaseException:
             self.close()
             raise
@@ -55,45 +64,51 @@ class Wiring:
         self._parts.callback(part.close)
         return part
 
-    def _way_out(self, family: int) -> socket.socket:
-        raw = self._with(socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW))
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark)
-        raw.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER)
-        return raw
-
     def change(self, *messages: Message) -> None:
         """Change the rules, at once."""
         if messages:
             self.table.make(messages)
 
     def carry(self, tunnel: socket.socket) -> int:
-        """What comes by ``tunnel`` goes out from now on; what waits for the guest is to go there, once :func:`mig.trust.links.pause` says
-        so.  Returns what the relay calls it."""
-        return links.carry_queue(tunnel, self.guest.sock.fileno(), self.guest.number, self._ways(), self.mtu)
+        """What comes by ``tunnel`` goes out from now on; what waits for the guest is to go there, once :meth:`pause` says so.  Returns
+        what the relay calls it."""
+        number = links.carry_queue(tunnel, self.guest.sock.fileno(), self.guest.number, self._ways(), self.mtu)
+        self._tunnels[number] = self.guest, True
+        return number
 
     def read(self, tunnel: int, queue: Queue) -> None:
         """That tunnel gets what waits in this queue, from the same word on."""
         links.change_queue(tunnel, queue.sock.fileno(), queue.number, self._ways(), self.mtu)
+        self._tunnels[tunnel] = queue, True
+
+    def pause(self, tunnel: int, on: bool) -> None:
+        """See :func:`mig.trust.links.pause`."""
+        links.pause(tunnel, on)
+        self._tunnels[tunnel] = self._tunnels[tunnel][0], on
+
+    def end(self, tunnel: int) -> None:
+        """Its cell is gone."""
+        links.end(tunnel)
+        del self._tunnels[tunnel]
+
+    def route_again(self, on: bool) -> None:
+        """See :func:`mig.network.rules.unrouted`."""
+        for raw in self._raw:
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, rules.unrouted(self.mark) if on else self.mark)
+
+    def segment_all(self) -> None:
+        """Large segments leave by the raw sockets too from now on, in small packets that have the guest's sender."""
+        self.large = []
+        for tunnel, (queue, paused) in list(self._tunnels.items()):
+            self.read(tunnel, queue)
+            self.pause(tunnel, paused)
 
     def _ways(self) -> list[int]:
-        return [s.fileno() for s in (self._raw[0], self._raw[-1], *self._large)]
+        return [s.fileno() for s in (self._raw[0], self._raw[-1], *self.large)]
 
     def close(self) -> None:
         """Leave nothing; idempotent."""
         self._parts.close()
-
-
-def _way_into_queues(table: nft.Table) -> Callable[[int], bytes]:
-    """Make the table; how a rule of this kernel puts a packet into a queue.  Raises ``OSError``."""
-    for way in (nft.queue, nft.old_queue):
-        try:
-            table.make([table.table(), table.chain("first"), table.rule("first", way(0))])
-        except FileNotFoundError:  # a kernel without that expression
-            if way is nft.old_queue:
-                raise
-        else:
-            return way
-    raise AssertionError
 
 
 def unable() -> str:
@@ -102,7 +117,7 @@ def unable() -> str:
         try:
             parts.callback(Queue().close)
             parts.callback((table := nft.Table(f"mig-try-{os.getpid()}")).close)
-            _way_into_queues(table)
+            way_in(table)
         except OSError as e:
             return str(e.strerror or e)
     return ""

@@ -33,7 +33,10 @@ struct conn {
 	int raw[3], ways;         /* QUEUE: so many sockets by which packets go out: of IPv4, of IPv6, large ones */
 	int paused;               /* TUN, QUEUE: see tunnel.c */
 	uint16_t queue, mtu;
-	uint32_t taken, undropped; /* QUEUE: the id of the last packet that was read there; how many were read and not reported yet */
+	struct forwarded {        /* QUEUE: of that queue, and of the one for datagrams, which comes by the same socket */
+		uint32_t taken, undropped; /* the id of the last packet that was read there; how many were read and not reported yet */
+		uint16_t queue;
+	} forwarded[2];
 	int alone;                /* TUN: packets come one at a time */
 	SSL *ssl;
 	struct buffer out;        /* records that the kernel has not taken yet */

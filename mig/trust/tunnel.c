@@ -22,6 +22,7 @@
 #include <linux/virtio_net.h>
 #include <netinet/ip.h>
 #include <netinet/ip6.h>
+#include <stddef.h>
 #include <string.h>
 #include <sys/uio.h>
 #include <unistd.h>
@@ -127,19 +128,25 @@ static ssize_t read_tun(struct conn *c, unsigned char *to, size_t room)
 /* -- the queue at home -------------------------------------------------------------------------------------------------------- */
 
 /* A verdict needs CAP_NET_ADMIN, so the owner gives it (verdicts.py).  If the report cannot be sent now, the next one covers it. */
-void tunnel_report(struct conn *c, uint32_t least)
+static void report(struct conn *c, struct forwarded *f, uint32_t least)
 {
-	if (!c->undropped || c->undropped < least)
+	if (!f->undropped || f->undropped < least)
 		return;
 	union {
 		struct cmsghdr h;
 		char space[CMSG_SPACE(sizeof(int))];
 	} u = {.h = {CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS}};
-	struct iovec v[] = {{&c->taken, sizeof c->taken}, {&c->queue, sizeof c->queue}};
+	struct iovec v[] = {{&f->taken, sizeof f->taken}, {&f->queue, sizeof f->queue}};
 	struct msghdr m = {.msg_iov = v, .msg_iovlen = 2, .msg_control = u.space, .msg_controllen = sizeof u.space};
 	memcpy(CMSG_DATA(&u.h), &c->plain, sizeof(int));
 	if (sendmsg(control, &m, MSG_DONTWAIT | MSG_NOSIGNAL) > 0)
-		c->undropped = 0;
+		f->undropped = 0;
+}
+
+void tunnel_report(struct conn *c, uint32_t least)
+{
+	report(c, &c->forwarded[0], least);
+	report(c, &c->forwarded[1], least);
 }
 
 static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
@@ -174,6 +181,8 @@ static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsign
 	uint32_t info = 0;
 	if (size < NLMSG_HDRLEN || h->nlmsg_type != (NFNL_SUBSYS_QUEUE << 8 | NFQNL_MSG_PACKET) || h->nlmsg_len > size)
 		return 0;
+	uint16_t queue = ntohs(((struct nfgenmsg *)(message + NLMSG_HDRLEN))->res_id);
+	struct forwarded *f = &c->forwarded[queue != c->queue];
 	while (a + NLA_HDRLEN <= message + h->nlmsg_len) {
 		struct nlattr *t = (struct nlattr *)a;
 		if (t->nla_len < NLA_HDRLEN || a + t->nla_len > message + h->nlmsg_len)
@@ -183,7 +192,7 @@ static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsign
 			memcpy(&word, a + NLA_HDRLEN, 4);
 		switch (t->nla_type & NLA_TYPE_MASK) {
 		case NFQA_PACKET_HDR:
-			c->taken = ntohl(word), c->undropped++;
+			f->taken = ntohl(word), f->undropped++, f->queue = queue;
 			break;
 		case NFQA_SKB_INFO:
 			info = ntohl(word);
@@ -238,6 +247,7 @@ static struct out {
 		struct sockaddr_in v4;
 		struct sockaddr_in6 v6;
 	} to[SEGMENTS];
+	_Alignas(struct cmsghdr) unsigned char from[SEGMENTS][CMSG_SPACE(sizeof(struct in6_pktinfo))];
 	unsigned char head[SEGMENTS][HEADS];
 	int n;
 } out[2];
@@ -268,10 +278,15 @@ static void put(struct conn *c, int v6, const unsigned char *head, size_t head_s
 		o->to[i].v4.sin_family = AF_INET;
 		memcpy(&o->to[i].v4.sin_addr, head + 16, 4);
 	}
+	/* the kernel does not route by the source in the header, and home may have routing rules by source */
+	size_t info = v6 ? sizeof(struct in6_pktinfo) : sizeof(struct in_pktinfo);
+	struct cmsghdr *from = memset(o->from[i], 0, sizeof o->from[i]);
+	from->cmsg_len = CMSG_LEN(info), from->cmsg_level = v6 ? IPPROTO_IPV6 : IPPROTO_IP, from->cmsg_type = v6 ? IPV6_PKTINFO : IP_PKTINFO;
+	memcpy(CMSG_DATA(from) + (v6 ? 0 : offsetof(struct in_pktinfo, ipi_spec_dst)), head + (v6 ? 8 : 12), v6 ? 16 : 4);
 	o->v[i][0] = (struct iovec){o->head[i], head_size};
 	o->v[i][1] = (struct iovec){data, size};
 	o->m[i].msg_hdr = (struct msghdr){.msg_name = &o->to[i], .msg_namelen = v6 ? sizeof o->to[i].v6 : sizeof o->to[i].v4, .msg_iov = o->v[i],
-	                                  .msg_iovlen = 2};
+	                                  .msg_iovlen = 2, .msg_control = o->from[i], .msg_controllen = CMSG_SPACE(info)};
 	if (o->n == SEGMENTS)
 		flush(c);
 }
@@ -389,7 +404,7 @@ static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 void tunnel_close(struct conn *c)
 {
 	tunnel_report(c, 1);
-	c->undropped = 0;
+	memset(c->forwarded, 0, sizeof c->forwarded);
 	while (c->ways)
 		close(c->raw[--c->ways]);
 }

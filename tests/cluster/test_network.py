@@ -353,12 +353,11 @@ def test_its_network_outlives_new_rules_of_the_firewall(lab: Any, guest: Servant
 
 
 FORGE = """
-import socket, sys, time
+import socket, struct, sys, time
 def say(address, port):
-    s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    s.setsockopt(socket.IPPROTO_IP, 19, 1)  # IP_TRANSPARENT
-    s.bind((address, port))
-    s.sendto(f'{address} {port}'.encode(), (sys.argv[1], int(sys.argv[2])))
+    data, ends = f'{address} {port}'.encode(), socket.inet_aton(address) + socket.inet_aton(sys.argv[1])
+    heads = struct.pack('>BxH4xBB2x8sHHH2x', 0x45, 28 + len(data), 64, 17, ends, port, int(sys.argv[2]), 8 + len(data))
+    socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW).sendto(heads + data, (sys.argv[1], 0))
 home, taken, free = sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
 servers = [socket.create_server(('', port)) for port in (22, taken)]
 for address, port in ((home, 22), (home, taken), ('203.0.113.9', free), (home, free)):
@@ -373,6 +372,7 @@ def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider
     """Whatever root does there in the guest's network."""
     taken, free, port = (next(_ports) for _ in range(3))
     at_home.do(f"say_back({free}); d = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); d.bind(('', {taken}))")
+    at_home.do(f"t = socket.socket(); t.bind(('', {taken}))")  # it does not listen yet, or the keeper would have the port in the cell
     heard = f"{TRY}\ns = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)\ns.bind(('', {port}))\nprint(flush=True)\nprint(s.recv(99))"
     listener = outsider.start(["python3", "-S", "-c", heard])
     assert listener.stdout is not None and listener.stdout.readline() == "\n"
@@ -383,8 +383,10 @@ def test_a_host_speaks_and_hears_for_its_guest_only(lab: Any, outsider: Outsider
     forger = lab.spawn("n2", [*map(str, argv)], uid=0)
     lab.wait_for(lambda: lab.output("n2", forger), what="all is said")
     assert lab.output("n2", forger) == "said\n"
-    at_home.do(f"say_back({taken})")  # only now, or the keeper would have had the port in the cell
+    at_home.do("t.listen()")
     assert listener.communicate()[0] == f"{f'{outsider.home} {free}'.encode()}\n"
     hear = f"{TRY}\nprint(trying(lambda: hear('{outsider.home}', %d)))"
     assert outsider.run(["python3", "-c", hear % 22]) == "ConnectionRefusedError\n"
-    assert outsider.run(["python3", "-c", hear % taken]) == f"{outsider.addr}\n"
+    at_home.begin("t.accept()[0].sendall(b'home')")
+    assert outsider.run(["python3", "-c", hear % taken]) == "home\n"
+    at_home.answer()

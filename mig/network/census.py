@@ -1,0 +1,82 @@
+"""Which ports the sockets of a network namespace use, from sock_diag."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Container, Iterator
+
+from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
+
+Bound = tuple[str, str, int]
+"""Protocol, address and port.  ``::`` stands for IPv6 only: a socket for both families is listed with ``0.0.0.0`` too."""
+
+_BY_FAMILY, _DESTROY, _V6ONLY = 20, 21, 11
+_TIME_WAIT, _UNCONNECTED, _LISTEN = 1 << 6, 1 << 7, 1 << 10
+_ANY = 0x1FFE
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+
+
+def _dump(link: Netlink, protocol: str, states: int) -> Iterator[bytes]:
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with contextlib.suppress(FileNotFoundError):  # a kernel without this family, or without sock_diag for the protocol
+            yield from (m for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, _PROTOCOLS[protocol], 0, states)))
+
+
+def _port(m: bytes) -> int:
+    return m[4] << 8 | m[5]
+
+
+def _inode(m: bytes) -> int:
+    return int.from_bytes(m[68:72], "little")
+
+
+def _places(protocol: str, m: bytes) -> Iterator[Bound]:
+    address = socket.inet_ntop(m[0], m[8 : 12 if m[0] == socket.AF_INET else 24]).removeprefix("::ffff:")
+    yield protocol, address, _port(m)
+    if address == "::" and dict(attributes(m[72:])).get(_V6ONLY) == b"\0":
+        yield protocol, "0.0.0.0", _port(m)
+
+
+class Census:
+    """Of the network namespace of process ``pid``; 0: ours.  ``ignore``: inodes of sockets that do not count.  Raises ``OSError``."""
+
+    def __init__(self, pid: int = 0, ignore: Container[int] = ()) -> None:
+        self._link, self._ignore = Netlink(SOCK_DIAG, pid), ignore
+
+    def _sockets(self, protocol: str, states: int) -> Iterator[bytes]:
+        return (m for m in _dump(self._link, protocol, states) if _inode(m) not in self._ignore)
+
+    def bound(self, protocol: str, *, connected: bool = False) -> set[Bound]:
+        """Where connections or datagrams are taken; with ``connected``, also by UDP sockets that have a peer."""
+        states = _LISTEN if protocol == "tcp" else _ANY if connected else _UNCONNECTED
+        return {place for m in self._sockets(protocol, states) for place in _places(protocol, m)}
+
+    def connections(self) -> list[int]:
+        """The local port of each TCP connection that is not in TIME_WAIT.  The kernel walks its whole table, which takes milliseconds."""
+        return [_port(m) for m in self._sockets("tcp", _ANY & ~_LISTEN) if not 1 << m[1] & _TIME_WAIT]
+
+    def abort(self, place: Bound) -> None:
+        """The calls of the sockets that are bound there fail from now on (``SOCK_DESTROY``)."""
+        protocol = place[0]
+        for m in list(self._sockets(protocol, _LISTEN if protocol == "tcp" else _UNCONNECTED)):
+            if place in _places(protocol, m):
+                which = m[4:52]
+                self._link.ask(_DESTROY, struct.pack("=BBBxI", m[0], _PROTOCOLS[protocol], 0, _ANY) + which, ack=True)
+
+    def close(self) -> None:
+        """Idempotent."""
+        self._link.close()
+
+
+def counts(pid: int) -> tuple[int, int]:
+    """How many TCP sockets and how many UDP sockets have a port in the network namespace of ``pid``; takes microseconds."""
+    found = {"TCP": 0, "UDP": 0}
+    for name in ("sockstat", "sockstat6"):
+        with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{name}") as f:
+            for line in f:
+                word, _, figures = line.partition(": inuse ")
+                if (protocol := word.rstrip("6")) in found:
+                    found[protocol] += int(figures.split()[0])
+    return found["TCP"], found["UDP"]

@@ -1,0 +1,111 @@
+"""Home's ports for one guest follow its keeper's reports: the lease of ephemeral ports, and the ports that the guest has bound itself."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from mig.messages.home import PortsUsed
+from mig.messages.moving import HomesNetwork
+from mig.network import portset
+from mig.network.census import Bound
+from mig.network.lease import Lease
+from mig.network.ports import Kept
+from mig.network.rules import Connection
+from mig.network.sender import Sender
+
+_CONFLICT_S = 2.0
+"""Seconds for which a port must stay another's before the guest loses it: another guest's closed port is released a moment late."""
+_AT_ONCE = 8
+"""Ports that one review takes, at some milliseconds each.  A packet for one of the others has it taken at once."""
+
+
+class GuestPorts:
+    """Leases are in ``directory``.  ``root``: whether the guest may have ports below 1024; ``tell`` reports a failure to the user."""
+
+    def __init__(self, directory: Path, sender: Callable[[], Sender], root: bool, tell: Callable[[str], None]) -> None:
+        self._directory, self._root, self._tell = directory, root, tell
+        self.kept = Kept(sender)
+        self._lease: Lease | None = None
+        self._wanted = 0
+        self._unread: PortsUsed | None = None
+        """The last report, until the ports that it does not name have been released."""
+        self._bound: set[Bound] = set()
+        self._missing: dict[Bound, float | None] = {}
+        """Where the guest is bound and home keeps no port yet, and since when another program is known to have it."""
+        self._lost: set[Bound] = set()
+
+    def open(self) -> None:
+        """Take the lease; idempotent.  Raises ``OSError``."""
+        self._lease = self._lease or Lease(self._directory)
+
+    @property
+    def held(self) -> int:
+        """The set of leased ports."""
+        return self._lease.held if self._lease is not None else 0
+
+    def added_to(self, network: HomesNetwork) -> HomesNetwork:
+        """What the guest's cell must know."""
+        assert self._lease is not None
+        pool = portset.ranges(self._lease.lent)
+        return dataclasses.replace(network, ports=self._lease.base, pool=pool, kept=self.kept.alone(), lost=sorted(self._lost))
+
+    def adjust(self, wanted: int | None = None) -> None:
+        """Lend more ports or fewer; ``wanted``: what the guest needs, if that has changed."""
+        self._wanted = self._wanted if wanted is None else wanted
+        if self._lease is not None:
+            self._lease.adjust(self._wanted)
+
+    def arrived(self, at_home: Iterable[Connection] | None) -> None:
+        """The guest is in another cell.  ``at_home``: its connections if it has come home, where it needs no other leased ports."""
+        self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
+        if at_home is not None and self._lease is not None:
+            self._wanted = 0
+            self._lease.recall(0)
+            self._lease.release(portset.of_ports(c.local[1] for c in at_home))
+
+    def reported(self, report: PortsUsed) -> None:
+        """Note a report for the next :meth:`review`."""
+        self._unread, self._wanted = report, report.wanted
+        self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
+        self._lost &= self._bound
+        self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
+
+    def review(self, *, release: bool, keep: bool) -> None:
+        """Act on the last report.  ``release``: no other cell has an earlier lease; ``keep``: home's rules for the guest exist."""
+        assert self._lease is not None
+        if (report := self._unread) is not None:
+            self._unread = None
+            busy = {"tcp": portset.of(report.tcp), "udp": portset.of(report.udp)}
+            self.kept.release(busy)
+            if release and portset.of(report.pool) == self._lease.lent:
+                self._lease.release(busy["tcp"] | busy["udp"])
+        self.adjust()
+        if keep:
+            self._keep_missing()
+
+    def _keep_missing(self) -> None:
+        before = len(self.kept)
+        for place, since in list(self._missing.items()):
+            if len(self.kept) >= before + _AT_ONCE:
+                break
+            if self.kept.have(place, self._bound):
+                del self._missing[place]
+            elif since is None:
+                self._missing[place] = time.monotonic()
+            elif time.monotonic() > since + _CONFLICT_S:
+                del self._missing[place]
+                self._lost.add(place)
+                protocol, address, port = place
+                self._tell(
+                    f"it bound {protocol.upper()} port {port} at {address}, which another program has at home: its socket is aborted, and "
+                    "clients reach that program. Start it again with another port"
+                )
+
+    def close(self) -> None:
+        """Idempotent."""
+        self.kept.close()
+        if self._lease is not None:
+            self._lease.close()

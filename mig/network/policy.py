@@ -1,0 +1,96 @@
+"""Whether home's firewall or routing depends on who sends a packet."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import struct
+from collections.abc import Iterable
+from pathlib import Path
+
+from mig.kernel import cgroup, libc
+from mig.kernel.netlink import NETFILTER, ROUTE, Netlink, attributes
+
+_GET_NFT_RULE, _GET_GENERATION, _GET_FIB_RULE = 10 << 8 | 7, 10 << 8 | 16, 34
+_FRA_UID_RANGE = 20
+_BY_SENDER = {
+    (b"meta\0", 2): {struct.pack(">I", key) for key in (10, 11, 23)},  # skuid, skgid, cgroup
+    (b"socket\0", 1): {struct.pack(">I", 3)},  # cgroupv2
+    (b"match\0", 1): {b"owner\0", b"cgroup\0"},
+}
+"""By the name of an nf_tables expression and one of its attributes: the values with which it looks at the sender."""
+_EGRESS = (1,)
+_ON_SOCKETS = (0, 2, 8, 9, 10, 11, 12, 13, 14, 15)
+"""BPF attach types: ingress, and the creation, bind, connect and sendmsg of sockets."""
+_NR_BPF, _PROG_QUERY, _EFFECTIVE = 321, 16, 1
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.syscall.argtypes = [ctypes.c_long] * 4
+
+
+class Policy:
+    """Of the network namespace that we are in."""
+
+    def __init__(self) -> None:
+        self._generation, self._in_nft = b"", False
+
+    def by_sender(self, group: Path | None) -> bool:
+        """Whether a rule looks at a packet's user, group or cgroup, or a BPF program at what the cgroup ``group`` sends."""
+        return self._nft() or routes_by_user() or _legacy() or (group is not None and _programs(group, _EGRESS) > 0)
+
+    def _nft(self) -> bool:
+        try:
+            with contextlib.closing(Netlink(NETFILTER)) as link:
+                generation = dict(attributes(link.ask(_GET_GENERATION, bytes(4))[4:]))[1]
+                if generation != self._generation:
+                    self._in_nft = any(_looks_at_sender(body) for _, body in link.dump(_GET_NFT_RULE, bytes(4)))
+                    self._generation = generation
+        except OSError as e:
+            if e.errno not in (errno.EPROTONOSUPPORT, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM):  # no nf_tables, or not for us
+                raise
+        return self._in_nft
+
+
+def _looks_at_sender(rule: bytes) -> bool:
+    about = dict(attributes(rule[4:]))
+    if about[1].startswith(b"mig-"):
+        return False
+    expressions = (dict(attributes(e)) for _, e in attributes(about.get(4, b"")))
+    return any(value in _BY_SENDER.get((e[1], kind), ()) for e in expressions for kind, value in attributes(e.get(2, b"")))
+
+
+def routes_by_user() -> bool:
+    """Whether a routing rule has a range of users."""
+    with contextlib.closing(Netlink(ROUTE)) as link:
+        return any(_FRA_UID_RANGE in dict(attributes(body[12:])) for _, body in link.dump(_GET_FIB_RULE, bytes(12)))
+
+
+def _legacy() -> bool:
+    """iptables-legacy tells only which tables exist and which matches are loaded, not whether a rule uses them."""
+    for name in ("ip", "ip6"):
+        with contextlib.suppress(FileNotFoundError):
+            tables, matches = (Path(f"/proc/net/{name}_tables_{what}").read_text().split() for what in ("names", "matches"))
+            if tables and {"owner", "cgroup"} & {*matches}:
+                return True
+    return False
+
+
+def filters_sockets(group: Path | None) -> bool:
+    """Whether the cgroup has BPF programs that only a socket at home would meet, apart from those that apply to the whole machine."""
+    return group is not None and _programs(group, _ON_SOCKETS) > _programs(cgroup.root(), _ON_SOCKETS)
+
+
+def _programs(group: Path, attach_types: Iterable[int]) -> int:
+    """How many are in effect there; 0 where the kernel has none or does not tell us."""
+    count, fd = 0, os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        for kind in attach_types:
+            query = ctypes.create_string_buffer(struct.pack("=III", fd, kind, _EFFECTIVE), 64)
+            if _libc.syscall(_NR_BPF, _PROG_QUERY, ctypes.addressof(query), len(query)) == 0:
+                count += struct.unpack_from("=I", query, 24)[0]
+            elif ctypes.get_errno() not in (errno.ENOSYS, errno.EINVAL, errno.EPERM):
+                libc.oserror("bpf", group)
+    finally:
+        os.close(fd)
+    return count
