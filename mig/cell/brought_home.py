@@ -17,6 +17,7 @@ from functools import partial
 from mig import patience
 from mig.criu import images, opened
 from mig.criu.images import FL_FLOCK, FL_POSIX
+from mig.deputy import own_flock
 from mig.deputy.lent import lent
 from mig.deputy.let_go import OwnLocks
 from mig.homefs import handover
@@ -24,7 +25,7 @@ from mig.homefs import syscalls as sc
 from mig.kernel import filelocks, libc, procfs
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import pass_flock
-from mig.kernel.ptrace import TraceeDied
+from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.model import HeldLock
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ class BroughtHome:
     @property
     def inner(self) -> bool:
         """Whether :meth:`take_inside` has anything to do."""
-        return any(p.flag == FL_POSIX for p in self._passing)
+        return any(p.flag in (FL_POSIX, FL_FLOCK) for p in self._passing)
 
     def take(self, pids: Iterable[int]) -> None:
         """Those of open files.  ``pids``: the processes, which stand still, as this node numbers them."""
@@ -82,15 +83,21 @@ class BroughtHome:
                     _lost_if_it_fails(p, partial(_pass, p, pid))
 
     def take_inside(self, pids: Iterable[int]) -> None:
-        """Record locks (fcntl) belong to a process, which has to take them itself.  They stand frozen, and CRIU has left them."""
+        """Record locks (fcntl) belong to a process, which has to take them itself; so it must to be named as the owner of a flock.
+
+        They stand frozen, and CRIU has left them.
+        """
         for pid, mine in self._by_process(pids):
-            if records := [p for p in mine if p.flag == FL_POSIX]:
+            records, flocks = [p for p in mine if p.flag == FL_POSIX], [p for p in mine if p.flag == FL_FLOCK]
+            if records or flocks:
                 try:
                     with lent(pid) as (thread, room):
                         for p in records:
                             _lost_if_it_fails(p, partial(_pass_record, p, OwnLocks(thread, room, p.taker[1])))
+                        for p in flocks:
+                            _lost_if_it_fails(p, partial(_name_owner, p, thread))
                 except (OSError, TraceeDied) as e:
-                    log.error("process %d has lost its record locks: %s", pid, e)
+                    log.error("process %d %s: %s", pid, "has lost its record locks" if records else "is not named as owner of its locks", e)
 
     def _by_process(self, pids: Iterable[int]) -> list[tuple[int, list[Passing]]]:
         here = [(pid, procfs.status(pid).nspid[-1]) for pid in pids] if self._passing else []
@@ -119,6 +126,23 @@ def _pass(p: Passing, pid: int) -> None:
             handover.pass_record(p.lock, p.fd, theirs)
         elif not pass_flock(p.fd, theirs, p.lock[0]):
             _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))
+    finally:
+        os.close(theirs)
+
+
+def _name_owner(p: Passing, thread: Tracee) -> None:
+    theirs = libc.pidfd_getfd(thread.tid, p.taker[1])
+    try:
+        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
+            return  # the lock never changed hands
+        try:
+            if p.lock[0] == sc.F_WRLCK:
+                own_flock.exclusive(thread, p.taker[1], theirs)
+            else:
+                own_flock.shared(thread, p.taker[1], p.fd)
+        except OSError as e:
+            log.warning("process %d is not named as the owner of the lock of descriptor %d: %s", *p.taker, e)
+        _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))  # changes nothing unless that has failed half-way
     finally:
         os.close(theirs)
 

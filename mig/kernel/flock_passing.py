@@ -29,13 +29,13 @@ def pass_flock(old: int, new: int, kind: int) -> bool:
     ``kind``: F_RDLCK or F_WRLCK.  The descriptions are of one file.
     """
     operation = (fcntl.LOCK_EX if kind == F_WRLCK else fcntl.LOCK_SH) | fcntl.LOCK_NB
-    with _held_off(old), _undisturbed():
+    with held_off(old), _undisturbed():
         _libc.flock(old, fcntl.LOCK_UN)
         return bool(_libc.flock(new, operation) == 0)
 
 
 @contextlib.contextmanager
-def _held_off(fd: int) -> Iterator[None]:
+def held_off(fd: int) -> Iterator[None]:
     """Nobody waits for a lock of this file."""
     held: list[Tracee] = []
     try:

@@ -46,6 +46,20 @@ def test_who_waits_at_home_gets_nothing_on_the_way(lab: Any, uid: int) -> None:
             lab.wait_for(lambda name=name: lab.path("n1", f"/tmp/lock/{name}-got").exists())
 
 
+def test_back_at_home_it_is_named_as_the_owner_of_its_flocks(lab: Any) -> None:
+    lab.run("n1", "rm -rf /tmp/lock; install -d -m 777 /tmp/lock", check=True)
+    with servant(lab, 1000) as s:
+        s.do("import fcntl; files = [open(f'/tmp/lock/{name}', 'w') for name in ('shared', 'exclusive')]")
+        s.do("fcntl.flock(files[0], fcntl.LOCK_SH); fcntl.flock(files[1], fcntl.LOCK_EX)")
+        s.move("n2")
+        s.move("home")
+        shown = s.ask("[line.split()[4:6] for f in files for line in open(f'/proc/self/fdinfo/{f.fileno()}') if line.startswith('lock:')]")
+        assert shown == [["READ", str(s.pid)], ["WRITE", str(s.pid)]]
+        assert lab.run("n1", "flock -n /tmp/lock/shared true || flock -sn /tmp/lock/exclusive true").returncode == 1
+        s.do("for f in files: f.close()")
+        lab.run("n1", "flock /tmp/lock/shared flock /tmp/lock/exclusive true", check=True)
+
+
 TWO = """
 mine = open("/tmp/lock/own", "w")
 fcntl.lockf(mine, fcntl.LOCK_EX)

@@ -1,0 +1,63 @@
+"""Make a process the named owner of a flock(2) lock that its open file description holds already.
+
+/proc/locks and lslocks name the process that made the last call which changed the lock.  For a guest that has come home that is the keeper.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+import time
+
+from mig import patience
+from mig.deputy.lent import MAP_PRIVATE_ANONYMOUS, PAGE, PROT_READ
+from mig.kernel import procfs
+from mig.kernel.flock_passing import held_off
+from mig.kernel.fullio import pwrite_all
+from mig.kernel.ptrace import NO_SYSCALL, NR, Tracee
+
+_PROT_EXEC = 4
+_SYSCALL = b"\x0f\x05"
+_POLL_S = 0.0001
+
+
+def shared(thread: Tracee, fd: int, spare: int) -> None:
+    """``fd``: the process's descriptor.  ``spare``: ours, of another description of the file, which holds the lock meanwhile."""
+    fcntl.flock(spare, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    thread.syscall("flock", fd, fcntl.LOCK_UN)
+    thread.syscall("flock", fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    fcntl.flock(spare, fcntl.LOCK_UN)
+
+
+def exclusive(thread: Tracee, fd: int, ours: int) -> None:
+    """Downgrade the lock and upgrade it again.  ``ours``: a duplicate of ``fd``.  Raises ``OSError``.
+
+    A reader that gets in between leaves the process without the lock, so the caller has to make sure of it.  Waiters are held off, and the
+    thread makes both calls without a stop: the gap is about a microsecond.
+    """
+    code = _call("flock", fd, fcntl.LOCK_SH | fcntl.LOCK_NB) + _call("flock", fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    code += (wait := _call("pause", 0, 0)) + struct.pack("=Bb", 0xEB, -len(wait) - 2)  # and jump back to it
+    page = thread.syscall("mmap", 0, PAGE, PROT_READ | _PROT_EXEC, MAP_PRIVATE_ANONYMOUS, -1, 0)
+    try:
+        memory = os.open(f"/proc/{thread.tid}/mem", os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            pwrite_all(memory, code, page)
+        finally:
+            os.close(memory)
+        registers = thread.saved.copy()
+        registers.rip, registers.orig_rax = page, NO_SYSCALL
+        thread.setregs(registers)
+        with held_off(ours):
+            thread.cont()
+            deadline = time.monotonic() + patience.BETWEEN()
+            while procfs.state(thread.tid) in ("R", "D") and time.monotonic() < deadline:
+                time.sleep(_POLL_S)
+            thread.stop()
+    finally:
+        thread.syscall("munmap", page, PAGE)
+
+
+def _call(name: str, first: int, second: int) -> bytes:
+    """mov eax, NR; mov edi, first; mov esi, second; syscall"""
+    return struct.pack("=BIBIBI", 0xB8, NR[name], 0xBF, first, 0xBE, second) + _SYSCALL
