@@ -222,7 +222,7 @@ class Arrival:
         images.forget_sizes(str(img))
         memory = await asyncio.to_thread(self._pages.finish, head.lacking) if self._pages is not None and head.lacking is not None else 0
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
-        state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking)
+        state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
         state.clocks, state.ahead, state.boot = list(clocks.now(self._ahead())), list(self._ahead()), pidfd.boot_id()
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())

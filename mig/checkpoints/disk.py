@@ -98,6 +98,8 @@ class State(Mapped):
     ahead: list[int] = field(default_factory=lambda: [0, 0])
     """By how much they were ahead of home's, in home's boot ``boot``."""
     boot: str = ""
+    sockets: list[dict[str, Any]] = field(default_factory=list)
+    """As in :class:`mig.messages.moving.Images`; a checkpoint of version 0.1 has no network sockets."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:

@@ -13,6 +13,7 @@ from typing import Any
 from mig.criu import images, layout
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
 
+_LISTEN = 10
 _BY_MODE = {os.O_RDONLY: READS, os.O_WRONLY: WRITES}
 
 
@@ -58,6 +59,18 @@ def sockets(img_dir: str | os.PathLike[str]) -> list[tuple[str, tuple[str, int],
             ends = [(_host(s.family, list(words)), int(port)) for words, port in ((s.src_addr, s.src_port), (s.dst_addr, s.dst_port))]
             out.append(("tcp" if s.proto == socket.IPPROTO_TCP else "udp", ends[0], ends[1]))
     return out
+
+
+def bound(img_dir: str | os.PathLike[str]) -> list[tuple[str, str, int]]:
+    """Protocol, address and port of every TCP listener and every UDP socket with a port; a dual-stack one has an entry for each family."""
+    out = set()
+    for e in images.read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)[1]:
+        s = e.isk
+        if e.HasField("isk") and s.src_port and (s.proto != socket.IPPROTO_TCP or s.state == _LISTEN):
+            host = _host(s.family, list(s.src_addr))
+            hosts = [host, "0.0.0.0"] if host == "::" and not s.v6only else [host]
+            out |= {("tcp" if s.proto == socket.IPPROTO_TCP else "udp", h, int(s.src_port)) for h in hosts}
+    return sorted(out)
 
 
 def _host(family: int, words: list[int]) -> str:
