@@ -8,13 +8,16 @@ The token is read from ``--token-fd``.  ``--control-fd`` is a connected unix str
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import signal
 import socket
 import threading
+from collections.abc import Iterator
 
 from mig import logs, patience, wire
 from mig.agent.questions import Questions
+from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
 from mig.homefs.callers import nobody_knows
 from mig.homefs.dying import never_dying
@@ -29,7 +32,7 @@ from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.trust import links, listening
-from mig.unforeseen import in_words, shortage
+from mig.unforeseen import failure, in_words, shortage
 
 
 class Doors:
@@ -66,7 +69,7 @@ class Doors:
         self._listener.close()
 
 
-def answer(server: HomeServer, doors: Doors, m: wire.Map) -> Message:
+def answer(server: HomeServer, doors: Doors, recorder: Recorder, m: wire.Map) -> Message:
     """The answer to one order; raises :class:`MigError` when it fails, or is not understood."""
     match read(m, *f.ORDERS):
         case f.Groups(groups=groups):
@@ -123,6 +126,12 @@ def answer(server: HomeServer, doors: Doors, m: wire.Map) -> Message:
         case f.NoteUse(file=file):
             server.note_use(file)
             return f.UseNoted()
+        case f.TrackFiles() as order:
+            with _named("what the guest reads cannot be logged"):
+                return f.Tracking(unwritten=recorder.track(order))
+        case f.ListFiles(directory=directory):
+            with _named("the guest's files cannot be listed"):
+                return f.Listed(files=[vars(e) for e in recorder.manifest(directory)])
         case f.Mark(number=number, directory=directory):
             server.mark(number, directory)
             return f.Marked()
@@ -137,15 +146,24 @@ def answer(server: HomeServer, doors: Doors, m: wire.Map) -> Message:
     raise BadInput(f"the file server has no operation {m.get('op')!r}")
 
 
+@contextlib.contextmanager
+def _named(what: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as e:
+        raise failure(what, e) from e
+
+
 def serve(server: HomeServer, doors: Doors, control: socket.socket) -> None:
     """Answer the agent until it says ``quit`` or is gone."""
+    recorder = Recorder(server)
     while True:
         try:
             m = wire.recv(control)
         except EOFError:
             return
         try:
-            reply = answer(server, doors, m)
+            reply = answer(server, doors, recorder, m)
         except MigError as e:
             reply = f.Failed(error=e.to_wire())
         except Exception as e:

@@ -291,6 +291,46 @@ class Mark(Message, op="mark", by="the agent", answered=(Marked, Failed)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Tracking(Message, op="tracking", by="the file server"):
+    """It is done."""
+
+    unwritten: bytes = b""
+    """Records of what the guest has read for which the disk had no room."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, Failed)):
+    """The guest has checkpoints: track what it uses in /tmp, and what it reads (:mod:`mig.checkpoints.files`).  May be repeated."""
+
+    directory: str = ""
+    """Of its checkpoints."""
+    number: int | None = None
+    """What it reads from now on is logged for this checkpoint."""
+    began: int = 0
+    """When the job was started, in nanoseconds since 1970."""
+    paths: list[bytes] | None = None
+    """That it is known to use."""
+    untracked: bool = False
+    """Whether it has run before it was tracked."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Listed(Message, op="listed", by="the file server"):
+    """The manifest of a checkpoint."""
+
+    files: list[Any]
+    """Each as :class:`mig.checkpoints.files.entry.Entry`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListFiles(Message, op="list files", by="the agent", answered=(Listed, Failed)):
+    """List and copy what the guest has open, and what it keeps in /tmp."""
+
+    directory: str
+    """Of its checkpoints."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class UseNoted(Message, op="use noted", by="the file server"):
     """It is done."""
 
@@ -378,5 +418,5 @@ class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals
 
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
-    LetGo, Listen, Service, NoteUse, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals,
+    LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals,
 )  # fmt: skip

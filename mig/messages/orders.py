@@ -68,6 +68,8 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     """With it: whether the guest ends if it does something else when it is started again."""
     keep: int | None = None
     """With it: as ``mosrun --keep``."""
+    flags: dict[str, Any] | None = None
+    """Where the job may run, to be kept with its checkpoints: as :attr:`mig.checkpoints.disk.About.flags`."""
     guarded: dict[str, Any] | None = None
     """Who guards the job, as :class:`mig.guard.notes.Guarded`."""
 

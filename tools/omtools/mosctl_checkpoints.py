@@ -42,7 +42,7 @@ def add_verbs(verb: Add) -> None:
     verb(
         "recover", _recover, "let a job go on from its checkpoint, after this machine was restarted; its exit status is the job's",
         ("name", {"metavar": "CHECKPOINT", "help": "as mosctl checkpoints shows it; without /NUMBER the last one of that job"}),
-        ("--force", {"action": "store_true", "help": "even if a power failure has spoilt its files, or a silent node may run it"}),
+        ("--force", {"action": "store_true", "help": "even after a power failure, with changed inputs, or if a silent node may run it"}),
     )  # fmt: skip
 
 

@@ -50,6 +50,11 @@ class Job(Mapped):
     guarded: dict[str, Any] = field(default_factory=dict)
     keep: int = 0
 
+    @property
+    def flags(self) -> dict[str, Any]:
+        """The fields that hold for it again when it is recovered."""
+        return {name: getattr(self, name) for name in ("home", "locked", "placed", "quiet", "nodes")}
+
 
 class Jobs:
     """The table of jobs, and the start of those that go away before their first instruction."""
@@ -64,7 +69,7 @@ class Jobs:
 
     def _checkpoints(self, pid: int) -> dict[str, Any]:
         job = self.of(pid, self.mover.sampler.table.ancestors(pid))
-        return {name: getattr(job, name) or None for name in ("save_s", "strict", "keep", "guarded")} if job else {}
+        return {name: getattr(job, name) or None for name in ("save_s", "strict", "keep", "guarded", "flags")} if job else {}
 
     @property
     def starting(self) -> int:

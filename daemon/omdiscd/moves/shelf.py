@@ -76,14 +76,14 @@ class Shelf:
         targets, job = self.mover.targets, self.jobs.table.get(s.pid)
         me, k = targets.me(), 1.0  # what it wanted of the CPU is not known any more
         uses = Abilities.from_text(s.uses)
-        nodes = {n.id: n for n in targets.fit(uses) if not (s.locked or (job and (job.locked or job.home)))}
-        if job and job.nodes:
-            nodes = {i: n for i, n in nodes.items() if n.name in job.nodes}
+        only, stays = job.nodes if job else [], s.locked or (job and (job.locked or job.home))
+        nodes = {n.id: n for n in targets.fit(uses) if (n.name in only if only else not stays)}
         if not targets.unfit(me, uses, s.comm, me.name):
             nodes[me.id] = me
         who = reservation(me.id, s.pid)
         best = order_for_start([NodeView.of(n) for n in nodes.values()], k, s.rss)
-        for v in sorted(best, key=lambda v: self._failed.get(s.pid, []).count(v.id))[:ASKED]:
+        last = me.id if only and me.name not in only else None  # as at its start: at home only if none of its nodes takes it
+        for v in sorted(best, key=lambda v: (self._failed.get(s.pid, []).count(v.id), v.id == last))[:ASKED]:
             n = nodes[v.id]
             if n.id == me.id:
                 if self.mover.sampler.mine().fits(s.rss + targets.config.mem_reserve):

@@ -251,7 +251,7 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--force[even if a power failure has spoilt its files, or a silent node may run it]' \
+                        '--force[even after a power failure, with changed inputs, or if a silent node may run it]' \
                         '--json[print JSON]' \
                         '1:CHECKPOINT: ' ;;
                 pool)
@@ -358,7 +358,7 @@ _mig_moslab() {
         'up:make a lab'
         'run:run a command in a node and wait for it'
         'spawn:start a command in a node; print its PID there'
-        'start:boot a node after kill: same disk, fresh /run'
+        'start:boot a node after kill: same disk; /run, /tmp and uptime start anew'
         'restart-daemon:end the node'\''s omdiscd if it runs, and start it'
         'kill:power loss: every process of the node is gone, its network too'
         'cut:the node'\''s link loses every packet; the node does not notice'

@@ -1,0 +1,12 @@
+"""The files of home that a job depends on and does not change itself, or that a boot removes.
+
+A restart opens files by name, so it must find what the job had.  The file server records that (``recorder``, ``accesses``), and the home
+agent compares it with what is there after the undo (``verify``) and restores an emptied /tmp (``scratch``).  Beside a job's checkpoints::
+
+    accesses/7      what the job has opened since checkpoint 7 (:mod:`mig.checkpoints.files.accesses`)
+    copies/DIGEST   contents of files that its checkpoints list
+
+The list itself, the *manifest*, is part of each checkpoint's state.
+"""
+
+ACCESSES, COPIES = "accesses", "copies"

@@ -1,0 +1,113 @@
+"""The log of what a job reads after a checkpoint.  A restarted job reads it again, and must find the same.
+
+One file for each checkpoint, of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
+written to, and ``["named", path]`` for a name that it has given.  What the job has changed itself is undone, so it is no input.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgpack
+
+from mig.checkpoints.files.entry import Entry
+from mig.kernel.fullio import pwrite_all
+
+log = logging.getLogger(__name__)
+
+
+class Writer:
+    """Appends from any thread."""
+
+    def __init__(self) -> None:
+        self._fd, self._size = -1, 0
+        self._lock = threading.Lock()
+        self.unwritten = b""
+        """Records for which the disk had no room; they are written with the next one."""
+
+    @property
+    def on(self) -> bool:
+        """Whether there is a log."""
+        return self._fd >= 0
+
+    def open(self, directory: Path, number: int) -> None:
+        """Append to that of this checkpoint from now on.  Raises ``OSError``."""
+        directory.mkdir(mode=0o700, exist_ok=True)
+        fd = os.open(directory / str(number), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with self._lock:
+            self.close()
+            self._fd, self._size = fd, os.fstat(fd).st_size
+
+    def add(self, *record: Any) -> None:
+        """Never fails the guest's request."""
+        with self._lock:
+            failed_before, data = bool(self.unwritten), self.unwritten + msgpack.packb(record)
+            try:
+                pwrite_all(self._fd, data, self._size)  # a part that is left behind is overwritten by the next attempt
+            except OSError as e:
+                self.unwritten = data
+                if not failed_before:
+                    log.error("what the guest reads is kept in memory, as it cannot be written: %s", e)
+            else:
+                self.unwritten, self._size = b"", self._size + len(data)
+
+    def close(self) -> None:
+        """Idempotent."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+class Since(NamedTuple):
+    """What a job has done since a checkpoint."""
+
+    read: list[Entry]
+    """Each path as the job first found it, if it had no part in that."""
+    changed: set[tuple[int, int]]
+
+
+def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
+    """From the logs of this checkpoint and all later ones."""
+    read: dict[bytes, Entry] = {}
+    changed, named = set[tuple[int, int]](), set[bytes]()
+    for data in [*((directory / str(n)).read_bytes() for n in _numbers(directory) if n >= number), unwritten]:
+        for record in _records(data):
+            match record:
+                case ["changed", int(dev), int(ino)]:
+                    changed.add((dev, ino))
+                case ["named", bytes(path)]:
+                    named.add(path)
+                case ["read", dict(fields)] if not _is_below((e := Entry.from_map(fields)).path, named) and (e.dev, e.ino) not in changed:
+                    read.setdefault(e.path, e)
+    return Since([e for e in read.values() if (e.dev, e.ino) not in changed], changed)
+
+
+def forget(directory: Path, before: float) -> None:
+    """Remove the logs of earlier checkpoints."""
+    for n in _numbers(directory):
+        if n < before:
+            (directory / str(n)).unlink(missing_ok=True)
+
+
+def _numbers(directory: Path) -> list[int]:
+    return sorted(int(f.name) for f in directory.glob("*") if f.name.isdigit())
+
+
+def _records(data: bytes) -> list[Any]:
+    unpacker, records = msgpack.Unpacker(max_buffer_size=0), []
+    unpacker.feed(data)
+    with contextlib.suppress(msgpack.OutOfData, ValueError):  # its end, which a power failure may have torn
+        while True:
+            records.append(unpacker.unpack())
+    return records
+
+
+def _is_below(path: bytes, named: set[bytes]) -> bool:
+    while path and path not in named:
+        path = path.rpartition(b"/")[0]
+    return bool(path)

@@ -1,0 +1,72 @@
+"""Copies of files beside a job's checkpoints, named by their digests."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+import xxhash
+
+from mig.checkpoints.files.entry import SMALL, Entry, chunks, digest
+
+log = logging.getLogger(__name__)
+
+
+class Copies:
+    """In ``directory``, which only root can reach."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def has(self, e: Entry) -> bool:
+        """Whether there is one of this file; :meth:`checked` tells whether it is intact."""
+        return e.whole and (self.directory / e.digest.hex()).exists()
+
+    def checked(self, e: Entry) -> Path | None:
+        """The copy of this file, if there is one with the right contents."""
+        if not self.has(e):
+            return None
+        with open(copy := self.directory / e.digest.hex(), "rb") as f:
+            return copy if digest(f.fileno(), e.size, whole=True) == e.digest else None
+
+    def add(self, fd: int, size: int) -> bytes:
+        """Copy a file; returns its digest, or nothing if the disk lacks room, of which checkpoints need it more."""
+        fresh, h = self.directory / "new", xxhash.xxh3_128()
+        try:
+            self.directory.mkdir(mode=0o700, exist_ok=True)
+            disk = shutil.disk_usage(self.directory)
+            if disk.free - size < (disk.total // 10 if size > SMALL else 0) + 16 * size:
+                return b""
+            with open(fresh, "wb") as to:
+                for data in chunks(fd, size):
+                    h.update(data)
+                    to.write(data)
+            if not (copy := self.directory / h.hexdigest()).exists():  # which may be on the disk already, unlike this one
+                fresh.rename(copy)
+            return h.digest()
+        except OSError as e:  # the checkpoint is good without it: a restart that needs the copy stops and names the file
+            log.warning("no copy of a file is kept in %s: %s", self.directory, e)
+            return b""
+        finally:
+            if fresh.exists():
+                fresh.unlink()
+
+    def sync(self, entries: Collection[Entry]) -> None:
+        """Write the copies of these to the disk."""
+        if copies := [self.directory / e.digest.hex() for e in entries if self.has(e)]:
+            for path in [*copies, self.directory]:
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                try:
+                    os.fsync(fd)
+                finally:
+                    os.close(fd)
+
+    def keep_only(self, entries: Collection[Entry]) -> None:
+        """Remove all other copies."""
+        needed = {e.digest.hex() for e in entries}
+        for copy in self.directory.glob("*"):
+            if copy.name not in needed:
+                copy.unlink(missing_ok=True)

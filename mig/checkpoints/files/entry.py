@@ -1,0 +1,90 @@
+"""What is recorded of one file, and whether a file still has those contents."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterator
+
+import xxhash
+
+from mig.homefs.node import SETTLE_NS
+from mig.kernel.fullio import pread_all
+from mig.model import Mapped
+from mig.records import dataclass
+
+READ, WRITTEN, APPENDED, USED = 1, 2, 4, 8
+"""Bits of :attr:`Entry.use`: the file is open for reading, for writing at an offset, for appending; it lies in /tmp and the job has used
+it.  None: it lies beside such files."""
+SMALL = 4 << 20
+"""Bytes up to which every file is hashed as a whole.  Larger ones are if they are copied; else samples and mtime stand for the contents."""
+_CHUNK, _SAMPLE = 1 << 20, 64 << 10
+
+
+@dataclass()
+class Entry(Mapped):
+    """A file, directory or symbolic link; times are nanoseconds."""
+
+    path: bytes
+    mode: int
+    uid: int
+    dev: int
+    ino: int
+    size: int
+    mtime: int
+    ctime: int  # 0: too recent to tell a later change by it
+    use: int = 0
+    digest: bytes = b""  # empty: the user may not read it
+    whole: bool = False  # the digest is of all contents, not of samples
+    target: bytes = b""
+
+    @classmethod
+    def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:
+        """Without a digest."""
+        ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > SETTLE_NS else 0
+        return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use)
+
+    @property
+    def name(self) -> str:
+        """The path, for a message."""
+        return self.path.decode(errors="replace")
+
+    @property
+    def version(self) -> tuple[int, ...]:
+        """Equal for equal contents, unless ``ctime`` is 0."""
+        return self.dev, self.ino, self.size, self.mtime, self.ctime
+
+    def matches(self, fd: int, *, may_grow: bool = False) -> bool:
+        """Whether the file of this O_PATH descriptor has the recorded contents; ``may_grow``: or begins with them."""
+        st = os.stat(fd)
+        if stat.S_IFMT(st.st_mode) != stat.S_IFMT(self.mode):
+            return False
+        if stat.S_ISLNK(self.mode):
+            return os.readlink(b"", dir_fd=fd) == self.target
+        if not stat.S_ISREG(self.mode) or (st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version:
+            return True
+        grown = may_grow and st.st_size > self.size
+        as_old = (st.st_size, st.st_mtime_ns) == (self.size, self.mtime)
+        if st.st_size != self.size and not grown:
+            return False
+        try:
+            with open(f"/proc/self/fd/{fd}", "rb", buffering=0) as f:
+                now = digest(f.fileno(), self.size, whole=self.whole)
+        except PermissionError:
+            return as_old
+        return now == self.digest and (self.whole or grown or as_old) if self.digest else as_old
+
+
+def chunks(fd: int, size: int) -> Iterator[bytes]:
+    """The first ``size`` bytes of a file, or fewer if it is shorter."""
+    return (pread_all(fd, min(_CHUNK, size - at), at) for at in range(0, size, _CHUNK))
+
+
+def digest(fd: int, size: int, *, whole: bool) -> bytes:
+    """Of the first ``size`` bytes, or of their beginning, middle and end."""
+    samples = (pread_all(fd, min(_SAMPLE, size), max(0, at)) for at in (0, (size - _SAMPLE) // 2, size - _SAMPLE))
+    h = xxhash.xxh3_128()
+    for data in chunks(fd, size) if whole else samples:
+        h.update(data)
+    return h.digest()

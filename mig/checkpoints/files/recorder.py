@@ -1,0 +1,185 @@
+"""In the file server: the manifest of a checkpoint, which lists what the job has open and what it keeps in /tmp."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import os
+import stat
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from mig.checkpoints.files import ACCESSES, COPIES
+from mig.checkpoints.files.copies import Copies
+from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
+from mig.checkpoints.files.tracker import Tracker
+from mig.homefs import syscalls
+from mig.homefs.server import HomeServer, Mount
+from mig.homefs.undo.emptied import VOLATILE, is_volatile
+from mig.homefs.undo.rights import User, acting_as
+from mig.homefs.using import Table
+from mig.messages.file_server import TrackFiles
+from mig.unforeseen import shortage
+
+BUDGET = 256 << 20
+"""Bytes of files in /tmp that are copied for a checkpoint, and as many of open files elsewhere; the smallest first."""
+LARGEST_INPUT = 64 << 20
+"""A larger file cannot be restored as a deleted one (:data:`mig.criu.options.GHOST_LIMIT`)."""
+MOST_USED, MOST_NEAR = 5000, 1000
+"""Names in /tmp that are listed: those that the job has used, and others in the same directories."""
+_PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+class Recorder:
+    """Of the guest of one file server."""
+
+    def __init__(self, server: HomeServer) -> None:
+        self._server = server
+        self._tracker = Tracker(os.readlink(b"/proc/self/fd/%d" % server.root_fd))
+        self._tracks_since = 0
+        self._began = 0
+        self._known: dict[tuple[int, ...], Entry] = {}
+
+    def track(self, m: TrackFiles) -> bytes:
+        """Returns the records of accesses that could not be written.  Raises ``OSError``."""
+        if not self._tracks_since:
+            self._tracks_since = time.time_ns()
+            self._server.add_layer(self._over)
+        self._began = m.began or self._began
+        if m.number is not None:
+            self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
+            self._tracker.begin_generation()
+        with acting_as(self._user):
+            for path in [*(m.paths or ()), *(self._made_untracked() if m.untracked else ())]:
+                self._tracker.add(os.path.realpath(path) if m.number is None else path)
+        return self._tracker.log.unwritten
+
+    def _over(self, table: Table, mount: Mount) -> Table:
+        return self._tracker.over(table, mount.operations, is_root=0 in self._server.guest.uids)
+
+    @property
+    def _user(self) -> User:
+        guest = self._server.guest
+        return User(guest.uid, guest.gid, tuple(self._server.groups.get(guest.uid, ())))
+
+    def _made_untracked(self) -> list[bytes]:
+        """What the job may have made before anybody tracked it: all that its user has changed in that time."""
+        found = self._walk([d.rstrip(b"/") for d in VOLATILE], lambda st: st.st_ctime_ns >= self._began)
+        return [path for path, st in found if st.st_ctime_ns <= self._tracks_since]
+
+    def _walk(self, directories: Iterable[bytes], wanted: Callable[[os.stat_result], bool]) -> Iterator[tuple[bytes, os.stat_result]]:
+        """The user's own files below these."""
+        todo, seen = list(directories), set[bytes]()
+        while todo:
+            if (directory := todo.pop()) in seen:
+                continue
+            seen.add(directory)
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as names:
+                for name in names:
+                    if (st := _lstat(name.path)) and st.st_uid == self._server.guest.uid and wanted(st):
+                        todo += [name.path] if stat.S_ISDIR(st.st_mode) else []
+                        yield name.path, st
+
+    # -- the manifest ------------------------------------------------------------------------------------------------------------------
+
+    def manifest(self, directory: str) -> list[Entry]:
+        """With copies in ``directory``.  Exact while the guest stands still; a call before that leaves little to copy in the pause."""
+        copies, known = Copies(Path(directory) / COPIES), self._known
+        held = self._held()
+        with acting_as(self._user):
+            scratch, uncovered = self._scratch()
+        entries = scratch | {path: e for path, (e, _) in held.items()}
+        room, self._known = {True: BUDGET, False: BUDGET}, {}
+        for e in sorted(entries.values(), key=lambda e: (not e.use, e.size)):
+            if not stat.S_ISREG(e.mode):
+                continue
+            volatile = e.path in scratch
+            e.use |= scratch[e.path].use if volatile else 0
+            copy = e.size <= room[volatile] and (volatile or (e.use == READ and e.size <= LARGEST_INPUT))
+            room[volatile] -= e.size * copy
+            if e.ctime and (before := known.get(e.version)) and (not copy or copies.has(before)):
+                e.digest, e.whole = before.digest, before.whole
+            else:
+                self._read(e, held[e.path][1] if e.path in held else None, copies if copy else None)
+            self._known[e.version] = e
+        return sorted([*entries.values(), *uncovered], key=lambda e: e.path)
+
+    def _held(self) -> dict[bytes, tuple[Entry, int]]:
+        """The regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""
+        out: dict[bytes, tuple[Entry, int]] = {}
+        found = []
+        for f in [f for mount in self._server.mounts() for f in list(mount.operations.handles.files.values()) if not f.generated]:
+            with contextlib.suppress(OSError):  # closed just now
+                (path, named), st = self._tracker.path(f.fd), os.fstat(f.fd)
+                if (st.st_dev, st.st_ino) == f.key and stat.S_ISREG(st.st_mode):
+                    found.append((named, path, st, f))
+        for named, path, st, f in sorted(found, key=lambda x: not x[0]):  # a file without a name counts only if no other has that name
+            if named:
+                self._tracker.add(path)
+            access = f.flags & os.O_ACCMODE
+            use = (READ if access != os.O_WRONLY else 0) | (0 if access == os.O_RDONLY else APPENDED if f.flags & os.O_APPEND else WRITTEN)
+            if named or (use == READ and not is_volatile(path)):  # replaced between the dump and now, if the images have it by name
+                e, _ = out.setdefault(path, (Entry.of(path, st), f.fd))
+                e.use |= use if (e.dev, e.ino) == f.key else 0
+        return out
+
+    def _scratch(self) -> tuple[dict[bytes, Entry], list[Entry]]:
+        """What a boot would remove; and, where that is too much to list, a file that stands for the rest and cannot be restored."""
+        out: dict[bytes, Entry] = {}
+        uncovered: list[Entry] = []
+
+        def add(path: bytes, st: os.stat_result, use: int, most: int) -> bool:
+            if len(out) >= most and stat.S_ISREG(st.st_mode):
+                uncovered.append(Entry.of(path, st))
+                return False
+            while path not in out and path + b"/" not in VOLATILE and not stat.S_ISSOCK(st.st_mode):
+                e = out[path] = Entry.of(path, st, use)
+                e.target = os.readlink(path) if stat.S_ISLNK(st.st_mode) else b""
+                st = os.lstat(path := os.path.dirname(path))
+            return True
+
+        for path in self._tracker.scratch():
+            with contextlib.suppress(FileNotFoundError):  # removed just now
+                if (st := _lstat(path)) is None:
+                    self._tracker.discard(path)
+                elif not add(path, st, USED, MOST_USED):
+                    break
+        # Older files beside them may be inputs that it has not come to yet.  Newer ones are other jobs', which restore them themselves.
+        directories, most = [path for path, e in out.items() if stat.S_ISDIR(e.mode)], len(out) + MOST_NEAR
+        for path, st in self._walk(directories, lambda st: stat.S_ISDIR(st.st_mode) or st.st_mtime_ns <= self._began):
+            with contextlib.suppress(FileNotFoundError):
+                if path not in out and (st.st_mtime_ns <= self._began) and not add(path, st, 0, most):
+                    break
+        return out, uncovered
+
+    def _read(self, e: Entry, held: int | None, copies: Copies | None) -> None:
+        """Give it its digest, and copy it, as far as the user may read it."""
+        with contextlib.ExitStack() as stack:
+            try:
+                with acting_as(self._user):
+                    found = syscalls.open_directly(e.path, _PATH) if held is None else os.open(f"/proc/self/fd/{held}", os.O_PATH)
+                    stack.callback(os.close, found)
+                    if (os.stat(found).st_dev, os.stat(found).st_ino) != (e.dev, e.ino):
+                        return
+                    stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            except OSError as error:  # gone just now, or not readable: size and mtime remain to be compared
+                if shortage(error):
+                    raise
+                return
+            read = dataclasses.replace(e, digest=copies.add(fd, e.size) if copies else b"", whole=True)
+            if not read.digest:
+                read.whole = e.size <= SMALL
+                read.digest = digest(fd, e.size, whole=read.whole)
+            if (st := os.fstat(fd)).st_mtime_ns == e.mtime or st.st_size > e.size:  # else what was read may be of two versions
+                e.digest, e.whole = read.digest, read.whole
+
+
+def _lstat(path: bytes) -> os.stat_result | None:
+    try:
+        return os.lstat(path)
+    except OSError as e:
+        if e.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG, errno.ELOOP):
+            return None
+        raise

@@ -1,0 +1,184 @@
+"""The requests of a mount that tell which files a job reads, and what it keeps in /tmp."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from mig.checkpoints.files.accesses import Writer
+from mig.checkpoints.files.entry import SMALL, Entry, digest
+from mig.homefs import protocol as p
+from mig.homefs import syscalls
+from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.undo.emptied import is_volatile
+from mig.homefs.using import Do, Table
+
+_SYSTEM = re.compile(
+    rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/(usr/)?lib(64)?/.*\.so(\.|$)|/etc/alternatives/"
+    rb"|/etc/(ld\.so\.cache|resolv\.conf|hosts|passwd|group|localtime|mtab)$"
+)
+"""The state of the system, and the distribution's libraries when a new process loads them: no inputs of a job."""
+_BYTECODE = re.compile(rb"(.*/)__pycache__/([^./]+)\.[^/]*")
+"""Any run of Python may write or replace it; what counts is its source."""
+_DELETED = b" (deleted)"
+
+
+class Tracker:
+    """Of one guest, on all of its mounts.  ``root``: the directory that is served."""
+
+    def __init__(self, root: bytes) -> None:
+        self.root = root.rstrip(b"/")
+        self.log = Writer()
+        self._scratch: set[bytes] = set()
+        self._lock = threading.Lock()
+        self._read: set[tuple[int, ...]] = set()
+        self._changed: set[tuple[int, int]] = set()
+
+    def begin_generation(self) -> None:
+        """The log is a new one, which knows nothing yet."""
+        self._read, self._changed = set(), set()
+
+    def scratch(self) -> list[bytes]:
+        """Paths in /tmp and its like that the guest has used."""
+        with self._lock:
+            return list(self._scratch)
+
+    def add(self, path: bytes) -> None:
+        """The guest uses this path.  On a guard no boot empties its /tmp."""
+        if not self.root and is_volatile(path):
+            with self._lock:
+                self._scratch.add(path)
+
+    def discard(self, path: bytes) -> None:
+        """It does not exist any more."""
+        with self._lock:
+            self._scratch.discard(path)
+
+    def path(self, fd: int) -> tuple[bytes, bool]:
+        """By which the guest knows a file, and whether the file still has that name."""
+        with syscalls.as_root():
+            path = os.readlink(b"/proc/self/fd/%d" % fd).removeprefix(self.root)
+        return path.removesuffix(_DELETED), not path.endswith(_DELETED)
+
+    def over(self, table: Table, o: Operations, *, is_root: bool) -> Table:
+        """The table of requests, which also tracks.  ``is_root``: the guest is; else root's requests are those of a restore."""
+
+        def then(op: int, note: Callable[[Operations, Request, int, bytes], None]) -> Do:
+            do = table[op]
+
+            def tracked(q: Request) -> bytes | int | Later:
+                node = q.node  # CREATE changes it
+                reply = do(q)
+                if q.uid or is_root:
+                    answer = reply.reply if isinstance(reply, Later) else reply
+                    note(o, q, node, answer if isinstance(answer, bytes) else b"")
+                return reply
+
+            return tracked
+
+        notes = {
+            p.OPEN: self._opened, p.OPENDIR: self._listed, p.READLINK: self._followed, p.CREATE: self._created,
+            p.SETATTR: self._set, p.FALLOCATE: self._wrote, p.MKDIR: partial(self._named, p.MKDIR_IN.size),
+            p.MKNOD: partial(self._named, p.MKNOD_IN.size), p.SYMLINK: partial(self._named, 0), p.LINK: partial(self._named, p.U64.size),
+            p.RENAME: partial(self._renamed, p.U64.size), p.RENAME2: partial(self._renamed, p.U64.size + 8),
+        }  # fmt: skip
+        write = table[p.WRITE]
+
+        def written(q: Request) -> bytes | int | Later:  # pages of a mapping are written in root's name
+            self._change(o.handles.file(p.U64.unpack_from(q.body)[0]).key)
+            return write(q)
+
+        return table | {op: then(op, note) for op, note in notes.items()} | {p.WRITE: written}
+
+    def _change(self, key: tuple[int, int]) -> None:
+        if key not in self._changed and self.log.on:
+            self._changed.add(key)
+            self.log.add("changed", *key)
+
+    def _wrote(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        self._change(o.nodes.get(node).key)
+
+    def _set(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        if p.SETATTR_IN.unpack_from(q.body)[0] & (p.FATTR_SIZE | p.FATTR_MTIME):
+            self._wrote(o, q, node, reply)
+
+    def _created(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        self._wrote(o, q, q.node, reply)
+        self.add(self._child(o, node, p.name_at(q.body, p.CREATE_IN.size)))
+
+    def _listed(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        self.add(self.path(o.nodes.get(node).fd)[0])
+
+    def _opened(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        if not reply or (f := o.handles.files.get(p.U64.unpack_from(reply)[0])) is None:
+            return
+        if f.flags & os.O_TRUNC:
+            self._change(f.key)
+        path, named = self.path(f.fd)
+        if not named:
+            return
+        self.add(path)
+        if f.flags & os.O_ACCMODE == os.O_WRONLY or f.generated or f.key in self._changed or not self.log.on or _SYSTEM.match(path):
+            return
+        if not (m := _BYTECODE.fullmatch(path)):
+            self._log_read(path, f.fd)
+            return
+        try:
+            source = open(self.root + (path := m[1] + m[2] + b".py"), "rb", opener=_plainly)  # noqa: SIM115
+        except OSError:
+            return  # it has none that the guest could read
+        with source:
+            self._log_read(path, source.fileno())
+
+    def _log_read(self, path: bytes, fd: int) -> None:
+        e = Entry.of(path, os.fstat(fd))
+        if stat.S_ISREG(e.mode) and (e.dev, e.ino) not in self._read:
+            e.whole = e.size <= SMALL
+            try:
+                e.digest = digest(fd, e.size, whole=e.whole)
+            except OSError:  # the guest gets that error when it reads; size and mtime remain to be compared
+                e.whole = False
+            self._read.add((e.dev, e.ino))
+            self.log.add("read", e.to_map())
+
+    def _followed(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        link = o.nodes.get(node)
+        if link.key in self._read:
+            return
+        path, named = self.path(link.fd)
+        self.add(path)
+        if named and self.log.on and not _SYSTEM.match(path):
+            e = Entry.of(path, os.stat(link.fd))
+            e.target = reply
+            self._read.add(link.key)
+            self.log.add("read", e.to_map())
+
+    def _child(self, o: Operations, directory: int, name: bytes) -> bytes:
+        return self.path(o.nodes.get(directory).fd)[0].rstrip(b"/") + b"/" + name
+
+    def _named(self, offset: int, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        self._give_name(self._child(o, node, p.name_at(q.body, offset)))
+
+    def _give_name(self, path: bytes) -> None:
+        self.add(path)
+        if self.log.on:
+            self.log.add("named", path)
+
+    def _renamed(self, offset: int, o: Operations, q: Request, node: int, reply: bytes) -> None:
+        old_name = p.name_at(q.body, offset)
+        old = self._child(o, node, old_name)
+        new = self._child(o, p.U64.unpack_from(q.body)[0], p.name_at(q.body, offset + len(old_name) + 1))
+        self._give_name(old)  # of an exchange
+        self._give_name(new)
+        if is_volatile(new) and os.path.isdir(self.root + new):
+            for path in self.scratch():
+                if path.startswith(old + b"/"):
+                    self.add(new + path.removeprefix(old))
+
+
+def _plainly(path: bytes | str, flags: int) -> int:
+    return syscalls.open_directly(os.fsencode(path), flags | os.O_NONBLOCK)

@@ -1,0 +1,127 @@
+"""Whether home's files are what a job that restarts from a checkpoint needs.  Blocking; after the undo."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from mig.checkpoints.disk import Kept, State
+from mig.checkpoints.files import ACCESSES, COPIES, accesses
+from mig.checkpoints.files.copies import Copies
+from mig.checkpoints.files.entry import APPENDED, READ, WRITTEN, Entry
+from mig.criu import images
+from mig.criu.opened import opened
+from mig.guard.files.marks import BLANK
+from mig.homefs import syscalls
+from mig.homefs.guest import CHANGES, WRITES
+from mig.homefs.undo.rights import User, acting_as, reading
+
+_OF_THE_CELL = ("/proc/", "/sys/", "/dev/", "/.cell/")
+_GONE, _CHANGED = "is not there any more", "was changed or replaced after the checkpoint"
+
+
+@dataclass
+class Verdict:
+    """Each problem is a line that names a file."""
+
+    fatal: list[str] = field(default_factory=list)
+    """The job cannot be restored."""
+    changed: list[str] = field(default_factory=list)
+    """It can, and might then work on two versions of an input."""
+    old: dict[str, str] = field(default_factory=dict)
+    """Open or mapped files that were replaced, and the copies with which the job goes on."""
+
+
+class Inputs:
+    """Of checkpoint ``number``.  ``root``: the tree of a guard, if that stands for home's; ``unwritten``: see :class:`accesses.Writer`."""
+
+    def __init__(self, kept: Kept, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
+        self._state, self._user, self._root = state, user, root
+        self._copies = Copies(kept.directory / COPIES)
+        self._manifest = {os.fsdecode(e.path): e for e in map(Entry.from_map, state.files or ())}
+        self._since = accesses.since(kept.directory / ACCESSES, number, unwritten)
+        img = kept.images(number)
+        self._open = {
+            path: needs for path, needs in opened(img)
+            if needs != CHANGES and (path.startswith("/dev/shm/") or not f"{path}/".startswith(_OF_THE_CELL))
+        }  # fmt: skip
+        self._mapped = {os.path.normpath(f.name): f.size for f in images.list_files(img) if f.size}
+        """Programs and libraries, whose sizes CRIU compares."""
+        self._seen: list[tuple[int, ...] | None] = []
+        self.verdict = Verdict()
+
+    def check(self) -> Verdict:
+        """Compare them all.  Raises ``OSError``."""
+        self._seen, verdict = self._versions(), Verdict()
+        for path, needs in self._open.items():
+            e = self._manifest.get(path)
+            with self._found(path) as fd:
+                why = self._held(e, fd) if e and stat.S_ISREG(e.mode) else self._unlisted(needs, fd)
+                st = os.stat(fd) if fd >= 0 else None
+            # A file that has only lost its name would have stayed open as it was, and a running program cannot be written to.
+            lost_name = e is not None and (st is None or st.st_ino != e.ino or path in self._mapped)
+            if why and e and lost_name and not e.use & (WRITTEN | APPENDED) and (copy := self._copies.checked(e)):
+                verdict.old[path] = str(copy)
+            elif why:
+                impossible = st is None or (path in self._mapped and (e is not None or st.st_size != self._mapped[path]))
+                (verdict.fatal if impossible else verdict.changed).append(f"{path} {why}")
+        for e in self._since.read:
+            with self._found(os.fsdecode(e.path)) as fd, acting_as(self._user):
+                if fd < 0 or not e.matches(fd):
+                    verdict.changed.append(f"{e.name} {_GONE if fd < 0 else 'was changed or replaced'}, and the job had read it since")
+        self.verdict = verdict
+        return verdict
+
+    def still_hold(self) -> bool:
+        """Whether :meth:`check` would come to the same verdict now; quick if nothing was touched."""
+        before = self.verdict
+        return self._versions() == self._seen or self.check() == before
+
+    def _held(self, e: Entry, fd: int) -> str:
+        if fd < 0:
+            return _GONE
+        same_inode = os.stat(fd).st_ino == e.ino
+        if (e.dev, e.ino) in self._since.changed or (self._root and (e.use & (WRITTEN | APPENDED) or _is_blank(fd))):
+            return ""  # the undo log or the guard's store vouches for it
+        if not e.use & READ and (same_inode or not e.use & WRITTEN):
+            return ""  # no input; a log may be rotated
+        with acting_as(self._user):
+            may_grow = (same_inode or bool(self._root)) and os.fsdecode(e.path) not in self._mapped
+            return "" if e.matches(fd, may_grow=may_grow) else _CHANGED
+
+    def _unlisted(self, needs: int, fd: int) -> str:
+        """A directory, or a file of a checkpoint of version 0.1: only its time can tell."""
+        if fd < 0:
+            return "" if self._root else _GONE  # a guard fills its tree on demand
+        st = os.stat(fd)
+        is_input = self._state.files is None and stat.S_ISREG(st.st_mode) and not needs & WRITES
+        return _CHANGED if is_input and not self._root and st.st_mtime > self._state.taken else ""
+
+    def _versions(self) -> list[tuple[int, ...] | None]:
+        out: list[tuple[int, ...] | None] = []
+        for path in [*self._open, *(os.fsdecode(e.path) for e in self._since.read)]:
+            with self._found(path) as fd:
+                st = os.stat(fd) if fd >= 0 else None
+            out.append(st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns))))
+        return out
+
+    @contextlib.contextmanager
+    def _found(self, path: str) -> Iterator[int]:
+        """An O_PATH descriptor, or -1.  The job may hold a file that its user cannot reach by name any more; that is never read."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, root := os.open(self._root or "/", os.O_PATH | os.O_CLOEXEC))
+            try:
+                with acting_as(self._user):
+                    fd = reading(lambda: syscalls.open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+                stack.callback(os.close, fd)
+            except (FileNotFoundError, NotADirectoryError):
+                fd = -1
+            yield fd
+
+
+def _is_blank(fd: int) -> bool:
+    return BLANK in os.listxattr(Path(f"/proc/self/fd/{fd}"))

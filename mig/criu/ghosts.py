@@ -1,0 +1,59 @@
+"""Files that a checkpoint has open by name and that were replaced since: they are restored as deleted files, CRIU's *ghosts*."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import struct
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from mig.criu import images, layout, unlinked
+
+
+def add(img: Path, old: Mapping[str, str], uid: int, gid: int, writable: Callable[[str], bool]) -> None:
+    """Make ghosts of the paths in ``old``, with the contents of the files that it names.
+
+    CRIU creates a ghost in its directory.  Those in one that is not ``writable`` for the job, such as a library of the system that was
+    upgraded, move to /dev/shm; also ghosts that the images have already.
+    """
+    remap, file = layout.image("remap_file_path"), img / "remap-fpath.img"
+    head, remaps = images.read_entries(file, remap.remap_file_path_entry) if file.exists() else (_magic("REMAP_FPATH"), [])
+    magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
+    remapped, numbers = {e.orig_id for e in remaps}, dict[str, int]()
+    for e in files:
+        if not e.HasField("reg") or e.id in remapped or (path := os.path.normpath(images.name_of(e.reg.name))) not in old:
+            continue
+        e.reg.mode = stat.S_IFREG | e.reg.mode & 0o777 | stat.S_IRUSR  # the job's user owns the ghost
+        if path not in numbers:
+            numbers[path] = max([0, *(r.remap_id for r in remaps)]) + 1
+            entry = layout.image("ghost_file").ghost_file_entry(uid=uid, gid=gid, mode=e.reg.mode)
+            with open(img / layout.DELETED.format(numbers[path]), "wb") as ghost, open(old[path], "rb") as contents:
+                ghost.write(_magic("GHOST_FILE") + images.packed([entry]))
+                shutil.copyfileobj(contents, ghost)
+        remaps.append(remap.remap_file_path_entry(orig_id=e.id, remap_id=numbers[path], remap_type=remap.GHOST))
+    ghosts = {r.orig_id: r.remap_id for r in remaps if r.remap_type == remap.GHOST}
+    for e in files:
+        if e.id in ghosts and stat.S_ISREG(e.reg.mode) and not writable(os.path.dirname(name := images.name_of(e.reg.name))):
+            e.reg.name = unlinked.SHM + os.fsencode(os.path.basename(name)).decode(errors="replace")
+            _give(img / layout.DELETED.format(ghosts[e.id]), uid, gid)
+    if ghosts:
+        images.write_entries(file, head, remaps)
+        images.write_entries(img / "files.img", magic, files)
+
+
+def _give(image: Path, uid: int, gid: int) -> None:
+    """A ghost that was root's: only files of the job's own user are restored."""
+    fresh = image.with_suffix(".new")
+    with open(image, "rb") as source, open(fresh, "wb") as to:
+        magic, (length,) = source.read(8), struct.unpack("<I", source.read(4))
+        entry = layout.image("ghost_file").ghost_file_entry.FromString(source.read(length))
+        entry.uid, entry.gid = uid, gid
+        to.write(magic + images.packed([entry]))
+        shutil.copyfileobj(source, to)
+    fresh.replace(image)
+
+
+def _magic(kind: str) -> bytes:
+    return struct.pack("<II", layout.magic("IMG_COMMON"), layout.magic(kind))
