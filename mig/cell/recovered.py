@@ -24,8 +24,9 @@ from mig.cell.agent_link import AgentLink
 from mig.cell.stored import Stored, StoredSource
 from mig.checkpoints.disk import State
 from mig.checkpoints.whole import Pages, put_together
-from mig.criu import images
+from mig.criu import ghosts, images
 from mig.errors import MigError, MoveFailed
+from mig.homefs.undo.rights import User, acting_as
 from mig.memory.kept import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
@@ -40,11 +41,11 @@ log = logging.getLogger(__name__)
 
 
 class Recovered(Stored):
-    """``img``: a directory that stays as it is."""
+    """``img``: a directory that stays as it is.  ``old``: files that were replaced since, and copies of what they were."""
 
-    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, img: Path, state: State) -> None:
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, img: Path, state: State, old: dict[str, str]) -> None:
         super().__init__(conn, request, node)
-        self._from, self._state = img, state
+        self._from, self._state, self._old = img, state, old
         self.memory = img.parent / "memory"
         """What the images lack, if it exists."""
         self.lacking: list[Any] | None = None
@@ -61,6 +62,7 @@ class Recovered(Stored):
         for f in self._from.iterdir():
             # memory is never written to, and may be large; the other images are changed on the way
             (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
+        await asyncio.to_thread(ghosts.add, Path(self.img), self._old, self.facts.uid, self.facts.gid, self._may_write)
         can_follow = await asyncio.to_thread(_can_follow, self.img)
         if can_follow and self._state.lacking:
             self.lacking = self._state.lacking
@@ -70,6 +72,12 @@ class Recovered(Stored):
             raise MigError("its user may not open all that it had open", reasons=reasons, hint="give the permissions back")
         self.rest, self.settings, self.uses = self._state.rest, self._state.settings, self._state.uses
         self.journal.forget()  # no source will ask
+
+    def _may_write(self, directory: str) -> bool:
+        """Whether the job's user may create a file there, or in the nearest directory above it that exists."""
+        with acting_as(User(self.facts.uid, self.facts.gid, tuple(self.facts.groups or ()))):
+            there = next(d for d in (Path(directory), *Path(directory).parents) if os.path.lexists(d))
+            return os.access(there, os.W_OK | os.X_OK, effective_ids=True)
 
     def pages(self) -> dict[str, Pages]:
         """From now on the images name all memory; the contents of those that are to hold it."""
@@ -168,7 +176,8 @@ def main() -> int:
     links.start()
     conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
-    asyncio.run(Recovered(conn, request, node, Path(m["images"]), State.from_map(m["state"])).serve())
+    old = {os.fsdecode(path): str(copy) for path, copy in m.get("old", ())}
+    asyncio.run(Recovered(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
     return 0
 
 

@@ -168,6 +168,10 @@ class Arrival:
         """Why it was given up."""
         self.comes: socket.socket | None = None
         """The connection of its keeper."""
+        self.manifest: list[Any] | None = None
+        """Of the guest's files, from its pause on."""
+        self.sync: Callable[[list[Any]], None] = lambda manifest: None
+        """Writes to the disk what else the manifest needs."""
         self._pages: Pages | None = None
         self._memory: Memory | None = None
 
@@ -224,6 +228,8 @@ class Arrival:
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
         state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
         state.clocks, state.ahead, state.boot = list(clocks.now(self._ahead())), list(self._ahead()), pidfd.boot_id()
+        state.files = self.manifest
+        self.sync(self.manifest or [])
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())
         return size

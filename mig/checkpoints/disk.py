@@ -7,6 +7,7 @@
         in-order        there if this machine was shut down in order
         elsewhere       there if the job's guard has taken it over
         undo/           what home needs to put its files back (``mig.homefs``)
+        accesses/, copies/   what else it needs of home's files (:mod:`mig.checkpoints.files`)
         7/              a whole checkpoint: one that is being written has ``.new`` behind its number
             img/        CRIU's images
             memory/     memory that is not among them (:mod:`mig.memory.kept`); missing: they hold all of it
@@ -73,6 +74,10 @@ class About(Mapped):
     """The tree of its files, where this is not its home, but was its guard."""
     keep: int = 0
     """As ``mosrun --keep``; 0: it was not given."""
+    flags: dict[str, Any] = field(default_factory=dict)
+    """Where it may run, as fields of :class:`omdiscd.moves.jobs.Job`; empty: it is no job of mosrun, or version 0.1 saved it."""
+    strict: bool = False
+    """As ``mosrun --strict``."""
     failed: bool = False
     """Whether the job has ended, and not well: it goes on only by hand."""
     placement: dict[str, Any] = field(default_factory=dict)
@@ -98,6 +103,8 @@ class State(Mapped):
     ahead: list[int] = field(default_factory=lambda: [0, 0])
     """By how much they were ahead of home's, in home's boot ``boot``."""
     boot: str = ""
+    files: list[Any] | None = None
+    """The manifest (:mod:`mig.checkpoints.files`); version 0.1 has none."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
     """As in :class:`mig.messages.moving.Images`; a checkpoint of version 0.1 has no network sockets."""
 
