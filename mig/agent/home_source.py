@@ -21,7 +21,7 @@ from mig.agent.externals import Gone
 from mig.agent.switchboard import Switchboard
 from mig.cpu import abilities, programs
 from mig.cpu.abilities import NOTHING, Abilities
-from mig.criu import images, pipe_data
+from mig.criu import images, pipe_data, positions
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.homefs import ahead
@@ -65,7 +65,7 @@ class HomeSource(SourceBase):
     ) -> None:  # fmt: skip
         super().__init__(mid, dest, held or Cgroup(hierarchies.captured(home.pid)), facts, home.pid, home.node)
         self.home, self._request = home, request
-        self.wanted = memory
+        self.wanted, self.minds_device = memory, held is None
         self.held = held  # mosrun -b/-N: already frozen before its first instruction, in this cgroup
         self.old_groups: dict[int, Path] = {}
         self.captured = False
@@ -212,6 +212,8 @@ class HomeSource(SourceBase):
 
     async def _dump(self) -> None:
         await self.dump(self.pid, str(self.group.path))
+        files = self.home.belongings.externals.files()
+        positions.mark(self.img, {i: positions.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
         images.mend_interrupted(self.img, self.calls)
         self.drop_signals = images.pending_signals(self.img, self.pid)
 

@@ -41,6 +41,8 @@ from mig.messages.message import M, Message, read
 __all__ = ["Cell", "CellError", "CellSpec", "Continued", "Event", "Exited", "Stopped"]
 
 Event = Exited | Stopped | Continued
+_FDS = 200
+"""Descriptors in one message; the kernel takes 253."""
 _AROUND = 24
 """Bytes that a message, or a name in it, takes beyond its text, at most."""
 
@@ -173,6 +175,14 @@ class Cell:
         say(self._control, c.Connect(each=each))
         await self._reply(c.Connected)
         self.connections += len(each)
+
+    def share(self, descriptions: Mapping[int, int]) -> None:
+        """The guest is to get these descriptors, which stay the caller's: see :func:`mig.criu.positions.lead`."""
+        self._listen()
+        indexes = list(descriptions)
+        for at in range(0, len(indexes), _FDS):
+            some = indexes[at : at + _FDS]
+            say(self._control, c.Share(files=some), *(descriptions[i] for i in some))
 
     async def restore(
         self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False

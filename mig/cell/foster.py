@@ -20,7 +20,7 @@ from mig.cell.connections import Connections
 from mig.cell.opened_once import OpenedOnce
 from mig.cell.ptys import Terminals
 from mig.cell.spec import CellError, CellSpec
-from mig.criu import options, rehearsal, ttys, unix_ends, unlinked
+from mig.criu import options, positions, rehearsal, ttys, unix_ends, unlinked
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
@@ -39,6 +39,7 @@ from mig.messages.cell import (
     Opened,
     Restore,
     Restored,
+    Share,
     Stopped,
 )
 from mig.messages.message import M, Message, read
@@ -83,8 +84,9 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
     Nothing here has to run while the keeper holds the guest's cgroup frozen, in which CRIU and the guest are.
     """
     files: list[int] = []
+    descriptions: list[int] = []
     once, connections = OpenedOnce(), Connections()
-    while not isinstance(word := wait(control, desk, Open, Connect, Restore, fds=files), Restore):
+    while not isinstance(word := wait(control, desk, Open, Connect, Share, Restore, fds=files), Restore):
         if isinstance(word, Open):
             once.ahead(word.names)
             _rehearse(spec.img_fd, once)
@@ -92,6 +94,10 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
         elif isinstance(word, Connect):
             connections.make(word.each)
             say(control, Connected())
+        elif isinstance(word, Share):
+            positions.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.files, files, strict=True)))
+            descriptions += files
+            files.clear()
     req = options.restore(spec.img_fd, lazy=word.lazy)
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
@@ -110,7 +116,7 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
             nonlocal dismissed
             if name == "pre-resume":  # CRIU and the guest stand still until we answer
                 terminals.finish()
-                for fd in files:
+                for fd in (*files, *descriptions):
                     os.close(fd)
                 say(control, Barrier())
                 connections.finish()

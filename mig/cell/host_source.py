@@ -21,6 +21,7 @@ from mig.cell.guest import Guest
 from mig.cell.harm import Harm
 from mig.cell.house import House
 from mig.cell.network import CellNetwork
+from mig.cell.positions import Positions
 from mig.cell.proxies import Proxies
 from mig.cell.services import Services
 from mig.cell.write_back import write_back
@@ -67,6 +68,7 @@ class Host(Protocol):
     facts: ProcessFacts
     row: GuestState
     proxies: Proxies
+    positions: Positions | None
     services: Services
     settings: Settings
     withheld: Withheld
@@ -114,7 +116,8 @@ async def look(keeper: Host) -> ProcessFacts:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
     return dataclasses.replace(
         now, reasons=[*now.reasons, *orphans], pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
-        shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(), **keeper.withheld.whole(now),
+        device=keeper.house.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
+        **keeper.withheld.whole(now),
     )  # fmt: skip
 
 
@@ -142,6 +145,7 @@ class HostSource(SourceBase):
         logs.about(self.mid)
         self.keeper, self.request, self.store = keeper, request, asked.store
         self.wanted = (LEAVING, 0) if self.store else memory
+        self.minds_device = not self.store
         self.cpu_before = self.cpu_used()
         self.house, self.guest, self.proxies = keeper.house, keeper.guest, keeper.proxies
         self.settings, self.at_home = keeper.settings, keeper.mode == "home"
@@ -313,6 +317,8 @@ class HostSource(SourceBase):
             await asyncio.to_thread(write_back, list(self.targets))
         with self.keeper.harm.risked():
             await self.dump(self.facts.pid, self.house.cell.freezer)
+        if self.keeper.positions is not None and self.facts.shared_files:
+            await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets)
         self.keeper.withheld.give_back(self.img)
         images.mend_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 

@@ -25,6 +25,8 @@ LOOK_UP = 4
 """Threads that do nothing but wait for home."""
 READ_AHEAD = 0.5
 """Seconds for which a move waits until the guest's program is here."""
+INSIST = 5
+"""Tries for the device number of a guest that depends on it."""
 KNOWN = 0.9
 """Seconds for which this kernel does not ask home again about a name."""
 
@@ -61,6 +63,8 @@ class House:
         began = time.monotonic()
         self.root = ""
         self.files: mount.FuseMount | None = None
+        self.device = 0
+        """The device number of the guest's files; 0: they are home's own."""
         self.start_times: StartTimes | None = None
         self._proc = -1
         self._known = -KNOWN  # monotonic: when the names of the guest's files were looked up
@@ -69,7 +73,8 @@ class House:
             root = work / "root"
             root.mkdir()
             self.root = str(root)
-            self.files = mount.FuseMount(root, *files, checked=checked)
+            self.files = mount.FuseMount(root, *files, checked=checked, wanted=facts.device, tries=INSIST if facts.compares else 1)
+            self.device = self.files.device
         with netlink.entered(network) if network >= 0 else contextlib.nullcontext():  # a dump there finds only sockets that were made there
             given = proxies.given()
         spec = CellSpec(

@@ -66,6 +66,8 @@ class Destination:
         self.rings: list[int] = []
         """What it says of its io_uring: :func:`mig.criu.rings.places`."""
         self.looks_up = False
+        self.device = -1
+        """The device number that files have there: :attr:`mig.model.ProcessFacts.device`; -1: it does not tell."""
         self._saves = False
         self.connects = False
         """Whether plain connections may go there before the images, which then lack them."""

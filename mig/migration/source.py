@@ -28,7 +28,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs import ahead
 from mig.homefs.ahead import Pieces
-from mig.inspect import backlog, faulted, sockets
+from mig.inspect import backlog, comparing, faulted, sockets
 from mig.kernel import priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.memory.ladder import LEAVING, Situation, choose
@@ -84,6 +84,9 @@ class SourceBase:
         self.shared = SharedAhead()
         self._links = 0
         self._takes_calls = False
+        self._renumbered = False
+        self.minds_device = True
+        """Whether it may have seen a device number, and is to run at the destination."""
         self._other_vdso = False
         self._builds: dict[str, list[int]] = {}
         self._mapped: dict[str, bool] = {}
@@ -168,6 +171,8 @@ class SourceBase:
             if self.facts.connected and answer.network:
                 what = f"{self.facts.comm} ({self.facts.pid}) has network connections, and there it would not have its home's network"
                 raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"{what}: {answer.network}"])
+            self._renumbered = self.minds_device and self.dest.device != self.facts.device
+            await self._let_walks_end()
             if self.carrier.mode != "full" and (why := answer.no_pager):
                 await self.carrier.close()
                 self.carrier = FullDump(f"{self.dest.node.name}: {why}")
@@ -175,6 +180,15 @@ class SourceBase:
             helper.cancel()
             await asyncio.gather(helper, return_exceptions=True)  # it ends what it has started
             raise
+
+    async def _let_walks_end(self) -> None:
+        """Wait, for a while, until it does not depend on the device number of its files.  Raises :class:`CannotMove`."""
+        deadline, reasons = time.monotonic() + patience.BETWEEN(), self.facts.compares
+        while self._renumbered and reasons:
+            if time.monotonic() > deadline:
+                raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=reasons)
+            await asyncio.sleep(random.uniform(0.01, 0.05))
+            reasons = await asyncio.to_thread(lambda: comparing.reasons(procfs.targets(procfs.tree(self.pid))))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
         """The dump helper stands ready, everything is imported that the freeze will need."""
@@ -362,6 +376,8 @@ class SourceBase:
             return f"process {p} has been reading the clock, which another kernel does in another way"
         self.targets = procfs.targets(pids)
         self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
+        if self._renumbered and (compares := comparing.reasons(self.targets)):
+            return compares[0]
         if p := uring.busy(self.rings):
             return f"process {p} has been using its io_uring"
         try:

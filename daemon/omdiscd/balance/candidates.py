@@ -187,10 +187,10 @@ class Candidates:
         if pid in self.reasons:
             return True
         try:
-            found = (await asyncio.to_thread(gather, pid)).reasons  # it reads hundreds of files of /proc: not in the loop
+            facts = await asyncio.to_thread(gather, pid)  # it reads hundreds of files of /proc: not in the loop
         except (ProcessLookupError, MigError):
             return True
-        if found:
+        if found := [*facts.reasons, *facts.compares]:
             self.reasons[pid], self._looked[pid] = found, time.monotonic()
         return bool(found)
 

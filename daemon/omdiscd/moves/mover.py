@@ -239,6 +239,8 @@ class Mover:
         reasons, facts = await self.obstacles(s, to, asker, by_hand=True)
         if s.link is not None and (facts := await self._facts_of_guest(s)):
             reasons = [*facts.reasons, *reasons]
+        if facts is not None:
+            reasons += facts.compares
         if facts is not None and not self.targets.against(to):
             reasons += [r for r in await self.targets.consider(to, facts) if r not in reasons]
         c = self.candidate(s.body, s.comm)
