@@ -11,6 +11,7 @@ private anonymous memory with userfaultfd, but not what is locked or made of hug
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import struct
@@ -19,6 +20,7 @@ from typing import BinaryIO, NamedTuple
 
 from mig.kernel import pagemap as pages
 from mig.kernel import uring
+from mig.kernel.fullio import pread_all, pwrite_all
 from mig.kernel.procfs import Mapping, parse_mapping, read
 
 PAGE = 4096
@@ -182,9 +184,12 @@ def _write_pagemap(pid: int, areas: list[Area], directory: int) -> None:
 
 def _copy(pagemap: int, fake: int, start: int, end: int) -> None:
     for at in range(start, end, _WHOLE):
-        entries = os.pread(pagemap, (min(end, at + _WHOLE) - at) // PAGE * _ENTRY, at // PAGE * _ENTRY)
+        size = (min(end, at + _WHOLE) - at) // PAGE * _ENTRY
+        entries = pread_all(pagemap, size, at // PAGE * _ENTRY)
+        if len(entries) < size:
+            raise ProcessLookupError(errno.ESRCH, "its address space is gone")
         if entries.count(0) != len(entries):
-            os.pwrite(fake, entries, at // PAGE * _ENTRY)
+            pwrite_all(fake, entries, at // PAGE * _ENTRY)
 
 
 def remove_fakes(pids: Iterable[int], directory: int) -> None:

@@ -27,7 +27,7 @@ def images(beside: str) -> Iterator[str]:
     os.mkdir(directory, 0o700)
     try:
         for name, contents in made().items():
-            with open(f"{directory}/{name}.img", "wb", buffering=0) as f:
+            with open(f"{directory}/{name}.img", "wb") as f:
                 f.write(contents)
         yield directory
     finally:

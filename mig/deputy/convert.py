@@ -26,6 +26,7 @@ from mig import paths, patience
 from mig.deputy import link
 from mig.errors import MigError
 from mig.kernel import libc, procfs
+from mig.kernel.fullio import pwrite_all
 from mig.kernel.ptrace import (
     PTRACE_EVENT_CLONE,
     PTRACE_EVENT_EXEC,
@@ -456,7 +457,7 @@ def write_code(pid: int, address: int, code: bytes) -> None:
     """Write into memory that the process itself cannot write; raises ``OSError`` where the kernel forbids it even to its tracer."""
     fd = os.open(f"/proc/{pid}/mem", os.O_RDWR | os.O_CLOEXEC)
     try:
-        os.pwrite(fd, code, address)
+        pwrite_all(fd, code, address)
     finally:
         os.close(fd)
 

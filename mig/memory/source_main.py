@@ -148,6 +148,8 @@ class PageServer:
         fds: list[int] = []
         while len(fds) < 2 * len(m.processes):
             _, some, _, _ = socket.recv_fds(self.control, 1, 64)
+            if not some:
+                raise EOFError("the descriptors of the frozen processes did not arrive")
             fds += some
         for n, (index, ranges) in enumerate(m.processes):
             known = [(int(a), int(b)) for a, b in ranges]
@@ -177,6 +179,9 @@ class PageServer:
             self.copies, self.current = copy(self.processes, self.tracker, self.memories, self.room, self.ahead)
         except OSError as e:
             self._say(Failed(error=e.strerror or str(e)))
+            return
+        except MemoryLost as e:
+            self._say(Failed(error=str(e)))
             return
         self._say(Done(bytes=sum(c.bytes for c in self.copies.values())))
         for m in self.frozen.values():

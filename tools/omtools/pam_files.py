@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mig import installation, paths
 from mig.errors import BadInput, MigError, NotPermitted
+from mig.kernel.fullio import write_all
 from omtools import output
 
 DIRECTORY = Path("/etc/pam.d")
@@ -76,10 +77,13 @@ def _write(f: Path, text: str) -> None:
     fresh.unlink(missing_ok=True)
     fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        os.write(fd, text.encode("utf-8", "surrogateescape"))
+        write_all(fd, text.encode("utf-8", "surrogateescape"))
         os.fchmod(fd, st.st_mode & 0o7777)
         os.fchown(fd, st.st_uid, st.st_gid)
         os.fsync(fd)
+    except OSError:
+        fresh.unlink()
+        raise
     finally:
         os.close(fd)
     os.replace(fresh, real)
@@ -111,7 +115,10 @@ def run(action: str, names: list[str], *, json: bool = False) -> int:
         if new == text:
             print(f"{f}: {'has the line already' if action == 'install' else 'has no line of ours'}")
         else:
-            _write(f, new)
+            try:
+                _write(f, new)
+            except OSError as e:
+                raise MigError(f"{f} cannot be written: {e.strerror}; it is unchanged") from e
             print(f"{f}: the line was {'added' if action == 'install' else 'removed'}")
     if action == "install":
         print('It counts from the next login on. omdiscd.toml decides what follows: leave_on = "login" (see docs/adaptive-pool.md).')

@@ -34,6 +34,7 @@ from mig import patience, progress, spawn
 from mig.cpu import abilities
 from mig.criu import agreed
 from mig.kernel import libc
+from mig.kernel.fullio import write_all
 from mig.messages import message
 from mig.messages.message import M, Message, fields
 from mig.messages.nursery import NEWS, Ended, Fork, Forked, Ready
@@ -302,7 +303,7 @@ def _become(request: Fork, fds: list[int]) -> NoReturn:
         for fd, number in zip(given, request.fds, strict=True):
             os.dup2(fd, number)
     except BaseException as e:
-        os.write(2, f"a helper could not be started: {e!r}\n".encode())
+        write_all(2, f"a helper could not be started: {e!r}\n".encode())
         os._exit(1)
     spawn.run(request.module, request.args, request.fds)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from mig import paths, patience, progress, wire
 from mig.errors import MoveFailed
+from mig.kernel.fullio import write_all
 from mig.messages.moving import KeepersRequest
 from mig.model import NodeInfo
 from omdiscd.guests.nursery import Nursery
@@ -93,7 +94,7 @@ class Spawner:
         """Hand a source's connection and its request to a new keeper; returns its pid.  Our copy of ``conn`` may be closed then."""
         fd = os.memfd_create("mig-request", os.MFD_CLOEXEC)
         try:
-            os.write(fd, wire.dumps(request.to_map()))
+            write_all(fd, wire.dumps(request.to_map()))
             os.lseek(fd, 0, os.SEEK_SET)
             args = ["--conn", str(conn.fileno()), "--request", str(fd)]
             name = f"keeper-{request.home.id}-{request.facts.pid}.log"

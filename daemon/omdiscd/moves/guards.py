@@ -20,6 +20,7 @@ from mig.guard import notes, returning, roles, taking
 from mig.guard.asking import SILENT, ask, clock
 from mig.guard.notes import Guarded
 from mig.guard.roles import MARGIN_S, PERMIT_S
+from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.keeper_orders import End
 from mig.messages.message import Message, read
@@ -213,7 +214,7 @@ class Guards:
         self._until[g.job] = clock() + PERMIT_S + MARGIN_S
         fd = os.memfd_create("mig-about", os.MFD_CLOEXEC)
         try:
-            os.write(fd, wire.dumps(m.about))
+            write_all(fd, wire.dumps(m.about))
             os.lseek(fd, 0, os.SEEK_SET)
             args = ["--conn", str(conn.fileno()), "--about", str(fd)]
             self.spawner.start("mig.guard.receiving", args, paths.LOGS / f"guard-{about.pid}.log", (conn.fileno(), fd))

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from mig.kernel.fullio import pread_all, pwrite_all
 from mig.memory.frames import MAX_PAYLOAD, PAGE, Codec
 from mig.memory.packing import Unpacker
 from mig.memory.ranges import PageMap
@@ -76,7 +77,7 @@ class Chunks:
         self._freed = PageMap()  # of the file
         self._unpacked: dict[Chunk, bytes | bytearray | memoryview] = {}
         self._unpacker = Unpacker()
-        entries = os.pread(index, os.fstat(index).st_size, 0)
+        entries = pread_all(index, os.fstat(index).st_size, 0)
         for n, (addr, offset, size, length, codec, pages) in enumerate(_ENTRY.iter_unpack(entries)):
             if number := int.from_bytes(pages, "little"):
                 self._list(Chunk(addr, length, offset, size, Codec(codec), number, n))
@@ -123,7 +124,7 @@ class Chunks:
         assert chunk is not None
         whole = self._unpacked.get(chunk)
         if whole is None:
-            packed = os.pread(self.file, chunk.size, chunk.offset)
+            packed = pread_all(self.file, chunk.size, chunk.offset)
             whole = self._unpacker.unpack(packed, chunk.codec, chunk.length)
             while len(self._unpacked) >= _KEPT:
                 del self._unpacked[next(iter(self._unpacked))]
@@ -143,7 +144,7 @@ class Chunks:
         for n, c in enumerate(self._all()):
             entries += _ENTRY.pack(c.addr, c.offset, c.size, c.length, c.codec, c.pages.to_bytes(MAX_PAYLOAD // PAGE // 8, "little"))
             c.entry = n
-        os.pwrite(self.index, entries, 0)
+        pwrite_all(self.index, entries, 0)
 
     def held(self) -> Iterator[tuple[int, int]]:
         """The pages of all chunks, as ranges, in no order."""
@@ -189,7 +190,7 @@ class Chunks:
                 del self._blocks[number]
         self._unpacked.pop(chunk, None)
         if chunk.entry >= 0:  # before its contents go
-            os.pwrite(self.index, bytes(_ENTRY.size), chunk.entry * _ENTRY.size)
+            pwrite_all(self.index, bytes(_ENTRY.size), chunk.entry * _ENTRY.size)
         # a page of the file may be that of two chunks: it goes with the second
         start, end = chunk.offset, chunk.offset + chunk.size
         self._freed.add(start, end)

@@ -249,7 +249,7 @@ class Pager:
             return
         self.counts["demanded"] += 1
         try:
-            self.demand.sock.send(frames.REQUEST.pack(source, index))
+            self.demand.sock.sendall(frames.REQUEST.pack(source, index))
         except BlockingIOError:
             self._disconnected(OSError(errno.EAGAIN, "the source takes no requests"))
         except OSError as e:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import errno
 import logging
 import os
 import socket
@@ -12,6 +13,7 @@ from typing import Any
 
 from mig import spawn, wire
 from mig.errors import MigError
+from mig.kernel.fullio import pread_all
 from mig.messages.message import read
 from mig.messages.moving import MemorySource
 from mig.messages.page_source import All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
@@ -176,7 +178,10 @@ class PageSource:
 
     def read(self, index: int, addr: int, length: int) -> bytes:
         """Memory of one of the processes given to :meth:`open`; raises ``OSError``."""
-        return os.pread(self._fds[index][0], length, addr)
+        data = pread_all(self._fds[index][0], length, addr)
+        if len(data) < length:
+            raise ProcessLookupError(errno.ESRCH, "its address space is gone")
+        return data
 
     async def save(self, index: int, pages: dict[int, bytes]) -> None:
         """These pages are served with these contents, whatever happens to them in the memory."""

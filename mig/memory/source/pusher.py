@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import sys
@@ -53,8 +54,12 @@ class Memory:
         return any(a <= start and end <= b for a, b in self.ranges)
 
     def contents(self, start: int, end: int) -> Iterable[tuple[int, int]]:
-        """As :meth:`Served.contents`."""
-        return pagemap.contents(self.maps, start, end)
+        """As :meth:`Served.contents`.  Raises :class:`MemoryLost`."""
+        with contextlib.suppress(ProcessLookupError):
+            found = list(pagemap.contents(self.maps, start, end))
+            if os.pread(self.maps, 8, 0):  # afterwards: without PAGEMAP_SCAN an address space that is gone looks empty
+                return found
+        raise MemoryLost(f"its memory is gone ({end - start} bytes at {start:#x})")
 
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes]]:
         """Address and contents of all that can be read there, in order.  Raises :class:`MemoryLost`.

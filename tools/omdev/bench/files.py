@@ -17,6 +17,7 @@ from pathlib import Path
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError
+from mig.kernel.fullio import write_all
 
 PLACES = ALONE, GUEST, SHARED = "at home", "on n2", "on n2, shared"
 SMALL = 200
@@ -44,7 +45,7 @@ def _read(*paths: Path) -> None:
 def _write(path: Path, mib: int) -> None:
     with path.open("wb", buffering=0) as f:
         for _ in range(mib << 3):
-            f.write(b"x" * _BLOCK)
+            write_all(f.fileno(), b"x" * _BLOCK)
 
 
 def _work(directory: Path, mib: int) -> dict[str, float]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import time
@@ -16,9 +15,8 @@ def main() -> None:
     signal.signal(signal.SIGUSR1, lambda number, _: asked.append(number))
 
     def note(line: str) -> None:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        os.write(fd, line.encode())
-        os.close(fd)
+        with open(path, "a") as f:
+            f.write(line)
 
     # about 560 bytes each
     objects: list[dict[str, Any]] = [

@@ -23,6 +23,7 @@ from mig import wire
 from mig.homefs.guest import Guest
 from mig.homefs.mount import FuseMount, connect
 from mig.kernel import libc
+from mig.kernel.fullio import write_all
 
 MIB, FILES, ROWS, UPDATES, LINES = 64, 200, 20_000, 60, 300_000
 _BLOCK = b"x" * (1 << 17)
@@ -31,7 +32,7 @@ _BLOCK = b"x" * (1 << 17)
 def _write(mode: str) -> None:
     with open("large" if mode == "r+b" else "new", mode, buffering=0) as f:
         for _ in range(MIB << 3):
-            f.write(_BLOCK)
+            write_all(f.fileno(), _BLOCK)
 
 
 def _small(directory: str, mode: str) -> None:
@@ -90,7 +91,7 @@ class Home:
     def __init__(self) -> None:
         self._control, its = socket.socketpair()
         token, (r, w) = os.urandom(32), os.pipe()
-        os.write(w, token)
+        write_all(w, token)
         os.close(w)
         argv = [sys.executable, "-m", "mig.agent.fileserver", "--bare", "--listen", "127.0.0.1"]
         self._process = subprocess.Popen([*argv, "--token-fd", str(r), "--control-fd", str(its.fileno())], pass_fds=[r, its.fileno()])

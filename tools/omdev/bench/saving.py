@@ -19,6 +19,7 @@ from omtools.moslab import lab as labs
 from omtools.moslab import power, ready
 
 from mig.errors import MigError
+from mig.kernel.fullio import write_all
 from mig.memory.ladder import WORTH_HIDING
 from omdev.bench.lab import Guest
 
@@ -108,7 +109,7 @@ def _write(mib: int) -> float:
         for _ in range(2):
             f.seek(0)
             for _ in range(mib << 3):
-                f.write(b"x" * _BLOCK)
+                write_all(f.fileno(), b"x" * _BLOCK)
     for i in range(200):
         Path(f"small-{i}").write_bytes(b"x" * 4096)
     return time.perf_counter() - began

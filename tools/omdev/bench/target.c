@@ -29,7 +29,7 @@ static double now_ms(void) {
 
 static void note(const char *line) {
 	int fd = open(path, O_WRONLY | O_CREAT | O_APPEND, 0644);
-	if (fd < 0 || write(fd, line, strlen(line)) < 0 || close(fd) < 0)
+	if (fd < 0 || write(fd, line, strlen(line)) != (ssize_t)strlen(line) || close(fd) < 0)
 		exit(1);
 }
 

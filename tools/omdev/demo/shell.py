@@ -13,6 +13,7 @@ from omtools.moslab import enter
 from omtools.moslab.lab import Lab, Node
 
 from mig.errors import MigError
+from mig.kernel.fullio import write_all
 
 PROMPT = "$ "
 _START_S = 20.0
@@ -44,7 +45,7 @@ class Shell:
     def type(self, line: str) -> int:
         """Type a line; returns the place in ``text`` behind which its echo and output will be."""
         self.read()
-        os.write(self._bash.master, line.encode() + b"\n")
+        write_all(self._bash.master, line.encode() + b"\n")
         return len(self.text)
 
     def read(self) -> str:

@@ -23,6 +23,7 @@ import omtools
 from mig import config_sources, paths
 from mig.errors import MigError
 from mig.kernel import fullio, libc
+from mig.kernel.fullio import write_all
 from omtools.moslab import init, limits
 from omtools.moslab.lab import Lab, Node
 
@@ -95,7 +96,7 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         _set_uptime(BOOT_S if disk is None else node.index * UPTIME_DAYS * 86400)
         pid = os.fork()
         if pid:
-            os.write(report, f"pid {pid}\n".encode())
+            write_all(report, f"pid {pid}\n".encode())
             os._exit(0)
         os.setsid()
         socket.sethostname(node.name)
@@ -110,7 +111,7 @@ def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
         _write_files(lab, node, disk)
         _become_init(listener, report)
     except BaseException as e:
-        os.write(report, f"{type(e).__name__}: {e}\n".encode())
+        write_all(report, f"{type(e).__name__}: {e}\n".encode())
     finally:
         os._exit(1)
 
