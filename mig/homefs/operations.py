@@ -56,9 +56,9 @@ class Request:
     unique: int = 0
     uid: int = 0  # in whose name the host's kernel asks
     pid: int = 0
-    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.positions
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
     buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(p.OUT_HEADER.size + p.MAX_WRITE)))
+    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.positions
 
     @property
     def data(self) -> memoryview:
