@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from mig import paths, patience, wire
-from mig.agent import address, keeper_link, unneeded
+from mig.agent import address, keeper_link, unit, unneeded
 from mig.agent.belongings import Belongings
 from mig.agent.clocks import caught_up
 from mig.agent.ending import Ending
@@ -88,6 +88,7 @@ class Agent:
         self._over = False
         self._shelved = False
         self._stored = False  # its images lie on this node's disk: it runs nowhere
+        self._frozen_for_move = False  # a signal would reach the copy that stays behind
         self.late: list[tuple[int, bool]] = []  # signals for when it runs again, and whether they are its group's
         self._source: HomeSource | None = None  # of the first move, until it has served all memory
         self.tasks = Tasks(self._report_error)
@@ -106,6 +107,7 @@ class Agent:
         self.watchers.start()
         self.tasks.spawn(address.follow(self.node, self.board, self.belongings))
         self.tasks.spawn(lasting(self._watch_deputy, 1.0))
+        self.tasks.spawn(lasting(partial(unit.follow, self.pid, lambda: self.epoch, self._tell_keeper), 1.0))
         self.tasks.spawn(unneeded.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
         await self.ended.wait()
         self.tasks.cancel()
@@ -185,6 +187,8 @@ class Agent:
             self.change(state="moving")
             self._order = order
             try:
+                if wanted.kind != "store" and self.node.name in (self.row.where, order.to.name):
+                    unit.check_thawed(self.pid, f"{self.facts.comm} ({self.pid}) cannot be moved")
                 result = await (self._move_on(order) if self.epoch else self._leave_home(order))
             except MigError as e:
                 error = e
@@ -334,6 +338,7 @@ class Agent:
             network=self.belongings.network.offer(self.facts) if kind == "remote" else None,
             taken=self.belongings.network.in_use() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
+            limits=unit.state(self.pid).limits,
         ).to_map()  # fmt: skip
 
     def _at_home(self, k: KeeperLink) -> bool:
@@ -371,6 +376,7 @@ class Agent:
         if not answer.ok:
             self.board.drop(epoch)
             self.belongings.network.drop(epoch)
+            self._send_late()
         await self.belongings.names(back=not answer.ok, done=True)
         if not answer.ok:
             raise MigError.from_wire(answer.error)
@@ -411,10 +417,15 @@ class Agent:
             self.belongings.network.arrived(epoch, home=self.board.hosts.get(epoch) == self.node.id)
             self.externals.attach(epoch, self.board, proxied)
             self.arrived.set()
-            if not stored:
-                for sig, group in self.late:
-                    self._tell_keeper(home.Signal(sig=sig, group=group))
-                self.late.clear()
+            self._send_late()
+
+    def _send_late(self) -> None:
+        """Pass on the signals that have waited, if the guest runs somewhere."""
+        self._frozen_for_move = False
+        if not self._stored and self.epoch in self.links:
+            for sig, group in self.late:
+                self._tell_keeper(home.Signal(sig=sig, group=group))
+            self.late.clear()
 
     def _join(self, epoch: int) -> None:
         """Home's network reaches to the cell of this epoch, if that has it."""
@@ -470,6 +481,7 @@ class Agent:
 
     async def _keeper_says(self, k: KeeperLink, m: wire.Map) -> None:
         if m.get("op") == home.Hold.op:
+            self._frozen_for_move = self._hop is not None and self._hop.source is k
             self._join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
@@ -540,7 +552,8 @@ class Agent:
             case home.Continued() if k.epoch == self.epoch:
                 self.change(state="running")
             case home.Exit(status=status, positions=positions) if k.epoch == self.epoch:
-                await self._guest_ended(status, positions)
+                if not self.survival.ends_with_home(signal.SIGTERM):  # at home a shutdown signals the guest itself, in its unit
+                    await self._guest_ended(status, positions)
 
     async def _memory_arrived(self, m: home.Memory) -> None:
         """A keeper's word: of the host where the guest is now, that it has everything; of the one before, that it is free."""
@@ -681,10 +694,10 @@ class Agent:
         if self.survival.ends_with_home(s.sig):
             return
         self.survival.checkpoints.signal(s.sig, group=group)
-        if self._stored or self.survival.starting_again:
+        if self._stored or self._frozen_for_move or self.survival.starting_again:
             self.late.append((s.sig, group))
         else:
-            self._tell_keeper(home.Signal(sig=s.sig, group=group))
+            self._tell_keeper(home.Signal(sig=s.sig, group=group, sender=s.pid))
 
     def _deputy_died(self) -> None:
         """Somebody killed the deputy with SIGKILL: that was meant for the guest."""

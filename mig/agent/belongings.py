@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable
 
 from mig import wire
+from mig.agent import unit
 from mig.agent.externals import Externals
 from mig.agent.fifos import NamedPipes
 from mig.agent.files import FileServer
@@ -167,8 +168,8 @@ class Belongings:
                 k.told_ahead, (monotonic, boottime) = self.ahead[0], clocks.now(self.ahead)
                 await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.ahead))
             case home.AskEnds():
-                fds = self.externals.numbers()
-                await k.send(home.Ends(pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights))
+                fds, groups = self.externals.numbers(), unit.cgroups(self.pid)
+                await k.send(home.Ends(pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups))
             case home.AskRefused(files=wanted, sockets=ends):
                 if self.at_home(k):
                     # what is stored here was looked at when it came

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import field
@@ -15,8 +14,8 @@ from mig.messages.message import Message
 from mig.messages.units import Cgroups, Unit
 from mig.paths import AGE_GROUP
 from mig.records import dataclass
+from mig.tasks import beat
 
-_POLL_S = 0.5
 FROZEN = "its cgroup at home is frozen (systemctl thaw)"
 
 
@@ -66,7 +65,7 @@ async def follow(pid: int, epoch: Callable[[], int], tell: Callable[[Unit], None
         if epoch() and (now := (epoch(), state(pid))) != told:
             told = now
             tell(now[1])
-        await asyncio.sleep(_POLL_S)
+        await beat(1)
 
 
 def check_thawed(pid: int, what: str) -> None:

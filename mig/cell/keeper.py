@@ -20,6 +20,7 @@ import time
 
 from mig import faults, logs, paths, patience, wire
 from mig.agent.lease import SILENT_S
+from mig.agent.unit import FROZEN
 from mig.agent.watchers import Reply
 from mig.cell import lease, snapshot, standstill
 from mig.cell.cell import Exited, Stopped
@@ -37,6 +38,7 @@ from mig.messages import home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.moving import Failed, KeepersRequest
+from mig.messages.units import Unit
 from mig.messages.watching import Costs, Look, Looked
 from mig.migration.journal import ABORTED
 from mig.migration.machine import Outcome, Step
@@ -80,8 +82,7 @@ class Keeper(TakingIn):
         proxied = sorted(self.proxies.proxied)
         await self._ping()
         await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
-        if self.request.leased:
-            self._tasks.spawn(self._lease.watch())
+        self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
         self._tasks.spawn(self._read_agent())
         self.memory.news()  # what was fetched before it ran
@@ -90,6 +91,8 @@ class Keeper(TakingIn):
         self._kept.set()
         self._tasks.spawn(self._source_knows())
         self._tasks.spawn(lasting(self._report, 1.0))
+        self._tasks.spawn(self._in_unit.sentinel.watch())
+        self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
         await self.over.wait()
         self.services.close()
@@ -141,6 +144,8 @@ class Keeper(TakingIn):
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
 
     def _why_it_stands(self) -> str:
+        if self._lease.stands and self._lease.paused:
+            return FROZEN
         if self._lease.stands:
             return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
         if self._pong is None or self.holding:
@@ -151,6 +156,17 @@ class Keeper(TakingIn):
         if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
             return f"it waits for input: {CUT_OFF}"
         return ""
+
+    async def _enforce_limits(self) -> None:
+        reported: list[str] = []
+        while self.on_host is not None and not self.holding:
+            if self._moving is None and (failures := self.on_host.enforce()) != reported:
+                reported = failures
+                if failures:
+                    why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
+                    about = {"pid": self.facts.pid, "comm": self.facts.comm, "home": self.home.name}
+                    await self.watchers.event(t=time.time(), kind="limits", outcome="failed", reason=why, **about)
+            await asyncio.sleep(1)
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
         """In a thread: the connection to home's files has ended, and who needs them waits, perhaps the loop as well."""
@@ -195,16 +211,20 @@ class Keeper(TakingIn):
 
     async def _agent_says(self, m: wire.Map) -> None:
         match read(m, *home.FROM_AGENT):
-            case home.Signal(sig=sig, group=group):
-                self.guest.signal(sig, group=group)
+            case home.Signal(sig=sig, group=group, sender=sender):
+                sender = sender if self._moving is None else 0  # it may be gone before a signal that is held back is due
+                self._in_unit.sentinel.forward(sig, sender, lambda: self.guest.signal(sig, group=group))
             case home.Kill():
                 self.over.set()
             case home.Elsewhere():
                 if self._source is not None:
                     self._source.hear_of_copy()
             case home.MayRun() as permission:
-                if self._lease.renew(permission):
-                    self._tasks.spawn(self._lease.watch())
+                self._lease.renew(permission)
+            case Unit(limits=limits, frozen=frozen):
+                self._lease.paused = frozen
+                if self.on_host is not None:
+                    self.on_host.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
             case home.Foreground(on=on):
@@ -308,6 +328,7 @@ class Keeper(TakingIn):
         await self._ping()  # the next cell's clocks must not be behind these
         self.row.state = "moving"
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
+        self._in_unit.sentinel.flush()
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
         try:

@@ -40,17 +40,18 @@ class Lease:
         self._until: int | None = None
         self.stands = False
         """Whether the guest stands still for lack of a permission."""
+        self.paused = False
+        """Whether its unit at home is frozen, which suspends the permission."""
 
     @property
     def given(self) -> bool:
         """Whether it runs by permission at all."""
         return self._until is not None
 
-    def renew(self, m: MayRun) -> bool:
-        """Returns whether that is the first permission, from which on :meth:`watch` is needed."""
+    def renew(self, m: MayRun) -> None:
+        """Take a permission."""
         until = m.until - self._ahead if m.expires is None else m.expires
-        first, self._until = self._until is None, max(self._until or until, until)
-        return first
+        self._until = max(self._until or until, until)
 
     async def begin(self, agent: AgentLink) -> None:
         """Get the first permission, while nobody reads from the agent.  Raises :class:`MigError`, and as :meth:`AgentLink.talk`."""
@@ -72,15 +73,15 @@ class Lease:
 
     def look(self) -> None:
         """Have it stand still or go on, as it may now; at once after a checkpoint, which has let it go on."""
-        allowed = self._allowed()
+        allowed = self._allowed() and not self.paused
         if self._held():
             return  # CRIU, which may be at work in it, freezes and thaws it, too; afterwards it may be elsewhere
         if self.stands and allowed:
-            log.info("home is heard again: the guest goes on")
+            log.info("home lets the guest go on")
             self._group.thaw()
             self.stands = False
         elif not allowed:
-            if not self.stands:
+            if not self.stands and not self.paused:
                 log.warning("home is silent, and may start the guest again elsewhere: it stands still here")
             self._group.begin_to_freeze()
             self.stands = True

@@ -21,6 +21,7 @@ from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.arriving import Arriving
 from mig.cell.brought_home import BroughtHome
+from mig.cell.confinement import InUnit, OnHost
 from mig.cell.guest import Guest
 from mig.cell.house import House, cell_cgroup
 from mig.cell.keeping import KeeperBase, made
@@ -41,9 +42,11 @@ from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import mount
 from mig.kernel import libc, priority, procfs, robust
+from mig.kernel.cgroup_limits import Limits
 from mig.messages import home, pager
 from mig.messages.message import read
 from mig.messages.moving import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready
+from mig.messages.units import Cgroups
 from mig.migration import workdir
 from mig.migration.journal import RUNNING
 from mig.migration.peer import RESTORES, receive_images
@@ -84,6 +87,8 @@ class TakingIn(KeeperBase):
         self._stay: Stay | None = None
         self._shelved = False  # frozen by order: this node has left the pool, and nobody took the guest
         self.held = False
+        self._in_unit = InUnit(Cgroups())
+        self.on_host: OnHost | None = None
 
     @property
     def house(self) -> House:
@@ -118,8 +123,11 @@ class TakingIn(KeeperBase):
         namespace = self._namespace
         self._house = House(
             self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
-            network=namespace.fd if namespace is not None else -1,
+            network=namespace.fd if namespace is not None else -1, unit=self._in_unit.parent,
         )  # fmt: skip
+        self._in_unit.prepare(self.house.cell, min(self.agreed.uids), min(self.agreed.gids))
+        if self.home.id != self.node.id:
+            self.on_host = OnHost(self.house.cell, self.request.limits or Limits())
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
         join = partial(self.ask_agent, home.Speaks(), home.Joined)
@@ -154,6 +162,7 @@ class TakingIn(KeeperBase):
         """The real ends of what was proxied, and who the process was when it left: asked of the agent, as a host could say anything."""
         ends = await self.agent.talk(home.AskEnds(), home.Ends)
         self.proxies.take_real_ends(ends.pid, ends.fds)
+        self._in_unit = InUnit(ends.cgroups)
         self.agreed = dataclasses.replace(
             self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
         )
@@ -214,6 +223,7 @@ class TakingIn(KeeperBase):
         await reach(Fault.AT_BARRIER)
         await self._say(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
         # while the source commits: what does not fail, or only with the connection to home
+        self._in_unit.restored(procfs.tree(self.guest.pid))
         self.settings.apply(self.guest.pids(), at_home=self.mode == "home", trusted=self.agreed.root_allowed)
         if self.house.start_times is not None:
             self.house.start_times.tell(self.settings.starts())
@@ -359,6 +369,7 @@ class TakingIn(KeeperBase):
             self.positions.close()
         self.memory.close()
         self.shared.close()
+        self._in_unit.sentinel.close()
         if self._network is not None:
             self._network.close()
         if self._internal is not None:

@@ -12,6 +12,7 @@ from typing import Any
 from mig.errors import ErrorMap
 from mig.messages.message import Message
 from mig.messages.moving import HomesNetwork, Taken
+from mig.messages.units import Cgroups, Unit
 from mig.model import HeldLock, MoveResult, NodeInfo, Rights
 from mig.records import dataclass
 
@@ -448,6 +449,7 @@ class Ends(Message, op="ends", by="the agent"):
     uids: list[int]
     gids: list[int]
     rights: Rights = field(default_factory=Rights)
+    cgroups: Cgroups = field(default_factory=Cgroups)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -503,6 +505,8 @@ class Signal(Message, op="signal", by="the agent"):
     sig: int
     group: bool = False
     """Whether its process group gets it."""
+    sender: int = 0
+    """The pid at home of who sent it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -696,5 +700,5 @@ QUESTIONS = (
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
-    Datagram,
+    Datagram, Unit,
 )  # fmt: skip

@@ -11,6 +11,7 @@ from dataclasses import field
 from typing import Any
 
 from mig.errors import ErrorMap
+from mig.kernel.cgroup_limits import Limits
 from mig.messages.message import Message
 from mig.model import Mapped, NodeInfo, ProcessFacts
 from mig.records import dataclass
@@ -136,6 +137,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home may start it again elsewhere, so that the copy needs a permission before its first instruction."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
+    limits: Limits | None = None
+    """The hard limits of its cgroups at home."""
 
 
 @dataclass(frozen=True, kw_only=True)

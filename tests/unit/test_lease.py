@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from mig.cell.lease import Lease
+from mig.messages.home import MayRun
 
 AHEAD = 7_000_000_000
 """Nanoseconds by which home's clock is ahead."""
@@ -20,8 +21,8 @@ def lease(held: Callable[[], bool] = lambda: False) -> tuple[Lease, list[str]]:
     return Lease(group, AHEAD, held), said
 
 
-def until(seconds: float) -> int:
-    return int((time.monotonic() + seconds) * 1e9) + AHEAD
+def until(seconds: float) -> MayRun:
+    return MayRun(until=int((time.monotonic() + seconds) * 1e9) + AHEAD)
 
 
 def watched(it: Lease) -> None:
@@ -35,7 +36,8 @@ def watched(it: Lease) -> None:
 
 def test_it_runs_as_long_as_it_may() -> None:
     it, said = lease()
-    assert it.renew(until(1000)) and not it.renew(until(2000))
+    it.renew(until(1000))
+    assert it.given
     watched(it)
     assert said == []
 
