@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 
 _LOOK_S = 0.2
 """Seconds between two looks whether it has a socket at which others may reach it, as long as it has said nothing."""
+_AGAIN_S = 1.0
 
 
 class CellNetwork:
@@ -38,6 +39,7 @@ class CellNetwork:
         self._tunnel = 0
         self._inside: Inside | None = None
         self._ports: CellPorts | None = None
+        self._joined = False
         self._joining = asyncio.Lock()
 
     @property
@@ -52,15 +54,16 @@ class CellNetwork:
 
     def carry(self, channel: socket.socket) -> None:
         """Packets go by this channel once :meth:`go` says so.  Blocking, for a moment."""
-        with channel:
-            self._tunnel = links.carry_tun(channel, self._device)
         assert self._lent is not None
-        self._inside = Inside(self._pid, self._lent)
+        with channel:
+            self._inside = self._inside or Inside(self._pid, self._lent)
+            self._tunnel = links.carry_tun(channel, self._device)
 
     def go(self) -> None:
         """What the guest's sockets have to say has waited in the device."""
         if self._tunnel:
             links.pause(self._tunnel, False)
+            self._joined = True
 
     def begin(self, tell: Tell) -> None:
         """The guest runs; ``tell`` sends a message to home."""
@@ -88,7 +91,7 @@ class CellNetwork:
         return self._ports.who_has(protocol, local) if self._ports is not None else ""
 
     async def _first_use(self) -> None:
-        if self.used:
+        if self._joined:
             return
         loop, says = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._device, says.set)
@@ -101,18 +104,21 @@ class CellNetwork:
         finally:
             loop.remove_reader(self._device)
         await self.join()
+        while not self._joined:
+            await asyncio.sleep(_AGAIN_S)
+            await self.join()
 
     async def join(self) -> None:
         """Have home take part, if it does not yet."""
         async with self._joining:
-            if self.is_homes and not self.used:
+            if self.is_homes and not self._joined:
                 try:
-                    channel = await self._connect()
-                    await asyncio.to_thread(self.carry, channel)
+                    if not self.used:
+                        await asyncio.to_thread(self.carry, await self._connect())
                     await self._join()
                     self.go()
                 except (OSError, EOFError, TimeoutError) as e:
-                    log.error("the guest cannot use its home's network: %s", e or type(e).__name__)
+                    log.error("the guest cannot use its home's network yet: %s", e or type(e).__name__)
 
     def change(self, lent: HomesNetwork) -> None:
         """Home has other addresses or ways, or keeps other ports for the guest."""

@@ -59,8 +59,8 @@ def packed(messages: Iterable[Message], first: int = 1) -> bytes:
 
 @contextlib.contextmanager
 def within(pid: int) -> Iterator[None]:
-    """In the network namespace of process ``pid`` (0: our own), which a socket keeps that is made there."""
-    if not pid or os.path.samestat(os.stat("/proc/self/ns/net"), os.stat(f"/proc/{pid}/ns/net")):
+    """In the network namespace of process ``pid`` (0: our own), which a socket keeps that is made there.  Only this thread is."""
+    if not pid or os.path.samestat(os.stat("/proc/thread-self/ns/net"), os.stat(f"/proc/{pid}/ns/net")):
         yield
         return
     there = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY)
@@ -74,7 +74,7 @@ def within(pid: int) -> Iterator[None]:
 @contextlib.contextmanager
 def entered(there: int = -1) -> Iterator[None]:
     """The same, by the descriptor of a network namespace; -1: a new one."""
-    home = os.open("/proc/self/ns/net", os.O_RDONLY)
+    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     try:
         if there < 0:
             libc.unshare(libc.CLONE_NEWNET)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -36,6 +37,8 @@ class GuestPorts:
         self._missing: dict[Bound, float | None] = {}
         """Where the guest is bound and home keeps no port yet, and since when another program is known to have it."""
         self._lost: set[Bound] = set()
+        self._brought: set[Bound] | None = None
+        """Where it was bound when it arrived.  After a restart another program may have such a port, and the job goes on."""
 
     def open(self) -> None:
         """Take the lease; idempotent.  Raises ``OSError``."""
@@ -61,6 +64,7 @@ class GuestPorts:
     def arrived(self, at_home: Iterable[Connection] | None) -> None:
         """The guest is in another cell.  ``at_home``: its connections if it has come home, where it needs no other leased ports."""
         self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
+        self._brought = None
         if at_home is not None and self._lease is not None:
             self._wanted = 0
             self._lease.recall(0)
@@ -70,6 +74,7 @@ class GuestPorts:
         """Note a report for the next :meth:`review`."""
         self._unread, self._wanted = report, report.wanted
         self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
+        self._brought = self._bound if self._brought is None else self._brought & self._bound
         self._lost &= self._bound
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
@@ -96,13 +101,13 @@ class GuestPorts:
             elif since is None:
                 self._missing[place] = time.monotonic()
             elif time.monotonic() > since + _CONFLICT_S:
-                del self._missing[place]
-                self._lost.add(place)
-                protocol, address, port = place
-                self._tell(
-                    f"it bound {protocol.upper()} port {port} at {address}, which another program has at home: its socket is aborted, and "
-                    "clients reach that program. Start it again with another port"
-                )
+                self._missing[place] = math.inf
+                what = f"another program at home has its {place[0].upper()} port {place[2]} at {place[1]}, and clients reach that one"
+                if place not in (self._brought or ()):
+                    del self._missing[place]
+                    self._lost.add(place)
+                    what += ": its own socket is aborted. Start it again with another port"
+                self._tell(what)
 
     def close(self) -> None:
         """Idempotent."""

@@ -155,7 +155,7 @@ class HomeNetwork:
     def _as_sender(self) -> sender.Sender:
         """The user and groups with which the guest left, and the cgroup that it has at home now."""
         with contextlib.suppress(ProcessLookupError):  # the deputy was killed, and the guest is about to end
-            self._sender = self._sender._replace(cgroup=sender.of(self._pid, self._sender).cgroup)
+            self._sender = self._sender._replace(cgroup=sender.of(self._pid).cgroup)
         return self._sender
 
     def in_use(self) -> Taken:
@@ -236,6 +236,10 @@ class HomeNetwork:
         self._wires.route_again(not policy.routes_by_user())
         self._check_policy()
         self._sync()
+
+    def reaches(self, epoch: int) -> bool:
+        """Whether that cell has joined."""
+        return epoch in self._tunnels
 
     def join(self, epoch: int, tunnel: socket.socket | None) -> None:
         """That cell has a device behind ``tunnel``; None: it has none yet.  Blocking, for a moment."""

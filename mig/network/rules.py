@@ -68,7 +68,7 @@ _TCP, _UDP, _ICMP, _ICMP6 = (bytes([n]) for n in (6, 17, 1, 58))
 _FIN, _SYN, _RST, _ACK = 1, 2, 4, 16
 _PING_S, _SPOKEN_S = 60, 300
 """Seconds for which the answer to a ping is awaited, and that to a datagram goes to the guest without a question."""
-_LOCAL = (2).to_bytes(4, "little")
+_LOCAL, _MULTICAST = (2).to_bytes(4, "little"), (5).to_bytes(4, "little")
 AFTER_FIREWALLS, _BEFORE_TRACKING, BEFORE_ALL = 140, -310, -1000
 CRIU = 0xC114
 """The mark of a packet by which CRIU tells a socket that the other end has said all: it is for the socket that was just restored here."""
@@ -174,6 +174,7 @@ def all_of(t: Table, n: Numbers) -> list[Message]:
 def _datagrams(t: Table, n: Numbers) -> list[Message]:
     udp = meta(L4PROTO), compare(EQ, _UDP)
     return [
+        t.rule("guest", *udp, meta(MARK), _its_mark(n), address_type(2), compare(EQ, _MULTICAST), verdict(ACCEPT)),  # looped in the cell
         t.rule("guest", *udp, payload(TRANSPORT, 4, 2), compare(GTE, port(OVERSIZED)), n.ask),
         t.rule("guest", *udp, *_fragment6(), n.ask),
         t.rule("guest", *udp, n.datagrams),
@@ -315,6 +316,7 @@ def _leaving(t: Table, n: Numbers) -> list[Message]:
             t.rule(f"own{f.name}", *_connection(f, leaves=True), among(conns(f)), drop),
         ]
     made += [
+        t.rule("said", meta(L4PROTO), compare(NE, _TCP), compare(NE, _UDP), drop),
         t.rule("said", *_port(source=True), among("ports"), accept),
         t.rule("said", meta(L4PROTO), compare(EQ, _UDP), payload(TRANSPORT, 0, 2), among("own"), remember("spoken")),
         t.rule("said", payload(TRANSPORT, 0, 2), among("own"), accept),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import itertools
 import os
 import signal
 import socket
@@ -17,7 +16,7 @@ from typing import NamedTuple
 
 from mig import patience
 from mig.homefs import syscalls
-from mig.kernel import cgroup, procfs
+from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 
 Kind = tuple[int, int, int]
@@ -74,10 +73,7 @@ class Sender(NamedTuple):
             socket.send_fds(parent, [b"\0"], [s.fileno() for s in made])
 
 
-def of(pid: int, earlier: Sender | None = None) -> Sender:
-    """That of a process or its deputy.  ``earlier`` supplies the cgroup while a move has taken the process out of it."""
-    status = procfs.status(pid)
-    root = cgroup.root()
-    names = list(itertools.takewhile(lambda name: not name.startswith("mig-"), cgroup.of(pid).relative_to(root).parts))
-    group = root.joinpath(*names) if names else earlier.cgroup if earlier is not None else None
-    return Sender(status.uids[3], status.gids[3], status.groups, group if group is not None and group.exists() else None)
+def of(pid: int) -> Sender:
+    """That of a process or its deputy.  Raises ``ProcessLookupError``."""
+    status, group = procfs.status(pid), hierarchies.find(hierarchies.of(pid))
+    return Sender(status.uids[3], status.gids[3], status.groups, group.path if group is not None and group.upwards() else None)

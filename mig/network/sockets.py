@@ -6,7 +6,7 @@ import contextlib
 import os
 import socket
 import struct
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from mig.kernel import libc, netlink, procfs
@@ -273,34 +273,6 @@ def in_use(pid: int, *protocols: str) -> bool:
                 if word.rstrip("6") in (protocols or ("TCP", "UDP")) and figures.split()[0] != "0":
                     return True
     return False
-
-
-def who_has(pid: int, protocol: str, local: tuple[str, int]) -> str:
-    """The address to which somebody in the network namespace of ``pid`` has bound this port, if he can be reached there; "" for nobody."""
-    found = _listening(pid) if protocol == "tcp" else _datagrams(pid)
-    anywhere = ("::",) if ":" in local[0] else ("0.0.0.0", "::")
-    able = [address for address, port in found if port == local[1] and address in (local[0], *anywhere)]
-    return min(able, key=lambda a: (a != local[0], ":" in a), default="")
-
-
-def _listening(pid: int) -> Iterator[tuple[str, int]]:
-    link = netlink.Netlink(netlink.SOCK_DIAG, pid)
-    try:
-        for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-            for _, answer in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, 1 << LISTEN)):
-                yield plain_address((socket.inet_ntop(family, answer[8 : 8 + size]), int.from_bytes(answer[4:6], "big")))
-    finally:
-        link.close()
-
-
-def _datagrams(pid: int) -> Iterator[tuple[str, int]]:
-    for name, family in (("udp", socket.AF_INET), ("udp6", socket.AF_INET6)):
-        with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/net/{name}") as f:
-            next(f)
-            for line in f:
-                host, _, port = line.split()[1].partition(":")
-                raw = b"".join(int(host[i : i + 8], 16).to_bytes(4, "little") for i in range(0, len(host), 8))
-                yield plain_address((socket.inet_ntop(family, raw), int(port, 16)))
 
 
 def half_open(pid: int, ports: Iterable[int]) -> bool:
