@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable
 
 from mig.deputy.mend import Call, calls
+from mig.errors import CannotMove
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.libc import process_vm_readv
@@ -110,6 +111,48 @@ def _waits(tid: int, fd: int) -> bool:
         return stat.S_ISFIFO(os.stat(f"/proc/{tid}/fd/{fd}").st_mode) and not procfs.descriptor(tid, fd).flags & os.O_NONBLOCK
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+async def wait_for_large(pids: Iterable[int], patience: float | None = None) -> None:
+    """Wait until the writes have returned that are too large for a pipe to hold.  Nothing is stopped.
+
+    Raises :class:`CannotMove` if one is still blocked after ``patience`` seconds: a stop would cut it short.
+    """
+    deadline = time.monotonic() + (patience or WRITTEN())
+    large = {c: _completed(c) for c in calls((p, t) for p in pids for t in _threads(p)) if _size(c) > ROOM}
+    while large := {c: n for c, n in large.items() if n >= 0 and _completed(c) == n}:
+        if time.monotonic() > deadline:
+            c = next(iter(large))
+            raise CannotMove(
+                f"process {procfs.inner(c.pid, c.pid)} is blocked in one write of {_size(c)} bytes to a pipe, which a move would cut short",
+                hint="it runs on; try again when the reader of that pipe has caught up",
+            )
+        await asyncio.sleep(10 * POLL)
+
+
+def _threads(pid: int) -> list[int]:
+    try:
+        return list(procfs.threads(pid))
+    except ProcessLookupError:
+        return []
+
+
+def _size(c: Call) -> int:
+    """Bytes of a blocking write to a pipe; 0 for any other call."""
+    if c.nr not in CALLS or not _waits(c.tid, c.args[0] & 0xFFFFFFFF):
+        return 0
+    try:
+        return c.args[2] if c.nr == NR_WRITE else sum(n for _, n in _vector(c.tid, c.args[1], c.args[2]))
+    except OSError:
+        return 0  # the thread has ended
+
+
+def _completed(c: Call) -> int:
+    """How many writes of this thread have returned; -1 if it has ended, or the kernel does not count them."""
+    try:
+        return int(procfs.read(f"/proc/{c.pid}/task/{c.tid}/io").partition(b"syscw:")[2].split()[0])
+    except (FileNotFoundError, ProcessLookupError):
+        return -1
 
 
 async def freeze(group: Cgroup, patience: float | None = None) -> list[Call]:

@@ -29,7 +29,7 @@ from mig.faults import Fault, reach
 from mig.homefs import ahead
 from mig.homefs.ahead import Pieces
 from mig.inspect import backlog, comparing, faulted, sockets
-from mig.kernel import priority, procfs, uring
+from mig.kernel import eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.memory.ladder import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
@@ -200,6 +200,7 @@ class SourceBase:
     async def precopy(self) -> None:
         """What goes before the freeze; what is slow to read is read now."""
         assert self.dumper is not None
+        await writes.wait_for_large(self.group.procs())  # write tracking begins with a stop
         moved = await self.carrier.precopy()
         self.bytes, self.rounds = self.bytes + moved.bytes, moved.rounds
         self._shim = not layout.shim_problem()
@@ -213,6 +214,7 @@ class SourceBase:
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
         self._mapped = {name: private for name, private in looked.mapped.items() if ahead.is_homes(name)}
+        await writes.wait_for_large(self.group.procs())
         # last, because names are trusted for a second
         await all_of(self._look_up_there(), self._rehearse())
 
@@ -375,6 +377,9 @@ class SourceBase:
         if self._other_vdso and (p := vdso.first(pids)):
             return f"process {p} has been reading the clock, which another kernel does in another way"
         self.targets = procfs.targets(pids)
+        if found := eventfd.first_semaphore(self.targets):  # before Linux 6.5 only a frozen process can be examined
+            who = f"process {procfs.inner(found[0], found[0])}"
+            raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
         self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
         if self._renumbered and (compares := comparing.reasons(self.targets)):
             return compares[0]

@@ -12,6 +12,7 @@ import pytest
 
 from mig.criu.hide import read_areas
 from mig.deputy import writes
+from mig.errors import CannotMove
 from mig.kernel import procfs
 from mig.memory import inject
 from tests.kernel.deputy_lab import Start, Target, built, start
@@ -97,3 +98,16 @@ def test_a_write_that_nobody_reads_tells_what_it_has_written(start: Start, pipe:
     t.group.thaw()
     assert t.line() == str(writes.ROOM)
     assert read(pipe[0]) == data(writes.ROOM)
+
+
+def test_a_move_is_refused_rather_than_cut_a_large_write_short(start: Start, pipe: tuple[int, int]) -> None:
+    t = writer(start, pipe, "writev", 3_000_000)
+    with pytest.raises(CannotMove, match="one write of 3000000 bytes"):
+        asyncio.run(writes.wait_for_large([t.pid], patience=0.1))
+    got: list[bytes] = []
+    reader = threading.Thread(target=lambda: got.append(read(pipe[0])))
+    reader.start()
+    asyncio.run(writes.wait_for_large([t.pid], patience=180))
+    assert t.line() == "3000000"
+    reader.join()
+    assert got == [data(3_000_000)]
