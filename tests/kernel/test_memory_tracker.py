@@ -455,6 +455,36 @@ def test_direct_io_is_not_tracked(run: Callable[..., Run], tmp_path: Path) -> No
         WriteTracker([process(g.pid)], Store(), Policy())
 
 
+def test_direct_io_during_a_round_invalidates_what_was_sent(run: Callable[..., Run], tmp_path: Path) -> None:
+    """The descriptor is opened after tracking has begun, and is closed again before the freeze."""
+    (tmp_path / "f").write_bytes(bytes(PAGE))
+    code = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+def step(name):
+    print(name, flush=True)
+    signal.sigwait([signal.SIGUSR1])
+x = bytearray(b'x' * (8 << 20))
+step('up')
+fd = os.open(sys.argv[1], os.O_RDONLY | os.O_DIRECT)
+step('open')
+os.close(fd)
+step('closed')
+"""
+    g = run(sys.executable, "-c", code, tmp_path / "f")
+    assert g.line() == "up"
+    tracker = WriteTracker([process(g.pid)], Store(), Policy())
+    try:
+        os.kill(g.pid, signal.SIGUSR1)
+        assert g.line() == "open"
+        tracker.rounds()
+        os.kill(g.pid, signal.SIGUSR1)
+        assert g.line() == "closed"
+        assert tracker.unwritten(process(g.pid)) == []
+    finally:
+        tracker.close()
+
+
 def test_a_process_of_another_user_is_tracked(guests: Guests, run: Callable[..., Run]) -> None:
     code = "import os, sys; os.setgid(1000); os.setuid(1000); x = bytearray(b'x' * (8 << 20)); print('up', flush=True); input()"
     g = run(sys.executable, "-c", code)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from mig.kernel import procfs
 from mig.memory import inject
+from mig.memory.frames import Range
 from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source import written
 from mig.memory.source.copier import CannotTrack, Copier
@@ -55,6 +56,14 @@ class WriteTracker(Copier[written.Writes]):
                     self.why = f"process {pid} has descriptor {fd} open for direct I/O"
                     return True
         return False
+
+    def _scan(self) -> list[Range]:
+        """Stop tracking a process that has begun direct I/O: a request in flight writes to pages that this scan has just protected."""
+        found = super()._scan()
+        for index in [i for i in self._watches if self._direct(self._pids[i])]:
+            self._ended(index)
+        found[:] = [r for r in found if r.process in self._watches]
+        return found
 
     def behind(self) -> list[Process]:
         """See :meth:`mig.memory.source.precopy.Tracker.behind`.  Raises ``OSError``."""
