@@ -8,11 +8,9 @@ not taken the job over, which is to go on here, and home's checkpoints may be da
 from __future__ import annotations
 
 import argparse
-import errno
 import json
 import os
 import socket
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -24,6 +22,7 @@ from mig.errors import MigError
 from mig.guard import copying, fetching, notes
 from mig.guard.files import results, sending
 from mig.guard.files.as_user import as_user
+from mig.guard.job_output import open_output
 from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.guarding import Output, Ready
@@ -86,12 +85,7 @@ def _parts(conn: Any, size: int) -> Iterator[bytes]:
 
 def _write(about: About, parts: Iterator[bytes]) -> str:
     """Append the job's output, all of it or nothing, to the file to which it would go after a restart of home; returns its path."""
-    try:
-        fd = _output(path := f"{about.directory}/mosrun-{about.pid}.out")
-    except OSError as e:
-        if e.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        fd = _output(path := f"/var/tmp/mosrun-{about.pid}.out", owner=about.uid)
+    fd, path = open_output(about)
     try:
         size = os.fstat(fd).st_size
         try:
@@ -104,16 +98,6 @@ def _write(about: About, parts: Iterator[bytes]) -> str:
     finally:
         os.close(fd)
     return path
-
-
-def _output(path: str, owner: int | None = None) -> int:
-    """``owner``: in a directory where anybody may have made the file."""
-    fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o666)
-    st = os.fstat(fd)
-    if not stat.S_ISREG(st.st_mode) or owner not in (None, st.st_uid):
-        os.close(fd)
-        raise OSError(errno.EEXIST, "something else has this name", path)
-    return fd
 
 
 def main() -> int:

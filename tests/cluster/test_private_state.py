@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.helpers import migrate, where
+from tests.faults.surviving import restart_home
 from tests.waiting import PATIENCE
 
 OWNER, OTHER = 1001, 1000
@@ -77,3 +78,19 @@ def test_images_go_to_the_disk_when_run_is_full_and_another_user_has_the_place_i
         assert list(lab.path("n2", "/var/lib/mig/work").glob("*.destination"))
     finally:
         lab.run("n2", "umount -l /run/mig/work; rm -rf /dev/shm/mig", check=True)
+
+
+@pytest.mark.thorough
+def test_the_output_of_a_resumed_job_goes_to_no_file_of_another_user(lab):
+    """The job's directory is not writable, so it goes to /var/tmp, where another user has taken its name."""
+    job = f"until [ -e /var/tmp/speak ]; do sleep 0.1; done; echo {SECRET}"
+    shell = lab.spawn("n1", ["sh", "-c", 'mosrun -q -A 1h sh -c "$0" 2>&1 | cat', job], OWNER)
+    pid = lab.wait_for(lambda: next((g["pid"] for g in lab.guests("n1") if g["pid"] != shell), 0), "it runs")
+    lab.wait_for(lambda: lab.events("n1", kind="checkpoint", outcome="saved", pid=pid), "it is saved")
+    lab.run("n1", f"umask 0; touch /var/tmp/mosrun-{pid}.out", OTHER, check=True)
+    restart_home(lab)
+    lab.path("n1", "/var/tmp/speak").touch()
+    lab.wait_for(lambda: lab.events("n1", kind="end"), "it ends")
+    assert lab.run("n1", f"grep -l {SECRET} /var/tmp/mosrun-{pid}.*", OWNER).stdout == f"/var/tmp/mosrun-{pid}.1.out\n"
+    assert lab.run("n1", f"grep -ls {SECRET} /var/tmp/mosrun-{pid}.*", OTHER).stdout == ""
+    lab.run("n1", f"rm /var/tmp/speak /var/tmp/mosrun-{pid}.*", check=True)

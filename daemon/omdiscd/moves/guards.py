@@ -314,7 +314,10 @@ class Guards:
     async def take(self, kept: Kept, about: About) -> None:
         """The job is this node's from now on, and goes on here."""
         notes.note_claims(kept.name, notes.claims(kept.name)._replace(taken=True))
-        here = await self._over(about, kept.name, str(reviver.output(about, "/var/tmp")))
+        output = ""
+        with contextlib.suppress(OSError):  # reviver.start meets the same error, and reports it
+            output = await asyncio.to_thread(reviver.output, kept, about, on_guard=True)
+        here = await self._over(about, kept.name, output)
         self.events.add(
             "guard", pid=about.pid, comm=about.comm, outcome="taken over", reason=f"its home is gone, {self._me().name} goes on with it"
         )

@@ -9,15 +9,15 @@ import asyncio
 import contextlib
 import logging
 import os
-import stat
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 from mig.agent.unit import Placement
 from mig.checkpoints import disk
 from mig.checkpoints.disk import About, Damaged, Kept
 from mig.guard import returning
+from mig.guard.files.as_user import as_user
+from mig.guard.job_output import open_output
 from mig.kernel import pidfd
 from mig.model import ProcessId
 from omdiscd.events import Events
@@ -59,16 +59,6 @@ def _waiting() -> Iterator[tuple[Kept, About]]:
             yield kept, about
 
 
-def _may_write(about: About) -> bool:
-    """Whether its user may make files where it was started."""
-    try:
-        st = os.stat(about.directory)
-    except OSError:
-        return False
-    shift = 6 if st.st_uid == about.uid else 3 if st.st_gid in (about.gid, *about.groups) else 0
-    return stat.S_ISDIR(st.st_mode) and (about.uid == 0 or st.st_mode >> shift & 3 == 3)
-
-
 async def _permitted(kept: Kept, about: About, events: Events) -> None:
     """Start one again, if it has no guard that has taken it over."""
     said = ""
@@ -90,9 +80,11 @@ async def _permitted(kept: Kept, about: About, events: Events) -> None:
     await start(kept, about, events)
 
 
-def output(about: About, directory: str) -> Path:
-    """Where it writes what went to pipes and terminal before."""
-    return Path(directory) / f"mosrun-{about.pid}.out"
+def output(kept: Kept, about: About, *, on_guard: bool) -> str:
+    """Create the file for what the job wrote to pipes and terminal, as its user; returns the path.  Blocking; raises ``OSError``."""
+    fd, path = as_user(str(kept.directory), lambda: open_output(about, on_guard=on_guard))
+    os.close(fd)
+    return path
 
 
 async def start(kept: Kept, about: About, events: Events) -> None:
@@ -100,15 +92,14 @@ async def start(kept: Kept, about: About, events: Events) -> None:
     if kept.name in _started:
         return
     _started.add(kept.name)
-    directory = about.directory if not about.root and _may_write(about) else "/var/tmp"
-    file = output(about, directory)
     what = f"{about.comm} ({about.pid})"
     child = None
     try:
+        file = await asyncio.to_thread(output, kept, about, on_guard=bool(about.root))
         command = [sys.executable, "-c", "from omtools.mosctl import main; raise SystemExit(main())", "recover", kept.name]
         child = await asyncio.create_subprocess_exec(
-            "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', str(file), *command, user=about.uid, group=about.gid,
-            extra_groups=about.groups, cwd=directory, stdin=asyncio.subprocess.PIPE, start_new_session=True,
+            "/bin/sh", "-c", 'read _; exec "$@" </dev/null >>"$0" 2>&1', file, *command, user=about.uid, group=about.gid,
+            extra_groups=about.groups, cwd=os.path.dirname(file), stdin=asyncio.subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
         assert child.stdin is not None
         with contextlib.closing(child.stdin):  # it waits for that

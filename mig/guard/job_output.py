@@ -1,0 +1,42 @@
+"""The file that receives the output of a job whose terminal and pipes are gone: ``mosrun-PID.out``."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import stat
+
+from mig.checkpoints.disk import About
+
+_FALLBACK = "/var/tmp"
+"""For a job whose own directory is gone, is not writable, or is on another machine."""
+
+
+def open_output(about: About, *, on_guard: bool = False) -> tuple[int, str]:
+    """A descriptor for appending, and its path.  The caller must have the rights of the job's user; raises :class:`OSError`."""
+    if not on_guard:
+        try:
+            return _open_in(about.directory, about)
+        except OSError as e:
+            if e.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise
+    return _open_in(_FALLBACK, about)
+
+
+def _open_in(directory: str, about: About) -> tuple[int, str]:
+    """Where every user may create files, the output is private, and a name that another user has taken is skipped."""
+    public = bool(os.stat(directory).st_mode & stat.S_IWOTH)
+    flags = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+    for number in itertools.count():
+        path = f"{directory}/mosrun-{about.pid}{f'.{number}' if number else ''}.out"
+        try:
+            return os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600 if public else 0o666), path
+        except FileExistsError:
+            st = os.lstat(path)
+        if stat.S_ISREG(st.st_mode) and (not public or (st.st_uid, st.st_nlink) == (about.uid, 1)):
+            fd = os.open(path, flags)
+            if os.path.samestat(st, os.fstat(fd)):
+                return fd, path
+            os.close(fd)
+    raise AssertionError("unreachable")
