@@ -39,6 +39,7 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # at home the guest gets what is mounted later
     if spec.mode == "home":
         libc.mount("proc", "/proc", "proc")
+        _homes_boot_id("/proc", spec)
         if spec.terminals or spec.facts.terminals != 0:
             # an instance of its own: only there a terminal can have the number that the real one has outside
             libc.mount("devpts", "/dev/pts", "devpts", 0, _DEVPTS)
@@ -51,6 +52,7 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     if any(e.x11 for e in spec.facts.externals):
         _no_segments(root + "/proc")
     _hide(root + "/proc")
+    _homes_boot_id(root + "/proc", spec)
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
     _devices(root + "/dev", root + TOOLBOX)
     os.mkdir(root + unlinked.LOCAL, 0o700)
@@ -122,6 +124,14 @@ def _no_segments(proc: str) -> None:
     send their pictures by the connection when ``shmget`` fails.
     """
     Path(f"{proc}/sys/kernel/shmmni").write_text("0")
+
+
+def _homes_boot_id(proc: str, spec: CellSpec) -> None:
+    """Lock files record the boot id (Qt's QLockFile does), and one with another id than the reader's counts as stale."""
+    file = spec.work / "boot_id"
+    file.write_text(f"{spec.facts.boot}\n")
+    file.chmod(0o444)
+    libc.mount(file, f"{proc}/sys/kernel/random/boot_id", None, libc.MS_BIND)
 
 
 def _hide(proc: str) -> None:
