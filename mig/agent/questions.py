@@ -43,9 +43,9 @@ class Questions:
         """See :data:`mig.homefs.dying.AskDying`."""
         self._ask(Dying(id=next(self._numbers)), then)
 
-    def caller(self, what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None:
+    def caller(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
         """See :class:`mig.homefs.callers.AskCaller`."""
-        self._ask(Caller(id=next(self._numbers), what=what, tid=tid, ino=ino), then)
+        self._ask(Caller(id=next(self._numbers), what=what, tid=tid, ino=ino, name=name), then)
 
     def opened(self, key: Key, path: str, pid: int) -> None:
         """See :class:`mig.homefs.mapped.Listener`."""

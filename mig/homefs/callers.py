@@ -21,16 +21,24 @@ log = logging.getLogger(__name__)
 
 AT_POSITION, AT_OFFSET, MUST_NOT_ENTER = "position", "offset", "border"
 """What can be asked of a thread: it is in a call that uses the file position; in one that does not; it must not enter this directory."""
+OPENS_PIPE, WILL_LOCK, LOCKED_DIRECTORY = "pipe", "locker", "locked"
+"""It opens this named pipe; it is flock(1) or a shell, which open a directory only to lock it; any process has locked a directory."""
+COMES_HOME = {
+    OPENS_PIPE: "it opens the named pipe {}, which works only at home",
+    WILL_LOCK: "it opens the directory {} to lock it, which works only at home",
+    LOCKED_DIRECTORY: "it has locked a directory, and the lock has not excluded processes on other nodes until now",
+}
+"""After a yes to these the guest is frozen and brought home (:mod:`mig.homefs.home_only`), with this reason."""
 
 
 class AskCaller(Protocol):
-    """Ask the keeper about thread ``tid``; ``ino``: the directory that is meant.  ``then`` is called in any thread, with False also when
-    nobody could tell."""
+    """Ask the keeper about thread ``tid``; ``ino``, ``name``: the file that is meant.  ``then`` is called in any thread, with False also
+    when nobody could tell."""
 
-    def __call__(self, what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None: ...
+    def __call__(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None: ...
 
 
-def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None]) -> None:
+def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
     """For a server without a home agent."""
     then(what == AT_POSITION)
 

@@ -69,6 +69,8 @@ class NodeTable:
         """Where the names lead that the host's kernel keeps, trusted or not."""
         self._prune_kept_at = 4096
         self._changes = changes
+        self.own_pipes: set[tuple[int, int]] = set()
+        """Named pipes that the guest has made or brought along; the names of others are not cached (:mod:`mig.homefs.home_only`)."""
 
     def get(self, node_id: int) -> Node:
         """The node, its descriptor open."""
@@ -177,7 +179,8 @@ class NodeTable:
             keep = self._grant_attributes(node, st, self._standing_of(node), until)
             self._keeps_name((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.offered
-            keep_name = known and not node.socket and self._granted.grant((parent, name), node.id, until)
+            asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
+            keep_name = known and not asked and self._granted.grant((parent, name), node.id, until)
         return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
 
     def attributes(self, node_id: int, *, to_read: bool = False) -> bytes:

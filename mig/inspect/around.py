@@ -15,7 +15,7 @@ class Around:
     """Holders outside of a tree; see :class:`~mig.inspect.scene.Scene` for the maps."""
 
     def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
-        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares memory only."""
+        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares memory and named pipes only."""
         self.held: dict[str, list[Holder]] = {}
         self.same: dict[tuple[int, int], list[Holder]] = {}
         self.mapped: dict[Place, list[Holder]] = {}
@@ -28,7 +28,9 @@ class Around:
         self._unlinked: dict[str, set[Place]] = {}  # by target: files that would be copied, of which any descriptor counts too
         for m in members:
             self._want_memory(m)
-            if not guest:
+            if guest:
+                self._by_name |= {f.target: f for f in m.files if stat.S_ISFIFO(f.mode)}
+            else:
                 self._want_files(m)
         if self._by_name or self._by_file or self._unlinked:
             self._scan_descriptors()

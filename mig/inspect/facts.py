@@ -140,11 +140,11 @@ def _scene(
     objects = {m.pid: used[p] for m, p in zip(tree, outer, strict=True) if p in used}
     inside = {*outer, *ignore}
     if guest:
-        mapped = Around(tree, inside, guest=True).mapped if at_home else {}
+        around = Around(tree if at_home else (), inside, guest=True)
         # nobody else can reach a socket in a cell
         return Scene(
-            tree, mapped=mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True, sysv=objects,
-            homes_network=homes_network,
+            tree, around.held, mapped=around.mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True,
+            sysv=objects, homes_network=homes_network,
         ), outer  # fmt: skip
     around = Around(tree, inside)
     return Scene(

@@ -17,6 +17,7 @@ from mig.inspect.scene import Mapping, Member, OpenFile
 from mig.kernel import libc, openers, procfs, uring
 from mig.kernel.tty_devices import device_of
 
+_FUSE = 0x65735546
 _AT_RANDOM = 25
 """The entry of /proc/PID/auxv that tells where 16 random bytes lie, which are others in each program that is started."""
 _FILES_GONE = (errno.ECONNABORTED, errno.ENOTCONN)
@@ -107,6 +108,8 @@ def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: 
             return f
         s = os.stat(f"/proc/{pid}/fd/{d.fd}")
         kind = _filesystem(f"/proc/{pid}/fd/{d.fd}") if stat.S_ISREG(s.st_mode) and d.target.rfind("/") == 0 else 0
+        locked = stat.S_ISDIR(s.st_mode) and any(" FLOCK " in line for line in d.extra.get("lock", []))
+        locked = locked and not (guest and _filesystem(f"/proc/{pid}/fd/{d.fd}") == _FUSE)  # on a host it has to come home for it
     except (FileNotFoundError, ProcessLookupError):
         return None
     except OSError as e:
@@ -127,7 +130,7 @@ def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: 
             "filesystem": kind,
             "own_memory": d.target.startswith("/proc/") and d.target.endswith(f"/{kernel_files.MEMORY}") and _shows_its_memory(pid, d.fd),
             "lease": any(" LEASE " in line for line in d.extra.get("lock", [])),
-            "locked": not guest and stat.S_ISDIR(s.st_mode) and any(" FLOCK " in line for line in d.extra.get("lock", [])),
+            "locked": locked,
             "terminal": _terminal(pid, d.fd) if stat.S_ISCHR(s.st_mode) and is_terminal(s.st_rdev) else 0,
         }
     )

@@ -65,6 +65,8 @@ class Caller(Message, op="caller", by="the file server", answered=(Answer,)):
     what: str
     tid: int
     ino: int
+    name: str = ""
+    """Of the file, for people."""
 
 
 @dataclass(frozen=True, kw_only=True)
