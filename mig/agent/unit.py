@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mig.errors import CannotMove
 from mig.kernel import cgroup_limits, hierarchies, pidfd, procfs
+from mig.kernel.cgroup import Cgroup
 from mig.kernel.cgroup_limits import Limits
 from mig.messages.message import Message
 from mig.messages.units import Cgroups, Unit
@@ -35,10 +36,11 @@ class Placement(Message):
         return cls(boot=pidfd.boot_id(), inodes={str(g.path): g.path.stat().st_ino for g in groups}, limits=cgroup_limits.read(groups))
 
     def still_there(self) -> list[Path]:
-        """Its groups; none unless all of them exist."""
+        """Its groups; none unless all of them exist and have other processes: systemd is about to end a unit that has none."""
         with contextlib.suppress(FileNotFoundError):
             if self.boot == pidfd.boot_id() and all(Path(p).stat().st_ino == inode for p, inode in self.inodes.items()):
-                return [Path(p) for p in self.inodes]
+                groups = [Path(p) for p in self.inodes]
+                return groups if all(Cgroup(g).procs() for g in groups if (g / "cgroup.controllers").exists()) else []
         return []
 
 
