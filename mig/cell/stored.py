@@ -9,6 +9,7 @@ Signals wait at the home agent meanwhile; SIGKILL ends the guest.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
 import os
@@ -19,6 +20,7 @@ from typing import Any
 from mig import wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
+from mig.cell.held_files import HeldFiles
 from mig.cell.keeping import KeeperBase
 from mig.cpu.abilities import Abilities
 from mig.cpu.programs import together
@@ -52,6 +54,8 @@ class Stored(KeeperBase):
         """What CRIU does not carry, as it came."""
         self.uses: dict[int, str] = {}
         """What each process may use of a CPU."""
+        self.held: HeldFiles | None = None
+        """None for a checkpoint, whose files the home agent compares."""
         self._moving = False
 
     @property
@@ -76,6 +80,7 @@ class Stored(KeeperBase):
         self.rest = {int(k): bytes(v) for k, v in head.rest.items()}
         self.settings, self.uses = head.settings, head.uses
         images.forget_sizes(self.img)
+        self.held = await asyncio.to_thread(HeldFiles, self.img, self.facts)
         await self._say(Ready())
         self._due(await wire.arecv(self.conn), Go)
         await reach(Fault.BEFORE_RUNNING)
@@ -158,11 +163,15 @@ class StoredSource:
                     if s.get("rings"):
                         rings.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
             case Step.SHIP:
+                if self.stored.held is not None:
+                    await asyncio.to_thread(self.stored.held.keep_old)
                 await self.stored.ask_agent(home.Expire(), home.Expired)
                 self.bytes = await self._ship(rest=self.stored.rest, settings=self.stored.settings, uses=self.stored.uses)
             case Step.RESTORE:
                 await self.dest.ready()
             case Step.VERIFY:
+                if self.stored.held is not None:
+                    await asyncio.to_thread(self.stored.held.verify)
                 self.dest.verify()
             case _:
                 raise AssertionError(step)

@@ -297,6 +297,21 @@ def test_stored_from_a_terminal(nowhere: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_a_stored_guest_keeps_files_that_are_replaced_meanwhile(nowhere: Any) -> None:
+    nowhere.run("n1", "echo old > /var/tmp/stored-in", uid=1000, check=True)
+    with servant(nowhere) as s:
+        s.do("r = open('/var/tmp/stored-in'); w = open('/var/tmp/stored-out', 'w')")
+        s.move("n2")
+        assert expel_from_n2(nowhere, s.pid) == "stored"
+        nowhere.run("n1", "cd /var/tmp; sed -i s/old/new/ stored-in; mv stored-out stored-away; : > stored-out", uid=1000, check=True)
+        assert nowhere.run("n1", ["migrate", str(s.pid), "home"]).returncode == 4
+        nowhere.wait_for(lambda: "/var/tmp/stored-out" in row(nowhere, s.pid)["stands"], "mosps names the file")
+        nowhere.run("n1", "mv /var/tmp/stored-away /var/tmp/stored-out", uid=1000, check=True)
+        back_on_n2(nowhere, s.pid)
+        assert s.ask("r.read()") == "old\n"
+
+
+@pytest.mark.thorough
 def test_a_stored_guest_can_be_killed_and_one_with_locks_goes_home_instead(nowhere: Any) -> None:
     (pid,) = counters(nowhere, 1)
     assert expel_from_n2(nowhere, pid) == "stored" and len(stored(nowhere)) == 1
