@@ -139,7 +139,7 @@ class Daemon:
         of_owner = OwnerOperations(self.owner, self.evictor, self.by_hand, self._keep_home)
         self.peers.invitations = Invitations(self.me, lambda: seal.keys if cluster else [])
         self.coming_home = ComingHome(self.events)
-        saved = SavedJobs(self.mover, self.spawner, self.guards, self.coming_home, operations.subject)
+        saved = SavedJobs(self.mover, self.spawner, self.jobs, self.guards, self.coming_home, operations.subject)
         tables = operations.table() | saved.table() | of_owner.table() | self.steering.table() | self.peers.invitations.table()
         self.control = Control(paths.CONTROL, tables)
         self._tasks: set[asyncio.Task[None]] = set()

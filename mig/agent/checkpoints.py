@@ -22,6 +22,7 @@ from typing import Any, Protocol
 from mig import patience
 from mig.agent.belongings import Belongings
 from mig.agent.clocks import resumed
+from mig.agent.job_files import JobFiles
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.stored_keeper import StoredKeeper
 from mig.agent.switchboard import Switchboard
@@ -29,11 +30,9 @@ from mig.agent.unit import Placement
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.arrival import Arrival
 from mig.checkpoints.disk import KEPT, About, Damaged, Kept, State
-from mig.criu.opened import opened
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetching
 from mig.guard.notes import Guarded
-from mig.homefs.guest import CHANGES
 from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home
@@ -77,6 +76,9 @@ class Checkpoints:
         self.owner = owner
         self.kept = Kept.of(owner.who)
         self.every, self.strict = 0.0, False
+        self.flags: dict[str, Any] = {}
+        """As :attr:`About.flags`."""
+        self.files = JobFiles(self.kept, owner.belongings)
         self._keep = 0
         self.wanted = False
         """Whether there may be any."""
@@ -137,10 +139,12 @@ class Checkpoints:
             self.kept.note(self._about())  # it is its own program now
         if (old := a.board.take(epoch, home.IMAGES)) is not None:
             old.close()  # of one that was given up
+        await self.files.prepare()
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
         arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss, lambda: a.belongings.ahead)
+        arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
         try:
             async with self.busy:
@@ -192,7 +196,7 @@ class Checkpoints:
     def _about(self) -> About:
         about = _about(self.owner.who, self.owner.facts, self.every)
         about.guarded = self.guarded.to_map() if self.guarded else {}
-        about.keep = self._keep
+        about.keep, about.flags, about.strict = self._keep, self.flags, self.strict
         about.placement = Placement.of(about.pid).to_map()
         return about
 
@@ -238,7 +242,11 @@ class Checkpoints:
         if marked is None or marked.done() or number != self.number:
             return
         try:
+            arrival = self._arrival
             await self._note(number)
+            await self.files.mark(number)
+            if arrival is not None:
+                arrival.manifest = await self.files.manifest()
         except (MigError, OSError, EOFError) as e:  # its host lets the guest go on when no answer comes
             if marked is self._marked:
                 self._give_up(failure(f"{self.owner.node.name} cannot note what it changes in files", e, "it runs on").message)
@@ -277,6 +285,7 @@ class Checkpoints:
         self.kept.drop(n for n in self.kept.numbers() if n < oldest and n not in held)
         oldest = min([oldest, *held])
         await self.owner.belongings.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
+        await asyncio.to_thread(self.files.forget, oldest)
         oldest = min([self.kept.needed(KEPT), *held])  # older ones are recovered by hand, with other pipes
         self.owner.belongings.externals.forget(oldest)
         self._signals = [s for s in self._signals if s[0] >= oldest]
@@ -325,6 +334,8 @@ class Checkpoints:
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at its last checkpoint", reasons=undone.conflicts)
         log.info("checkpoint %d: %d file(s) put back, %d bytes", number, undone.files, undone.bytes)
+        unwritten = await self.files.resume(number, state)
+        await asyncio.to_thread(self.files.check, self.kept, number, state, unwritten=unwritten)
         await self._begin(img, state)
         self._from, self._starts[number] = number, self._starts.get(number, 0) + 1
         return state.taken
@@ -337,14 +348,14 @@ class Checkpoints:
         a.board.hosts[epoch] = a.node.id
         request = a.homes_part(mid, epoch, "store") | {"facts": state.facts.to_map(), "patience": patience.factor()}
         a.arrived.clear()
-        self._keeper = StoredKeeper(request, img, state)
+        self._keeper = StoredKeeper(request, img, state, self.files.old)
         await self._keeper.has_it(a.arrived)
 
     # -- for a process that is gone ---------------------------------------------------------------------------------------------------
 
     async def adopt(self, name: str, *, trust: bool) -> tuple[State, Callable[[], Awaitable[None]]]:
         """Take over a checkpoint whose process is gone, and put home's files back to where they were; returns its state, and what makes a
-        stored guest of it.  ``trust``: even if this machine has lost power.  Raises :class:`MigError`."""
+        stored guest of it.  ``trust``: even if this machine has lost power, or its inputs have changed.  Raises :class:`MigError`."""
         a = self.owner
         old, number = disk.find(name)
         about = old.about()
@@ -353,18 +364,19 @@ class Checkpoints:
             raise CannotMove(
                 f"{about.comm} ({about.pid}) does not go on by itself", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
-        img, state = await asyncio.to_thread(old.load, number)
+        _, state = await asyncio.to_thread(old.load, number)
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust)
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
-        if not about.root and (lacking := [f"{path} is not there any more" for path in await asyncio.to_thread(_lacking, img)]):
-            raise CannotMove(f"checkpoint {name} cannot go on here", reasons=lacking)
+        await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != a.who.boot, force=trust)
         a.belongings.ahead = resumed(state, about, a.who.boot, clocks.now(), time.time())
         about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
         self.every, self.wanted, self._opened = about.every, True, True
         self.keep(about.keep)
+        self.flags, self.strict = about.flags, about.strict
         about.failed, about.placement = False, Placement.of(about.pid).to_map()
         self.number = self._from = self.kept.adopt(old, number, about)
+        self.files.adopted()
         a.belongings.root = about.root
         if about.guarded:
             self.guarded = Guarded.from_map(about.guarded)
@@ -372,6 +384,7 @@ class Checkpoints:
 
         async def begin() -> None:
             await self._note(self.number)
+            await self.files.resume(self.number, state)
             await self._begin(self.kept.images(self.number), state)
 
         return state, begin
@@ -461,8 +474,3 @@ def _about(who: ProcessId, facts: ProcessFacts, every: float) -> About:
     s = procfs.status(who.pid)
     began = time.time() - facts.age_s
     return About(who.pid, who.start, who.boot, facts.comm, s.uids[0], s.gids[0], list(s.groups), command, directory, began, every)
-
-
-def _lacking(img: Path) -> list[str]:
-    """Files that it needs, and home has not."""
-    return [path for path, needs in opened(img) if needs != CHANGES and not os.path.lexists(path)]

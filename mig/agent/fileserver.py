@@ -154,9 +154,8 @@ def _named(what: str) -> Iterator[None]:
         raise failure(what, e) from e
 
 
-def serve(server: HomeServer, doors: Doors, control: socket.socket) -> None:
+def serve(server: HomeServer, doors: Doors, recorder: Recorder, control: socket.socket) -> None:
     """Answer the agent until it says ``quit`` or is gone."""
-    recorder = Recorder(server)
     while True:
         try:
             m = wire.recv(control)
@@ -213,10 +212,11 @@ def main() -> None:
         links.start()
     control = socket.socket(fileno=args.control_fd)
     control.set_inheritable(False)
+    recorder = Recorder(server)
     doors = Doors(server, args.listen)
     wire.send(control, **f.Listening(port=doors.port).to_map())
     try:
-        serve(server, doors, control)
+        serve(server, doors, recorder, control)
     finally:
         doors.close()
         server.close()

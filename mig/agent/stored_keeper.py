@@ -17,11 +17,12 @@ from mig.messages.moving import Failed
 
 
 class StoredKeeper:
-    """One, started with its prepare message.  Raises ``OSError``."""
+    """One, started with its prepare message.  ``old``: as :attr:`mig.agent.job_files.JobFiles.old`.  Raises ``OSError``."""
 
-    def __init__(self, request: dict[str, Any], img: Path, state: State) -> None:
+    def __init__(self, request: dict[str, Any], img: Path, state: State, old: dict[str, str]) -> None:
+        copies = [(os.fsencode(path), copy) for path, copy in old.items()]
         with open(os.memfd_create("mig-recovered", os.MFD_CLOEXEC), "wb") as told:
-            told.write(wire.dumps({"request": request, "images": str(img), "state": state.to_map()}))
+            told.write(wire.dumps({"request": request, "images": str(img), "state": state.to_map(), "old": copies}))
             told.seek(0)
             ours, its = socket.socketpair()
             with its:

@@ -24,6 +24,7 @@ from omdiscd.guests.spawn import Spawner
 from omdiscd.moves import reviver
 from omdiscd.moves.coming_home import ComingHome
 from omdiscd.moves.guards import Guards, guarded
+from omdiscd.moves.jobs import Job, Jobs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import at_home
 from omdiscd.requests.control import Call, Handler
@@ -35,8 +36,15 @@ class SavedJobs:
     """The handlers.  ``subject``: the process that a caller means, and may do something with."""
 
     def __init__(
-        self, mover: Mover, spawner: Spawner, guards: Guards, coming_home: ComingHome, subject: Callable[[Call, int], Awaitable[Subject]]
+        self,
+        mover: Mover,
+        spawner: Spawner,
+        jobs: Jobs,
+        guards: Guards,
+        coming_home: ComingHome,
+        subject: Callable[[Call, int], Awaitable[Subject]],
     ) -> None:
+        self.jobs = jobs
         self.mover, self.spawner, self.guards, self.coming_home, self.subject = mover, spawner, guards, coming_home, subject
 
     def table(self) -> dict[str, Handler]:
@@ -106,6 +114,9 @@ class SavedJobs:
         s = await self.subject(call, m.pid)
         if s.link is not None:
             raise BadInput(f"process {s.pid} ({s.comm}) cannot stand for {about.comm} ({about.pid})")
+        if about.flags:  # before it is stored, and a node is chosen for it
+            who = {"pid": s.pid, "start": procfs.stat(s.pid).start, "uid": about.uid, "comm": about.comm}
+            self.jobs.register(Job.from_map(Job.from_map(about.flags | who).flags | who))
         agent = await self.spawner.agent(s.pid)
         order = Revive(checkpoint=f"{kept.name}/{number}", ends=m.ends, trust=m.force)
         async with contextlib.AsyncExitStack() as begun:

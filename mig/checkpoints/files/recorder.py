@@ -10,13 +10,14 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from mig.checkpoints.files import ACCESSES, COPIES
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
 from mig.homefs import syscalls
-from mig.homefs.server import HomeServer, Mount
+from mig.homefs.server import HomeServer, Layer, Mount
 from mig.homefs.undo.emptied import VOLATILE, is_volatile
 from mig.homefs.undo.rights import User, acting_as
 from mig.homefs.using import Table
@@ -32,12 +33,25 @@ MOST_USED, MOST_NEAR = 5000, 1000
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
+class _Tracked(NamedTuple):
+    """The layer of one mount, over the ``inner`` one if there is one."""
+
+    recorder: Recorder
+    mount: Mount
+    inner: Layer | None
+
+    def over(self, table: Table) -> Table:
+        return self.recorder.over(self.inner.over(table) if self.inner else table, self.mount)
+
+
 class Recorder:
-    """Of the guest of one file server."""
+    """Of the guest of one file server, which has no mount yet."""
 
     def __init__(self, server: HomeServer) -> None:
         self._server = server
         self._tracker = Tracker(os.readlink(b"/proc/self/fd/%d" % server.root_fd))
+        inner = server.parts
+        server.parts = lambda _, mount: _Tracked(self, mount, inner(server, mount) if inner else None)
         self._tracks_since = 0
         self._began = 0
         self._known: dict[tuple[int, ...], Entry] = {}
@@ -46,7 +60,8 @@ class Recorder:
         """Returns the records of accesses that could not be written.  Raises ``OSError``."""
         if not self._tracks_since:
             self._tracks_since = time.time_ns()
-            self._server.add_layer(self._over)
+            for mount in self._server.mounts():
+                mount.switch(notes=mount.noted.on)
         self._began = m.began or self._began
         if m.number is not None:
             self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
@@ -56,7 +71,10 @@ class Recorder:
                 self._tracker.add(os.path.realpath(path) if m.number is None else path)
         return self._tracker.log.unwritten
 
-    def _over(self, table: Table, mount: Mount) -> Table:
+    def over(self, table: Table, mount: Mount) -> Table:
+        """The table of a mount's requests."""
+        if not self._tracks_since:
+            return table
         return self._tracker.over(table, mount.operations, is_root=0 in self._server.guest.uids)
 
     @property
