@@ -46,6 +46,7 @@ AT_THE_LATEST_S = 30.0
 """After a new start that failed; each reads the whole checkpoint."""
 AGAIN_S = 10.0
 """After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
+SENT_AGAIN = "; what it has sent to others over the network since then is not undone, and is sent again"
 
 
 class Agent(checkpoints.Owner, permitting.Owner, Protocol):
@@ -221,6 +222,7 @@ class Survival:
         again = f"{why}; it goes on from its checkpoint of {time.time() - taken:.0f} s ago"
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
         again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
+        again += SENT_AGAIN if a.belongings.network.is_used else ""
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         await a.watchers.changed()

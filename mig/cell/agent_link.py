@@ -64,9 +64,12 @@ class AgentLink:
         await wire.asend(self.sock, **question.to_map())
         return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), patience.AGENT()))
 
-    async def refused(self, img_dir: str | os.PathLike[str]) -> list[str]:
-        """What these images would have CRIU open at home, and the guest may not have; while nobody reads."""
-        answer = await self.talk(AskRefused(files=opened(img_dir), sockets=sockets(img_dir)), Refused)
+    async def refused(self, img_dir: str | os.PathLike[str], *, stores: bool = False) -> list[str]:
+        """What these images would have CRIU open at home, and the guest may not have; while nobody reads.
+
+        ``stores``: its network sockets are judged later, and only if it is restored in home's own network.
+        """
+        answer = await self.talk(AskRefused(files=opened(img_dir), sockets=[] if stores else sockets(img_dir)), Refused)
         files = [f"{path}: a file that it may not open so" for path in answer.files]
         return files + [f"{name}: a network socket that is not its own" for name in answer.sockets]
 

@@ -30,7 +30,7 @@ from mig.homefs.undo.rights import User, acting_as
 from mig.memory.kept import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
-from mig.messages.moving import KeepersRequest, SourcesPart
+from mig.messages.moving import KeepersRequest, Prepared, SourcesPart
 from mig.migration import workdir
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
@@ -68,9 +68,10 @@ class Recovered(Stored):
             self.lacking = self._state.lacking
         else:
             self.pages()
-        if reasons := await self.agent.refused(self.img):
+        if reasons := await self.agent.refused(self.img, stores=True):
             raise MigError("its user may not open all that it had open", reasons=reasons, hint="give the permissions back")
         self.rest, self.settings, self.uses = self._state.rest, self._state.settings, self._state.uses
+        self.sockets = self._state.sockets
         self.journal.forget()  # no source will ask
 
     def _may_write(self, directory: str) -> bool:
@@ -98,16 +99,16 @@ class RecoveredSource(StoredSource):
         self._recovered = recovered
         self._pages: PageSource | None = None
 
-    async def _ask(self) -> None:
+    async def _ask(self) -> Prepared:
         node = self._recovered.node
         if self._recovered.lacking is None:
-            await super()._ask()
-            return
+            return await super()._ask()
         self._pages = PageSource(node.addr, node.id)
         memory = self._pages.told(node.name, "post-copy")
         await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts, memory_source=asdict(memory)).to_map())
-        if (await self.dest.prepared()).no_pager:
+        if (answer := await self.dest.prepared()).no_pager:
             self._close()
+        return answer
 
     async def _ship(self, **head: Any) -> int:
         r = self._recovered

@@ -56,6 +56,8 @@ class Stored(KeeperBase):
         """What each process may use of a CPU."""
         self.held: HeldFiles | None = None
         """None for a checkpoint, whose files the home agent compares."""
+        self.sockets: list[dict[str, Any]] = []
+        """What CRIU forgets of network sockets, as it came."""
         self._moving = False
 
     @property
@@ -75,10 +77,10 @@ class Stored(KeeperBase):
         await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="it is stored", rings=rings.STORES))
         head = self._due(await wire.arecv(self.conn), Images)
         await receive_images(self.conn, head.files, self.img)
-        if reasons := await self.agent.refused(self.img):
+        if reasons := await self.agent.refused(self.img, stores=True):
             raise MigError(f"{self.node.name} does not store what it was sent: it is not what was agreed", reasons=reasons)
         self.rest = {int(k): bytes(v) for k, v in head.rest.items()}
-        self.settings, self.uses = head.settings, head.uses
+        self.settings, self.uses, self.sockets = head.settings, head.uses, head.sockets
         images.forget_sizes(self.img)
         self.held = await asyncio.to_thread(HeldFiles, self.img, self.facts)
         await self._say(Ready())
@@ -158,7 +160,7 @@ class StoredSource:
                 me = pidfd.identity(os.getpid())
                 to = dataclasses.asdict(self.dest.node)
                 self.journal.write(BEGIN, pid=self.stored.facts.pid, keeper=me.pid, keeper_start=me.start, to=to)
-                await self._ask()
+                self._must_have_network(await self._ask())
                 for s in self.stored.settings or ():
                     if s.get("rings"):
                         rings.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
@@ -166,7 +168,8 @@ class StoredSource:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)
                 await self.stored.ask_agent(home.Expire(), home.Expired)
-                self.bytes = await self._ship(rest=self.stored.rest, settings=self.stored.settings, uses=self.stored.uses)
+                kept = self.stored
+                self.bytes = await self._ship(rest=kept.rest, settings=kept.settings, uses=kept.uses, sockets=kept.sockets)
             case Step.RESTORE:
                 await self.dest.ready()
             case Step.VERIFY:
@@ -176,9 +179,13 @@ class StoredSource:
             case _:
                 raise AssertionError(step)
 
-    async def _ask(self) -> None:
+    def _must_have_network(self, answer: Prepared) -> None:
+        if self.stored.facts.connected and (why := answer.network):
+            raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"it has network sockets, which need home's network: {why}"])
+
+    async def _ask(self) -> Prepared:
         await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts).to_map())
-        await self.dest.prepared()
+        return await self.dest.prepared()
 
     async def _ship(self, **head: Any) -> int:
         return await self.dest.ship(self.stored.img, **head)

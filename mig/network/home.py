@@ -401,6 +401,11 @@ class HomeNetwork:
         if self._reviewing is None:
             self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
+    @property
+    def is_used(self) -> bool:
+        """Whether the guest has had a socket or sent a packet since it left."""
+        return self._wires is not None
+
     def _at_home(self) -> None:
         """Home's sockets are the guest's."""
         assert self._wires is not None
