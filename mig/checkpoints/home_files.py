@@ -21,6 +21,7 @@ def put_back(kept: Kept, number: int, *, trust: bool = False) -> Result:
     """``trust``: also where home has lost its power and what it noted may be incomplete."""
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
-        if (reasons := mend(str(kept.undo), number, started)) and not trust:
+        if (reasons := mend(str(kept.undo), number, started, user=user_of(kept))) and not trust:
             return Result(reasons)
-    return undo(str(kept.undo), number, lasting=True, trust=trust and kept.lost_power())
+    root = kept.about().root or "/"
+    return undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, trust=trust and kept.lost_power())

@@ -45,6 +45,7 @@ from mig.homefs.operations import Operations
 from mig.homefs.positions import Descriptions, SharedPositions
 from mig.homefs.sharing import Sharing
 from mig.homefs.synthetic import Synthetic
+from mig.homefs.undo import rights
 from mig.homefs.undo.log import UndoLog
 from mig.homefs.undo.requests import Noted
 from mig.homefs.undo.restore import Result
@@ -448,7 +449,7 @@ class HomeServer:
         if self.unwritten.why:
             raise MigError(self.unwritten.why)
         try:
-            self.undo_log.mark(number, directory)
+            self.undo_log.mark(number, directory, rights.of_guest(self.guest, self.groups))
         except OSError as e:
             raise MigError(f"what the guest changes in home's files cannot be noted in {directory}: {e.strerror}") from e
         self.descriptions.mark(number)
@@ -486,7 +487,7 @@ class HomeServer:
         if conflicts := self.descriptions.conflicts(to):
             return Result(conflicts)
         try:
-            result = self.undo_log.undo(to, directory)
+            result = self.undo_log.undo(to, directory, rights.of_guest(self.guest, self.groups))
         except OSError as e:
             raise failure("what the guest has changed in home's files could not be undone", e) from e
         if not result.conflicts:

@@ -234,7 +234,8 @@ class Sharing:
     def _watch(self, use: Use, fd: int, maybe_others: Callable[[], bool]) -> None:
         """Hear of whoever opens the file that is open as ``fd``; ``maybe_others`` then tells whether somebody had it open before."""
         with self._lock:
-            if use.watched or self._events is None:
+            # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
+            if use.watched or self._events is None or openers.filesystem(fd) in REMOTE:
                 return
             try:
                 self._events.watch(f"/proc/self/fd/{fd}")

@@ -25,6 +25,7 @@ def marked(home: Home, log_directory: str) -> str:
     return f"{home.here}/tree"
 
 
+INSIDE = "somebody else has made it, in a directory that the guest has renamed or replaced"
 CONFLICTS = {
     "written": ('open("old", "a").write("x")', 'open("old", "a").write("y")', "old: somebody else has changed it"),
     "in between": ('open("old", "a").write("x")', 'open("old", "a").write("y")', "old: somebody else has changed it"),
@@ -32,7 +33,8 @@ CONFLICTS = {
     "replaced": ('open("old", "a").write("x")', 'os.rename("sub/other", "old")', "old: somebody else has put something in its place"),
     "deleted": ('os.chmod("old", 0o600)', 'os.unlink("old")', "old: somebody else has taken it away"),
     "made anew": ('os.unlink("old")', 'open("old", "w").write("y")', "old: somebody else has put something in its place"),
-    "beside": ('os.mkdir("d")', 'open("d/x", "w")', "d/x: somebody else has made it, in a directory that the guest has made"),
+    "in what it has renamed": ('os.mkdir("c"); os.rename("c", "d")', 'open("d/x", "w")', f"d/x: {INSIDE}"),
+    "in what it has replaced": ('os.rmdir("empty"); os.mkdir("empty")', 'open("empty/x", "w")', f"empty/x: {INSIDE}"),
     "a directory": ('open("sub/x", "w")', 'os.rename("sub", "bus")', "sub: it is not where the guest knew it: No such file or directory"),
     "permissions": ('os.chmod("sub", 0o700)', 'os.chmod("sub", 0o711)', "sub: somebody else has changed its permissions or owner"),
 }

@@ -127,7 +127,11 @@ class RequestingGuest:
     def create(self) -> None:
         flags = os.O_RDWR | os.O_CREAT | self._chance.choice((0, os.O_TRUNC, os.O_EXCL))
         out = self.do(p.CREATE, self._directory(), p.CREATE_IN.pack(flags, 0o666, 0o22, 0) + self._name() + b"\0")
-        self._open.append((p.U64.unpack_from(out)[0], p.OPEN_OUT.unpack_from(out, p.ENTRY_SIZE)[0]))
+        node, handle = p.U64.unpack_from(out)[0], p.OPEN_OUT.unpack_from(out, p.ENTRY_SIZE)[0]
+        if stat.S_ISREG(p.ATTR.unpack_from(out, p.ENTRY_OUT.size)[9]):
+            self._open.append((node, handle))
+        else:  # a kernel would not use it
+            self.do(p.RELEASE, node, p.RELEASE_IN.pack(handle, 0, 0, 0))
 
     def mkdir(self) -> None:
         self.do(p.MKDIR, self._directory(), p.MKDIR_IN.pack(0o755, 0) + self._name() + b"\0")

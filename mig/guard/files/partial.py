@@ -147,18 +147,12 @@ class Partial:
                 return True
             if not (copy := self._source(node, made)):
                 return False
-            file = self._log.files.get(node.key)
-            if file is not None:
-                self._log.begins(file, node.fd, 0)  # else it would look as if somebody else had changed it
-            try:
+            with self._log.own_change(node.key, node.fd):
                 path, st = f"/proc/self/fd/{node.fd}", os.stat(node.fd)
                 copy(path)
                 os.chmod(path, st.st_mode & 0o7777)  # writing has cleared bits
                 os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns))
                 os.removexattr(path, BLANK)
-            finally:
-                if file is not None:
-                    self._log.ended(file)
         return True
 
     def _source(self, node: Node, made: bytes) -> Callable[[str], None] | None:
@@ -177,7 +171,7 @@ class Partial:
         return None
 
     def _is_whole(self, node: Node) -> None:
-        with syscalls.as_root():
+        with syscalls.as_root(), self._log.own_change(node.key, node.fd):
             os.removexattr(f"/proc/self/fd/{node.fd}", BLANK)
 
     # -- waiting ---------------------------------------------------------------------------------------------------------------------

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Iterable, Iterator
 
 from mig.homefs.undo import records as r
+from mig.homefs.undo import rights
 from mig.homefs.undo.records import Key
 
 
@@ -21,7 +23,7 @@ class Devices:
         for record in records:
             if isinstance(record, r.Found) and record.key[0] not in self._now:
                 with contextlib.suppress(OSError):
-                    st = os.lstat(record.path)
+                    st = rights.reading(functools.partial(os.lstat, record.path))
                     if st.st_ino == record.key[1]:
                         self._now[record.key[0]] = st.st_dev
 

@@ -13,7 +13,9 @@ import threading
 import xxhash
 
 from mig.homefs import syscalls
+from mig.homefs.undo import files
 from mig.homefs.undo import records as r
+from mig.kernel.fullio import pread_all, pwrite_all
 
 log = logging.getLogger(__name__)
 
@@ -27,9 +29,10 @@ class Early:
         self._done = threading.Event()
         fds: list[int] = []
         try:
-            with syscalls.as_root():  # anew: a duplicate would prolong the guest's locks, and take errors of the disk from others
-                for fd, flags in ((source, os.O_RDONLY), (data, os.O_WRONLY)):
-                    fds.append(os.open(f"/proc/self/fd/{fd}", flags | os.O_CLOEXEC))
+            # anew: a duplicate would prolong the guest's locks, and take errors of the disk from others
+            fds.append(files.reopen(source))
+            with syscalls.as_root():
+                fds.append(os.open(f"/proc/self/fd/{data}", os.O_WRONLY | os.O_CLOEXEC))
             threading.Thread(target=self._copy, args=(slot, *fds, position), name="early", daemon=True).start()
         except (OSError, RuntimeError) as e:
             log.info("old contents are not copied ahead: %s", e)
@@ -37,10 +40,11 @@ class Early:
 
     def _copy(self, slot: int, source: int, data: int, position: int) -> None:
         try:
-            size, buffer, copied = self.offsets.step, bytearray(self.offsets.step), {}
+            size, copied = self.offsets.step, {}
             for at in self.offsets:
-                if os.preadv(source, [buffer], at) < size or os.pwrite(data, buffer, position) < size:
+                if len(buffer := pread_all(source, size, at)) < size:
                     break
+                pwrite_all(data, buffer, position)
                 copied[at] = r.Old(slot, at, size, position, xxhash.xxh3_64_intdigest(buffer))
                 position += size
             os.fdatasync(data)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import shutil
 import stat
@@ -11,6 +12,8 @@ from collections.abc import Iterator
 
 from mig.homefs import syscalls
 from mig.homefs.undo import records as r
+from mig.homefs.undo import rights
+from mig.kernel.fullio import pread_all, pwrite_all
 
 S = 10**9
 _PUNCH = 0x3
@@ -26,7 +29,12 @@ def xattrs(fd: int) -> dict[bytes, bytes]:
         if e.errno in (errno.EOPNOTSUPP, errno.EPERM):  # EPERM: a symbolic link
             return {}
         raise
-    return {os.fsencode(name): os.getxattr(path, name) for name in names}
+    return {os.fsencode(name): rights.reading(functools.partial(os.getxattr, path, name)) for name in names}
+
+
+def reopen(fd: int) -> int:
+    """A new descriptor of the same regular file, for the log to read it."""
+    return rights.reading(lambda: os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
 
 
 @contextlib.contextmanager
@@ -40,8 +48,7 @@ def readable(fd: int) -> Iterator[int]:
     else:
         yield fd
         return
-    with syscalls.as_root():
-        mine = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
+    mine = reopen(fd)
     try:
         yield mine
     finally:
@@ -58,84 +65,168 @@ def hole(fd: int, start: int, end: int) -> int:
         return 0  # this file system cannot tell
 
 
-def keep(directory: int, name: bytes, path: str) -> bool:
-    """Keep a file as ``path``: by a link, else as a copy; returns whether it is a link."""
+def keep(fd: int, path: str) -> bool:
+    """Keep a file (O_PATH) as ``path`` in root's directory: by a link, else as a copy; returns whether it is a link."""
     try:
-        os.link(name, path, src_dir_fd=directory, follow_symlinks=False)
-        return True
+        return link(fd, path)
     except OSError as e:
         if e.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK):
             raise
-    copy(directory, name, path)
+    with contextlib.ExitStack() as held:
+        if stat.S_ISREG(os.stat(fd).st_mode):
+            with rights.permitted((fd, os.R_OK)):  # the copy may come back as the user's own
+                held.callback(os.close, fd := os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
+        with syscalls.as_root():
+            _copy(fd, None, os.fsencode(path))
     return False
 
 
 def link(fd: int, path: str) -> bool:
     """Keep an open file that has another name."""
-    os.link(f"/proc/self/fd/{fd}", path, src_dir_fd=fd, follow_symlinks=True)  # without a descriptor Python would not follow
+    with syscalls.as_root():
+        _link(fd, fd, os.fsencode(path))
     return True
 
 
-def copy(directory: int, name: bytes, path: str) -> None:
-    """Contents, or what a link says; attributes are in the log."""
-    _copy(f"/proc/self/fd/{directory}/{os.fsdecode(name)}", path)
+def _link(fd: int, directory: int, name: bytes) -> None:
+    os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory, follow_symlinks=True)  # without a descriptor Python would not follow
 
 
-def _copy(source: str, to: str) -> None:
-    st = os.lstat(source)
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(to)
-    if stat.S_ISREG(st.st_mode) or stat.S_ISLNK(st.st_mode):
-        shutil.copyfile(source, to, follow_symlinks=False)
-        if stat.S_ISREG(st.st_mode):
-            sync(to)
+def _copy(source: int, directory: int | None, name: bytes) -> None:
+    """Contents, or what a link says; attributes are in the log.  ``source`` is readable if it is a regular file."""
+    st = os.stat(source)
+    if stat.S_ISLNK(st.st_mode):
+        os.symlink(os.readlink(b"", dir_fd=source), name, dir_fd=directory)
+    elif not stat.S_ISREG(st.st_mode):
+        os.mknod(name, stat.S_IFMT(st.st_mode) | 0o600, st.st_rdev, dir_fd=directory)
     else:
-        os.mknod(to, st.st_mode, st.st_rdev)
+        made = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
+        with open(made, "wb") as to, open(source, "rb", closefd=False) as contents:
+            shutil.copyfileobj(contents, to, 1 << 20)
+            to.flush()
+            os.fsync(made)
 
 
-def bring_back(kept: str, directory: int, name: bytes) -> None:
-    """The inverse of :func:`keep`."""
+def give_name(fd: int, directory: int, name: bytes) -> None:
+    """Link a file (O_PATH) from which the guest has taken this name.
+
+    fs.protected_hardlinks forbids that for most files of others.  But who may remove a name may also rename the file and rename it back,
+    which comes to the same; so root links it into a directory that the user may write to.
+    """
+    with rights.permitted((directory, os.W_OK | os.X_OK)):
+        try:
+            _link(fd, directory, name)
+            return
+        except PermissionError as e:
+            if e.errno != errno.EPERM or rights.owns(fd) or (os.stat(directory).st_mode & stat.S_ISVTX and not rights.owns(directory)):
+                raise
+    with syscalls.as_root():
+        _link(fd, directory, name)
+
+
+def bring_back(kept: str, key: r.Key, directory: int, name: bytes) -> None:
+    """The inverse of :func:`keep`, for the file that was ``key``."""
+    with contextlib.ExitStack() as held:
+        with syscalls.as_root():
+            held.callback(os.close, fd := os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+        st = os.stat(fd)
+        if (st.st_dev, st.st_ino) == key or st.st_uid or rights.owns(fd):  # else it is a copy, and root's
+            try:
+                return give_name(fd, directory, name)
+            except OSError as e:
+                if e.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK):
+                    raise
+        if stat.S_ISREG(st.st_mode):
+            with syscalls.as_root():
+                held.callback(os.close, fd := os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
+        with rights.permitted((directory, os.W_OK | os.X_OK)):
+            _copy(fd, directory, name)
+
+
+def old_bytes(piece: r.Old, start: int, end: int, data: int) -> bytes:
+    """What the file had from ``start`` to ``end``, within this piece; ``data``: the old contents of its generation."""
+    if piece.position == r.HOLE:
+        return bytes(end - start)
+    if piece.position == r.INLINE:
+        return piece.text[start - piece.offset : end - piece.offset]
+    if len(old := pread_all(data, end - start, piece.position + start - piece.offset)) < end - start:
+        raise OSError(errno.EIO, "old contents are missing in the undo log")
+    return old
+
+
+def has_contents(fd: int, size: int, old: list[r.Old], data: int) -> bool:
+    """Whether :func:`write_back` would change nothing."""
+    if os.stat(fd).st_size != size:
+        return False
+    with readable(fd) as file:
+        parts = ((p, at, min(at + (1 << 20), p.offset + p.size)) for p in old for at in range(p.offset, p.offset + p.size, 1 << 20))
+        return all(pread_all(file, end - start, start) == old_bytes(piece, start, end, data) for piece, start, end in parts)
+
+
+def writable(fd: int, *, granted: bool) -> int:
+    """A new descriptor for writing.  ``granted``: the guest had one that its user could not have opened, such as a service's log."""
     try:
-        os.link(kept, name, dst_dir_fd=directory, follow_symlinks=False)
-    except OSError as e:
-        if e.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK):
+        with rights.permitted((fd, os.W_OK)):
+            return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_CLOEXEC)
+    except PermissionError:
+        if not granted:
             raise
-        _copy(kept, f"/proc/self/fd/{directory}/{os.fsdecode(name)}")
+    with syscalls.as_root():
+        return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_CLOEXEC)
 
 
-def write_back(fd: int, size: int, old: list[r.Old], data: int) -> int:
+def write_back(fd: int, size: int, old: list[r.Old], data: int, *, granted: bool = False) -> int:
     """Give a file (O_PATH) its old size and contents, which are in ``data``; returns the bytes written."""
-    file = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
+    try:
+        file = writable(fd, granted=granted)
+    except PermissionError:
+        if has_contents(fd, size, old, data):  # logs of version 0.1 have what was refused, too
+            return 0
+        raise
     done = 0
     try:
         os.ftruncate(file, size)
         for piece in old:
             if piece.position == r.HOLE:
-                syscalls.fallocate(file, _PUNCH, piece.offset, piece.size)
+                _punch(file, piece.offset, piece.size)
             else:
-                text = piece.text if piece.position == r.INLINE else os.pread(data, piece.size, piece.position)
-                done += os.pwrite(file, text, piece.offset)
+                pwrite_all(file, old_bytes(piece, piece.offset, piece.offset + piece.size, data), piece.offset)
+                done += piece.size
     finally:
-        os.close(file)
+        os.close(file)  # NFS writes back now, and reports errors
     return done
 
 
+def _punch(fd: int, offset: int, size: int) -> None:
+    try:
+        syscalls.fallocate(fd, _PUNCH, offset, size)
+    except OSError as e:
+        if e.errno != errno.EOPNOTSUPP:
+            raise
+        for at in range(offset, offset + size, 1 << 20):
+            pwrite_all(fd, bytes(min(1 << 20, offset + size - at)), at)
+
+
 def set_attributes(fd: int, found: r.Found, *, times: bool) -> None:
-    """Give a file (O_PATH) its old ones."""
+    """Give a file (O_PATH) its old ones, as far as the calling thread may: the guest could not set the others either."""
     path, st = f"/proc/self/fd/{fd}", os.stat(fd)
-    is_link = stat.S_ISLNK(found.mode)
     if (st.st_uid, st.st_gid) != (found.uid, found.gid):
-        os.chown(path, found.uid, found.gid)
-    if not is_link:
-        os.chmod(path, found.mode & 0o7777)  # chown may have cleared bits
-        now = xattrs(fd)
-        for name in now.keys() - found.xattrs.keys():
-            os.removexattr(path, name)
-        for name, value in found.xattrs.items():
-            if now.get(name) != value:
-                os.setxattr(path, name, value)
+        for uid in (found.uid, -1):
+            with contextlib.suppress(PermissionError):
+                os.chown(path, uid, found.gid)
+                break
+    if not stat.S_ISLNK(found.mode):
+        st, now = os.stat(fd), xattrs(fd)
+        for name in now.keys() | found.xattrs.keys():
+            if now.get(name) != (value := found.xattrs.get(name)):
+                with contextlib.suppress(PermissionError), rights.permitted((fd, os.W_OK)):
+                    os.removexattr(path, name) if value is None else os.setxattr(path, name, value)
+        others = stat.S_ISUID * (st.st_uid != found.uid) | stat.S_ISGID * (st.st_gid != found.gid)
+        if rights.owns(fd) and stat.S_IMODE(os.stat(fd).st_mode) != (mode := stat.S_IMODE(found.mode) & ~others):
+            os.chmod(path, mode)
     if times:
-        syscalls.utimensat(path.encode(), (0, syscalls.UTIME_OMIT), (found.mtime // S, found.mtime % S))
+        with contextlib.suppress(PermissionError):
+            syscalls.utimensat(path.encode(), (0, syscalls.UTIME_OMIT), (found.mtime // S, found.mtime % S))
 
 
 def sync(path: str) -> None:

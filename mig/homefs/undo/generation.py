@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import mmap
 import os
 import shutil
@@ -15,6 +14,7 @@ from mig.homefs import syscalls
 from mig.homefs.undo import files, ordered
 from mig.homefs.undo import records as r
 from mig.homefs.undo.early import Early
+from mig.kernel.fullio import pread_all, pwrite_all
 
 SLOTS = 4096
 """More slots are added at a time: 256 KiB."""
@@ -70,7 +70,7 @@ class Generation:
         self.number, self._path = number, f"{directory}/new"
         shutil.rmtree(self._path, ignore_errors=True)
         os.mkdir(self._path, 0o700)
-        self._log, self._data, self._seen = (self._open(name) for name in ("log", "data", "seen"))
+        self._log, self._data, self._seen, self._sums = (self._open(name) for name in ("log", "data", "seen", "sums"))
         self.ordered = os.fstat(self._log).st_dev if ordered.keeps_order(self._log) else -1
         """The device on which nothing but contents can overtake the log on its way to the disk."""
         begun = time.time_ns()
@@ -78,11 +78,12 @@ class Generation:
         self._loose = 0
         """How much of the log must be on the disk before that is so."""
         self._slots: list[mmap.mmap] = []
+        self._checksums = [_more(self._sums, 0, SLOTS * r.SLOT_SIZE)]
         self.secured = 0
         """Bytes of the log that are on the disk, with the old contents that they tell of."""
         self._next, self._kept, self._written, self._end, self._room = 1, 0, 0, 0, 0
         self._lock, self._copying, self._forcing = threading.Lock(), threading.Lock(), threading.Lock()
-        self._buffer = memoryview(bytearray(CHUNK))
+        self._closing = threading.Lock()
         self._slots.append(_more(self._seen, 0, SLOTS * r.SLOT_SIZE))
         self._write(r.BEGINNING.pack(r.MAGIC, begun))
         self._new_data, self._new_names = False, True
@@ -113,9 +114,9 @@ class Generation:
     def _write(self, whole: bytes) -> int:
         end = self._end + len(whole)
         if end > self._room:  # the disk has less to do for what it has written before
-            _write(self._log, bytes(ROOM + len(whole)), self._room)
+            pwrite_all(self._log, bytes(ROOM + len(whole)), self._room)
             self._room += ROOM + len(whole)
-        _write(self._log, whole, self._end)
+        pwrite_all(self._log, whole, self._end)
         if self._tail is not None and len(whole) <= ordered.MOST:
             self._tail.write(whole, self._end)
         else:
@@ -163,20 +164,21 @@ class Generation:
                 return  # it is closed
             now = time.time_ns()
             self._secure()
+            os.fdatasync(self._sums)
             os.fdatasync(self._seen)
             r.SETTLED.pack_into(self._slots[0], r.SETTLED_AT, now, self.secured)
 
     def append_old(self, slot: int, fd: int, offset: int, size: int) -> int:
         """Save contents of a file, ``CHUNK`` at the most; returns how many bytes there were."""
         with self._copying:
-            size = os.preadv(fd, [self._buffer[:size]], offset)
-            data, at = self._buffer[:size], self._written
+            data, at = pread_all(fd, size, offset), self._written
+            size = len(data)
             if not size:
                 return 0
             if size <= INLINE:
-                self.append(r.Old(slot, offset, size, r.INLINE, 0, bytes(data)))
+                self.append(r.Old(slot, offset, size, r.INLINE, 0, data))
                 return size
-            _write(self._data, data, at)
+            pwrite_all(self._data, data, at)
             digest = xxhash.xxh3_64_intdigest(data)
             self._written += size
             self._new_data = True
@@ -193,24 +195,26 @@ class Generation:
         """A new one."""
         with self._lock:
             number = self._next
+            if number >= len(self._checksums) * SLOTS:
+                self._checksums.append(_more(self._sums, number * r.SLOT_SIZE, SLOTS * r.SLOT_SIZE))
             if number >= len(self._slots) * SLOTS:
                 self._slots.append(_more(self._seen, number * r.SLOT_SIZE, SLOTS * r.SLOT_SIZE))
             self._next += 1
             return number
 
-    def see(self, slot: int, seen: r.Seen) -> None:
-        """How the guest has left a file."""
-        r.SLOT.pack_into(self._slots[slot // SLOTS], slot % SLOTS * r.SLOT_SIZE, *seen)
+    def seen(self, slot: int) -> memoryview:
+        """A :class:`Seen` as it is in the slot: to change it there costs next to nothing."""
+        return memoryview(self._slots[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
 
-    def times(self, slot: int) -> memoryview:
-        """``busy`` and ``done`` of :class:`Seen` as they are in the slot: to change them there costs next to nothing."""
-        at = slot % SLOTS * r.SLOT_SIZE
-        return memoryview(self._slots[slot // SLOTS])[at : at + 16].cast("Q")
+    def contents(self, slot: int) -> memoryview:
+        """Likewise a :class:`Contents`."""
+        return memoryview(self._checksums[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
 
-    def others(self, slot: int) -> None:
-        """Somebody else has changed the file, too."""
-        r.OTHERS.pack_into(self._slots[slot // SLOTS], slot % SLOTS * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
-        os.fdatasync(self._seen)
+    def sync_seen(self) -> None:
+        """Returns when all slots are on the disk.  Waits for no other thread that uses the log."""
+        with self._closing:
+            if self._slots:
+                os.fdatasync(self._seen)
 
     def keep(self) -> int:
         """A number for something deleted."""
@@ -229,18 +233,13 @@ class Generation:
 
     def close(self) -> None:
         """Write no more."""
-        with self._forcing:
-            self._slots = []  # in use as long as somebody has the times of a file
-            for fd in (self._log, self._data, self._seen, *self._earlier):
+        with self._forcing, self._closing:
+            self._slots, self._checksums = [], []  # in use as long as somebody has the slots of a file
+            for fd in (self._log, self._data, self._seen, self._sums, *self._earlier):
                 os.close(fd)
             self._earlier = []
             if self._tail is not None:
                 self._tail.close()
-
-
-def _write(fd: int, data: bytes | memoryview, at: int) -> None:
-    if os.pwrite(fd, data, at) != len(data):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def _more(fd: int, at: int, size: int) -> mmap.mmap:
@@ -250,7 +249,7 @@ def _more(fd: int, at: int, size: int) -> mmap.mmap:
 
 def is_there(data: int, old: r.Old) -> bool:
     """Whether these old contents are in that file as they were written."""
-    return xxhash.xxh3_64_intdigest(os.pread(data, old.size, old.position)) == old.digest
+    return xxhash.xxh3_64_intdigest(pread_all(data, old.size, old.position)) == old.digest
 
 
 def check(path: str) -> None:
@@ -269,6 +268,15 @@ def check(path: str) -> None:
         raise r.Damaged(f"{e.filename} is missing") from e
     if len(slots) < r.SLOT_SIZE or end < r.WRITTEN.unpack_from(slots, r.WRITTEN_AT)[0]:
         raise r.Damaged("a record has changed on the disk")
+
+
+def read_sums(path: str) -> bytes:
+    """All slots of checksums of the generation at ``path``."""
+    try:
+        with open(f"{path}/sums", "rb") as f:
+            return f.read()
+    except FileNotFoundError:
+        return b""
 
 
 def read_seen(path: str) -> tuple[str, bytes]:

@@ -17,60 +17,27 @@ import stat
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
 
 from mig.homefs import syscalls
-from mig.homefs.undo import files, progress, safe
+from mig.homefs.sharing import REMOTE
+from mig.homefs.undo import files, progress, safe, stayed
 from mig.homefs.undo import records as r
-from mig.homefs.undo.early import Early
+from mig.homefs.undo.checksum import BLOCK
 from mig.homefs.undo.generation import CHUNK, INLINE, Generation, clear_generation, kept_as, numbers_in, remove_generation
 from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.restore import Result, undo
+from mig.homefs.undo.rights import ROOT, User
+from mig.homefs.undo.touched import Checksum, File, state
+from mig.homefs.undo.writers import Writers
+from mig.kernel import openers
 
 log = logging.getLogger(__name__)
 
-BLOCK = 1 << 14
-"""Bytes of old contents that are saved together."""
 AHEAD = 8 << 20
 """Of a file that is overwritten from one end to the other so much at most is saved at a time, as the disk is waited for each time."""
 SETTLE_S = 2.0
-"""Between two notes of how the guest has left its files.  What others have changed after the last one before a power failure is taken for
-the guest's."""
-
-
-@dataclass(slots=True, eq=False)
-class File:
-    """A file or directory that the guest has touched in this generation."""
-
-    slot: int
-    size: int
-    """Bytes of contents that existed at the mark."""
-    new: bool
-    """It did not."""
-    times: memoryview
-    """``busy`` and ``done`` of its :class:`Seen`, as they are on the disk."""
-    links: int
-    others: int = 0
-    saved: bytearray = field(default_factory=bytearray)
-    """By block: 1 when it was saved."""
-    peace: int = 0
-    """When the guest changed it last; see :meth:`mig.homefs.sharing.Sharing.peace`."""
-    changing: int = 0
-    """Requests that change it right now."""
-    ordered: bool = False
-    """Whether nothing but contents can overtake the log on its way to the disk."""
-    noted: int = 0
-    """How much of the log tells of it: what must be on the disk before it changes, unless that is ordered."""
-    text: int = 0
-    """Likewise, before old contents are overwritten in place."""
-    beside: int = 0
-    """Likewise, before it changes at all: old contents are not in the log itself."""
-    ahead: int = 0
-    """Bytes that were saved at a time, as it is overwritten from one end to the other."""
-    early: Early | None = None
-    """What comes after them."""
-    lock: threading.Lock = field(default_factory=threading.Lock)
+"""Between two notes on the disk of how the guest has left its files."""
 
 
 class UndoLog:
@@ -82,6 +49,11 @@ class UndoLog:
         self.names = threading.RLock()
         self.hidden = hidden
         self.directory = ""
+        self.stayed = stayed.Hidden()
+        self._root = root
+        self._writers: Writers | None = None
+        self._remote: dict[int, bool | None] = {}
+        """By device; None: it stores nothing."""
         self._kept: dict[int, dict[Key, int]] = {}
         """By generation: deleted files, with the numbers of their links."""
         self._generation: Generation | None = None
@@ -107,12 +79,21 @@ class UndoLog:
         """Whether there is a mark."""
         return self._generation is not None
 
-    def mark(self, number: int, directory: str) -> None:
+    def mark(self, number: int, directory: str, user: User = ROOT) -> None:
         """Changes belong to generation ``number`` from now on; the guest stands still.  Raises ``OSError``."""
         if self._settler is None:  # first: there may be no thread to be had
             (settler := threading.Thread(target=self._settle, name="settling", daemon=True)).start()
             self._settler = settler
         directory = os.path.realpath(directory)
+        if self._writers is not None:
+            self._writers.forget()
+        else:
+            try:
+                self._writers = Writers(self._shared)
+            except (OSError, RuntimeError) as e:
+                log.warning("nobody can tell who else writes to the guest's files, so it may not go on after a power failure: %s", e)
+        if self._generation is None:
+            self.stayed = stayed.Hidden(directory, user)
         fresh = Generation(directory, number, self._generation)
         if self._generation is not None:
             self._over.append(self._generation)
@@ -134,9 +115,11 @@ class UndoLog:
             self._over.append(self._generation)
         self._generation = self._noting = None
         self._close_over()
-        self.files = {}
+        self.files, self.stayed = {}, stayed.Hidden()
+        self._stop_watching()
         self._remove(self._numbers())
         if self.directory:
+            stayed.forget(self.directory)
             progress.forget(self.directory)
             safe.forget(self.directory)
 
@@ -146,6 +129,12 @@ class UndoLog:
         self._end.set()
         if self._settler is not None:
             self._settler.join()
+        self._stop_watching()
+
+    def _stop_watching(self) -> None:
+        writers, self._writers = self._writers, None
+        if writers is not None:
+            writers.close()
 
     def _settle(self) -> None:
         while not self._end.wait(SETTLE_S):
@@ -156,14 +145,14 @@ class UndoLog:
                     try:
                         noting.settle()
                     except OSError as e:
-                        self._failed(e)
+                        self.failed(e)
 
     def _close_over(self) -> None:
         with contextlib.suppress(IndexError):  # there is none left
             while True:
                 self._over.pop().close()
 
-    def undo(self, to: int, directory: str = "") -> Result:
+    def undo(self, to: int, directory: str = "", user: User = ROOT) -> Result:
         """Undo all changes since mark ``to``; the guest has no mount.  ``directory``: of the log that another process has left, where there
         is no mark yet.  Raises ``OSError``."""
         self.directory = self.directory or (os.path.realpath(directory) if directory else "")
@@ -172,12 +161,13 @@ class UndoLog:
         self._safety.void()
         with self._settling:
             safe.forget(self.directory)
-            done = undo(self.directory, to)
+            done = undo(self.directory, to, user=user, root=self._root)
             if not done.conflicts:
                 self._remove([n for n in self._numbers() if n > to])
                 if to in self._kept:  # its empty log stays until the next is there, for which there may be no room
                     self._expose(to)
-                self.mark(to, self.directory)
+                self.stayed = stayed.Hidden(self.directory, user)
+                self.mark(to, self.directory, user)
         return done
 
     def _numbers(self) -> list[int]:
@@ -199,7 +189,8 @@ class UndoLog:
             if not self.hidden[key]:
                 del self.hidden[key]
 
-    def _failed(self, e: OSError) -> None:
+    def failed(self, e: OSError) -> None:
+        """Something could not be noted."""
         self.give_up("there was no room on home's disk" if e.errno in (errno.ENOSPC, errno.EDQUOT) else str(e.strerror or e))
 
     def give_up(self, why: str) -> None:
@@ -218,32 +209,58 @@ class UndoLog:
 
     # -- what is there before a change ---------------------------------------------------------------------------------------------------
 
-    def touch(self, key: Key, fd: int) -> File | None:
-        """The file, whose attributes are saved now if they were not yet; None when there is nothing to note of it."""
+    def touch(self, key: Key, fd: int, *, writes: bool = False) -> File | None:
+        """The file, whose attributes are saved now if they were not yet; None when there is nothing to note of it.  ``writes``: ``fd`` is
+        one that the guest has open for writing."""
         known = self.files.get(key)
-        if known is not None or self._noting is None:
+        if (known is not None and known.found is None) or self._noting is None:
             return known
         with self._lock:
-            if (known := self.files.get(key)) is not None or (noting := self._noting) is None:
-                return known
+            if (noting := self._noting) is None:
+                return None
             try:
-                st = os.stat(fd)
-                if st.st_nlink == 0:
-                    return None  # it had gone before the mark, or is of the guest's own making
-                with syscalls.as_root():
-                    path, xattrs = self._path(key, fd), files.xattrs(fd)
-                slot = noting.slot()
+                st, known = os.stat(fd), self.files.get(key)
+                if known is not None and (known.changing or known.found in (None, state(st))):
+                    return known  # else all was refused so far, and others have changed it since
+                if st.st_nlink == 0 or self._is_remote(key, fd) is None:
+                    return None  # it had gone before the mark, or is of the guest's own making; or it is like a device
+                path, xattrs, slot = self._path(key, fd), files.xattrs(fd), noting.slot()
                 found = r.Found(
                     slot, key, st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns, st.st_nlink,
-                    path, xattrs,
+                    path, xattrs, self._held(path, fd, writes=writes),
                 )  # fmt: skip
-                noted = noting.append(found)
-                size = st.st_size if stat.S_ISREG(st.st_mode) else 0
                 seen = Seen(0, st.st_ctime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
-                return self._know(key, slot, False, size, seen, noted)
+                file = self._file(noting, key, slot, seen, st.st_size if stat.S_ISREG(st.st_mode) else 0, r.xattr_digest(xattrs))
+                file.found, file.seen[r.UNCHANGED_AT] = state(st), 1
+                file.noted = noting.append(found)
+                self.files[key] = file
+                if stat.S_ISREG(st.st_mode):
+                    self._watch(file, fd, shared=True)
+                return file
             except OSError as e:
-                self._failed(e)
+                self.failed(e)
                 return None
+
+    def _is_remote(self, key: Key, fd: int) -> bool | None:
+        if key[0] not in self._remote:
+            kind = openers.filesystem(fd)
+            self._remote[key[0]] = kind in REMOTE if kind in REMOTE or kind in openers.OWN or os.fstatvfs(fd).f_blocks else None
+        return self._remote[key[0]]
+
+    def _held(self, path: bytes, fd: int, *, writes: bool) -> int:
+        """See :attr:`r.Found.held`; the calling thread acts as the guest."""
+        held = r.GRANTED if writes and not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True) else 0
+        with syscalls.as_root():
+            root = os.open(self._root, os.O_PATH | os.O_CLOEXEC)
+        try:
+            os.lstat(os.path.relpath(path, os.fsencode(self._root)), dir_fd=root)
+        except PermissionError:
+            held |= r.CLOSED
+        except (FileNotFoundError, NotADirectoryError):
+            pass  # renamed just now: an undo reports that
+        finally:
+            os.close(root)
+        return held
 
     def _path(self, key: Key, fd: int) -> bytes:
         """By which the file is found again.  What is open by a name that is gone has a link of ours."""
@@ -255,14 +272,42 @@ class UndoLog:
                 return os.fsencode(kept_as(self.directory, number, kept[key]))
         return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
 
-    def _know(self, key: Key, slot: int, new: bool, size: int, seen: Seen, noted: int = 0) -> File:
-        noting = self._noting
-        assert noting is not None
-        noting.see(slot, seen)
+    def _file(self, noting: Generation, key: Key, slot: int, seen: Seen, size: int, xattrs: int, *, new: bool = False) -> File:
+        """Fill its slots: before its record is written, as we may be killed in between."""
         self._devices.add(key[0])
-        saved, is_ordered = bytearray(-(-size // BLOCK)), key[0] == noting.ordered
-        file = self.files[key] = File(slot, size, new, noting.times(slot), seen.links, saved=saved, ordered=is_ordered, noted=noted)
-        return file
+        its, contents = noting.seen(slot), Checksum(noting.contents(slot), size, xattrs, remote=bool(self._remote.get(key[0])))
+        its[: r.SLOT.size] = r.SLOT.pack(*seen[:7])
+        saved, attributes = bytearray(-(-size // BLOCK)), (seen.mode, seen.uid, seen.gid)
+        is_ordered = key[0] == noting.ordered
+        return File(slot, size, new, its, its[:16].cast("Q"), contents, seen.links, attributes, saved=saved, ordered=is_ordered)
+
+    # -- others that write, for a power failure ------------------------------------------------------------------------------------------
+
+    def _watch(self, file: File, fd: int, *, shared: bool) -> None:
+        if self._writers is not None and not file.contents.remote:
+            with contextlib.suppress(OSError):  # this file system has no such events
+                return self._writers.watch(fd, shared=shared)
+        file.seen[r.SHARED_AT] = 1
+
+    def writes(self, key: Key, file: File, fd: int, *, shared: bool) -> None:
+        """The guest is about to write; ``shared``: somebody else may have the file open."""
+        was, file.shared = file.shared, shared
+        if self._writers is not None and not file.seen[r.SHARED_AT] and (shared or was or not file.new):
+            try:
+                self._writers.shared(key, fd, shared=shared)
+            except OSError:
+                self._shared(key)
+
+    def _shared(self, key: Key) -> None:
+        """Takes no lock; see :class:`Writers`."""
+        if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._noting) is not None:
+            file.seen[r.SHARED_AT] = 1
+            try:
+                noting.sync_seen()
+            except OSError as e:
+                log.error("that somebody else writes to a file of the guest's is not on the disk: %s", e)
+
+    # -- old contents --------------------------------------------------------------------------------------------------------------------
 
     def save(self, file: File, fd: int, start: int, end: int) -> None:
         """The contents from ``start`` to ``end`` are about to go: save what existed at the mark and was not saved yet."""
@@ -284,7 +329,7 @@ class UndoLog:
                     if file.ahead > CHUNK:
                         self._save_early(file, noting, source, -(-end // BLOCK))
             except OSError as e:
-                self._failed(e)
+                self.failed(e)
 
     def _save_early(self, file: File, noting: Generation, fd: int, block: int) -> None:
         at = block * BLOCK
@@ -327,7 +372,7 @@ class UndoLog:
             try:
                 noting.secure(needed)
             except OSError as e:
-                self._failed(e)
+                self.failed(e)
         with file.lock:
             if not file.changing:
                 if not peace or peace != file.peace:
@@ -337,27 +382,66 @@ class UndoLog:
             file.changing += 1
 
     def _look_for_others(self, file: File, fd: int) -> None:
+        if file.others or file.contents.remote or (noting := self._noting) is None:
+            return
         st = os.stat(fd)
-        if Seen(0, file.times[1], file.links).is_changed(st.st_ctime_ns, st.st_nlink) and self._noting is not None and not file.others:
-            file.others = 1
-            self._noting.others(file.slot)
+        resized = stat.S_ISREG(st.st_mode) and st.st_size != file.contents.size
+        if resized or Seen(0, file.times[1], file.links).is_changed(st.st_ctime_ns, st.st_mtime_ns, st.st_nlink):
+            self._others(noting, file)
 
-    def ended(self, file: File) -> None:
-        """Its contents, or names in it, have changed; or nothing."""
+    def look_at_attributes(self, file: File, fd: int) -> None:
+        """A request is about to change them, after which all would be taken for the guest's."""
+        if (noting := self._noting) is not None and file.attributes[0] and not file.others:
+            st = os.stat(fd)
+            if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):
+                self._others(noting, file)
+
+    def _others(self, noting: Generation, file: File) -> None:
+        file.others = 1
+        r.OTHERS.pack_into(file.seen, r.SLOT.size - r.OTHERS.size, 1)
+        try:
+            noting.sync_seen()
+        except OSError as e:
+            self.failed(e)
+
+    def ended(self, file: File, *, refused: bool = False) -> None:
+        """Its contents, or names in it, have changed; or, if the request was ``refused``, nothing."""
         self._changed = True
         with file.lock:
+            if file.found is not None and not refused:
+                file.found, file.seen[r.UNCHANGED_AT] = None, 0
             file.changing -= 1
-            now = file.times[1] = time.time_ns()
+            now = time.time_ns()
+            if file.found is None:
+                file.times[1] = now
             file.times[0] = now if file.changing else 0
 
-    def ended_all(self, file: File, fd: int) -> None:
-        """Its attributes may have changed as well."""
+    def ended_all(self, file: File, fd: int, *, refused: bool = False, attributes: bool = True) -> None:
+        """The number of its names may have changed as well, and its ``attributes``."""
         with file.lock:  # before it is said that nothing changes any more: we may be killed in between
-            if self._noting is not None:
-                st = os.stat(fd)
-                file.links, (busy, done) = st.st_nlink, file.times
-                self._noting.see(file.slot, Seen(busy, done, st.st_nlink, st.st_mode, st.st_uid, st.st_gid, file.others))
-        self.ended(file)
+            try:
+                if self._noting is not None and not (refused and file.found is not None):
+                    st = os.stat(fd)
+                    file.links = st.st_nlink
+                    if attributes and not refused:
+                        file.attributes = st.st_mode, st.st_uid, st.st_gid
+                        file.contents.has_xattrs(r.xattr_digest(files.xattrs(fd)))
+                    file.seen[: r.SLOT.size] = r.SLOT.pack(*file.times, file.links, *file.attributes, file.others)
+            except OSError as e:
+                self.failed(e)
+        self.ended(file, refused=refused)
+
+    @contextlib.contextmanager
+    def own_change(self, key: Key, fd: int) -> Iterator[None]:
+        """The file server changes a file in a way that need not be undone, and must not look like somebody else's change."""
+        if (file := self.files.get(key)) is None:
+            yield
+            return
+        self.begins(file, fd, 0)
+        try:
+            yield
+        finally:
+            self.ended_all(file, fd)
 
     # -- names, while `names` is held ------------------------------------------------------------------------------------------------------
 
@@ -367,37 +451,40 @@ class UndoLog:
             if self._noting is not None:
                 directory.noted = self._noting.append(record)
         except OSError as e:
-            self._failed(e)
+            self.failed(e)
 
-    def made(self, key: Key, fd: int, *, is_directory: bool) -> None:
+    def made(self, key: Key, fd: int) -> None:
         """What the guest has just made."""
         with self._lock:
             noting = self._noting
             if noting is None:
                 return
             try:
-                slot = noting.slot()
+                slot, st = noting.slot(), os.stat(fd)
+                seen = Seen(0, max(time.time_ns(), st.st_ctime_ns), st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
+                self._is_remote(key, fd)
+                file = self._file(noting, key, slot, seen, 0, 0, new=True)
                 noting.append(r.New(slot, key))
-                now = time.time_ns()
-                if is_directory:
-                    st = os.stat(fd)
-                    self._know(key, slot, True, 0, Seen(0, now, st.st_nlink, st.st_mode, st.st_uid, st.st_gid))
-                else:
-                    self._know(key, slot, True, 0, Seen(0, now, 1))
+                self.files[key] = file
+                if stat.S_ISREG(st.st_mode):
+                    self._watch(file, fd, shared=False)
             except OSError as e:
-                self._failed(e)
+                self.failed(e)
 
-    def keep(self, directory: int, name: bytes, st: os.stat_result) -> int:
+    def keep(self, fd: int, st: os.stat_result) -> int:
         """A name that is about to be taken away: keep its file, if it existed at the mark; returns the number for the record."""
         key = st.st_dev, st.st_ino
         known = self.files.get(key)
         if self._noting is None or stat.S_ISDIR(st.st_mode) or (known is not None and known.new):
             return 0
         try:
-            with self._lock, syscalls.as_root():
-                return self._keep(key, lambda path: files.keep(directory, name, path))[1]
+            with self._lock:
+                return self._keep(key, lambda path: files.keep(fd, path))[1]
+        except PermissionError:
+            self.give_up("it has deleted a file that it may not read, on another disk")
+            return 0
         except OSError as e:
-            self._failed(e)
+            self.failed(e)
             return 0
 
     def _keep(self, key: Key, keep: Callable[[str], bool]) -> tuple[int, int]:

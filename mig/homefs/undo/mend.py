@@ -2,19 +2,21 @@
 
 A power failure leaves more to doubt.  The log may end in records that are torn, or whose changes were not begun.  Changes of names that it
 tells of may be missing on the disk: the last ones, as file systems keep their order.  How the guest has left its files is known for some
-moment before; what has changed since then is taken for the guest's, if the log has the file at all.
+moment before; what has changed since then is taken for the guest's, unless somebody else may have written to the file
+(:mod:`mig.homefs.undo.writers`).  Such a file must have exactly the contents that the guest is known to have left.
 """
 
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from mig.homefs.undo import emptied, files, ordered, progress
+from mig.homefs.undo import emptied, files, ordered, progress, rights
 from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
-from mig.homefs.undo.generation import GIVEN_UP, directory_of, is_there, numbers_in, read_seen, remove_generation
+from mig.homefs.undo.generation import GIVEN_UP, directory_of, is_there, numbers_in, read_seen, read_sums, remove_generation
 from mig.homefs.undo.history import NOTHING, History, Name, Step, is_told, path_of, without_failed
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.records import Key
@@ -32,12 +34,13 @@ class _Torn:
     slots: bytearray
     settled: int
     """When all of ``slots`` was on the disk."""
+    sums: bytearray = field(default_factory=bytearray)
 
 
-def mend(directory: str, to: int, failed: int, *, booted: bool = False) -> list[str]:
+def mend(directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT) -> list[str]:
     """Mend the log from mark ``to`` on, after a power failure; returns why that is not possible.  Raises ``OSError``.
 
-    ``failed``: when that was at the latest, ns since 1970.  What was changed later is not the guest's.  ``booted``: as in
+    ``failed``: when that was at the latest, ns since 1970.  What was changed later is not the guest's.  The rest: as in
     :func:`mig.homefs.undo.restore.undo`.
     """
     directory = os.path.realpath(directory)
@@ -48,7 +51,7 @@ def mend(directory: str, to: int, failed: int, *, booted: bool = False) -> list[
     try:
         torn = _read(directory, to)
         if torn:
-            _Mending(directory, torn, failed, booted).run()
+            _Mending(directory, torn, failed, booted).run(user)
     except r.Damaged as e:
         return [f"the log of what the job has changed since is damaged: {e}"]
     progress.begin_again(directory)
@@ -86,7 +89,7 @@ def _generation(directory: str, number: int) -> _Torn:
             records.append(record)
     if end < length:
         raise r.Damaged("its end is missing")
-    return _Torn(number, path, head, without_failed(records), bytearray(slots), settled)
+    return _Torn(number, path, head, without_failed(records), bytearray(slots), settled, bytearray(read_sums(path)))
 
 
 class _Mending:
@@ -98,16 +101,18 @@ class _Mending:
         self._begun = progress.begun(directory) is not None
         self._unsettled = range(max(g.settled for g in torn) - r.COARSE_NS, failed)
 
-    def run(self) -> None:
-        self._tell_last()
-        history = self._history()
-        if (done := self._done(history)) < len(history.steps):
-            self._cut(history, done)
-        self._see(self._history())
+    def run(self, user: rights.User) -> None:
+        with rights.acting_as(user):
+            self._tell_last()
+            history = self._history()
+            if (done := self._done(history)) < len(history.steps):
+                self._cut(history, done)
+            self._see(self._history())
         for g in reversed(self._torn):  # so that the log is only shorter if power fails in between
             if g.slots[0] != GIVEN_UP:
                 r.SETTLED.pack_into(g.slots, r.SETTLED_AT, g.settled, 0)
                 r.WRITTEN.pack_into(g.slots, r.WRITTEN_AT, 0)
+            _write(f"{g.path}/sums", bytes(g.sums))
             _write(f"{g.path}/seen", bytes(g.slots))
             head = r.BEGINNING.pack(r.MAGIC, r.begun(g.head) + 1)  # another log than that of the tail
             _write(f"{g.path}/log", head + b"".join(map(r.pack, g.records)))
@@ -132,8 +137,9 @@ class _Mending:
         if not steps:
             return
         step, g, n = steps[-1]
-        if isinstance(step.record, r.Make) and not is_told(g.records[n:]) and (key := _key(step.place, step.name)) != NOTHING:
-            g.records.append(r.New(0, self._devices.then(key)))
+        if isinstance(step.record, r.Make) and not is_told(g.records[n:]) and (st := _look(path_of(step.place, step.name))) is not None:
+            g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if st.st_ctime_ns < self._unsettled.stop else r.Failed())
+            g.records = without_failed(g.records)
 
     def _steps(self, history: History) -> Iterator[tuple[_Torn, int, Step]]:
         """Each with the place of its record."""
@@ -203,39 +209,70 @@ class _Mending:
 
     def _see(self, history: History) -> None:
         """What has changed since it was noted how the guest had left its files."""
-        slots = dict[Key, tuple[_Torn, int]]()
+        slots, first = dict[Key, tuple[_Torn, int]](), list[tuple[_Torn, r.Found]]()
+        overwritten = {(g.number, record.slot) for g in self._torn for record in g.records if isinstance(record, r.Old)}
         for g, _, step in self._steps(history):
             match step.record:
                 case r.Found(slot=slot, key=key) as found:
-                    if key in slots and found.ctime in self._unsettled:
-                        _left(*slots[key], found.ctime, found.links, found.mode, found.uid, found.gid)
+                    if not r.Seen.at(g.slots, slot).done:  # it has not reached the disk
+                        _left(g, slot, found.ctime, found.links, found.mode, found.uid, found.gid)
+                    if key in slots:
+                        self._take(*slots[key], found.ctime, found.mtime, found.links, found.mode, found.uid, found.gid)
                     slots[key] = g, slot
+                    first.append((g, found))
+                    _distrust(g, slot)
                 case r.New(slot=slot, key=key) if slot:
                     slots[key] = g, slot
-        paths = [path_of(*name) for name in history.names] + [place.path() for place in history.directories]
-        for path in paths:
+                    _distrust(g, slot)
+        at_rest = set[Key]()
+        for path in [path_of(*name) for name in history.names] + [place.path() for place in history.directories]:
             try:
-                st = os.lstat(path)
+                st = _look(path)
             except OSError:
-                continue
-            if st.st_ctime_ns in self._unsettled and (slot_of := slots.get((st.st_dev, st.st_ino))):
-                _left(*slot_of, st.st_ctime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
+                continue  # the undo reports it
+            if st is not None and (slot_of := slots.get(key := (st.st_dev, st.st_ino))):
+                self._take(*slot_of, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
+                at_rest |= {key} if st.st_ctime_ns < self._unsettled.start and stat.S_ISREG(st.st_mode) else set()
+        for g, found in first:
+            if found.key not in at_rest or (g.number, found.slot) in overwritten:
+                g.slots[found.slot * r.SLOT_SIZE + r.UNCHANGED_AT] = 0  # a request may have succeeded since that was on the disk
+
+    def _take(self, g: _Torn, slot: int, ctime: int, mtime: int, links: int, mode: int, uid: int, gid: int) -> None:
+        """The file is like this: the guest has left it so, if it may have."""
+        later = [r.begun(other.head) for other in self._torn if other.number > g.number]
+        done = r.Seen.at(g.slots, slot).done
+        if later and later[0] < mtime <= ctime and not r.is_directory(mode):
+            return  # written after the next mark, by somebody of whom that generation knows nothing
+        if ctime in self._unsettled or ctime <= done:
+            _left(g, slot, max(ctime, done), links, mode, uid, gid)
+
+
+def _distrust(g: _Torn, slot: int) -> None:
+    """The checksum may be older or newer than the contents.  Where nobody else can have written it is not needed."""
+    seen, contents = r.Seen.at(g.slots, slot), r.Contents.at(g.sums, slot)
+    if seen.shared and not contents.state:
+        r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
+    if contents.state:
+        r.CONTENTS.pack_into(g.sums, slot * r.SLOT_SIZE, *(contents._replace(xattrs=0) if seen.shared else r.Contents()))
 
 
 def _left(g: _Torn, slot: int, done: int, links: int, mode: int, uid: int, gid: int) -> None:
     at = slot * r.SLOT_SIZE
     g.slots.extend(bytes(max(0, at + r.SLOT_SIZE - len(g.slots))))
-    others = r.Seen(*r.SLOT.unpack_from(g.slots, at)).others
-    r.SLOT.pack_into(g.slots, at, 0, done, links, mode, uid, gid, others)
+    r.SLOT.pack_into(g.slots, at, 0, done, links, mode, uid, gid, r.Seen.at(g.slots, slot).others)
+
+
+def _look(path: bytes) -> os.stat_result | None:
+    try:
+        return rights.reading(lambda: os.lstat(path))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
 
 
 def _key(place: Place, name: bytes) -> Key:
     """What a name leads to."""
-    try:
-        st = os.lstat(path_of(place, name))
-    except (FileNotFoundError, NotADirectoryError):
-        return NOTHING
-    return st.st_dev, st.st_ino
+    st = _look(path_of(place, name))
+    return NOTHING if st is None else (st.st_dev, st.st_ino)
 
 
 def _write(file: str, content: bytes) -> None:

@@ -18,6 +18,7 @@ from mig.homefs.undo.generation import CHUNK, directory_of, kept_as, numbers_in,
 from mig.homefs.undo.history import NOTHING, History, path_of
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.records import Key
+from mig.kernel.fullio import pread_all
 
 _AT_ONCE = 16 << 20
 """Bytes of the log; no record is longer."""
@@ -67,7 +68,7 @@ class _Generation:
     def __init__(self, directory: str, number: int) -> None:
         self.number, self._path = number, directory_of(directory, number)
         self._log, self._data = (os.open(f"{self._path}/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in ("log", "data"))
-        self.begun = os.pread(self._log, r.BEGINNING.size, 0)
+        self.begun = pread_all(self._log, r.BEGINNING.size, 0)
         self._at = r.BEGINNING.size
         self.records: list[r.Record] = []
         """All but old contents."""
@@ -89,7 +90,7 @@ class _Generation:
             pass
 
     def _read_some(self) -> bool:
-        written, read = os.pread(self._log, _AT_ONCE, self._at), 0
+        written, read = pread_all(self._log, _AT_ONCE, self._at), 0
         for record, end in r.whole(bytes(r.BEGINNING.size) + written):
             read = end - r.BEGINNING.size
             if isinstance(record, r.Old):
@@ -112,7 +113,7 @@ class _Generation:
     def left(self, slot: int) -> r.Seen:
         """How the guest has left a file."""
         with open(f"{self._path}/seen", "rb") as f:
-            return r.Seen(*r.SLOT.unpack(os.pread(f.fileno(), r.SLOT.size, slot * r.SLOT_SIZE)))
+            return r.Seen.at(pread_all(f.fileno(), r.SLOT_SIZE, slot * r.SLOT_SIZE), 0)
 
     def close(self) -> None:
         os.close(self._log)
@@ -228,7 +229,9 @@ class Past:
                     into = buffer[a - offset : b - offset]
                     if piece.fd < 0:
                         into[:] = bytes(b - a)
-                    elif os.preadv(piece.fd, [into], piece.position + a - piece.offset) != b - a:
+                    elif len(old := pread_all(piece.fd, b - a, piece.position + a - piece.offset)) == b - a:
+                        into[:] = old
+                    else:
                         raise MigError("the log of what was changed since the checkpoint is damaged")
 
     def changed(self, key: Key, was: tuple[int, int, int], until: int, ctime: int) -> Changed | None:
@@ -241,7 +244,7 @@ class Past:
             return None
         for (g, found), next_ctime in zip(versions, [*(found.ctime for _, found in versions[1:]), ctime], strict=True):
             left = g.left(found.slot)
-            if left.others or left.busy or next_ctime > left.done:
+            if left.others or left.shared or left.busy or next_ctime > left.done:
                 return None
         return Changed(min(found.size for _, found in versions), [g.old(found.slot) for g, found in versions])
 

@@ -8,13 +8,15 @@ from mig.homefs.undo.records import Key
 class Place:
     """A directory.  It stays the same one wherever it is moved to."""
 
-    __slots__ = ("children", "key", "name", "parent")
+    __slots__ = ("children", "closed", "key", "name", "parent")
 
     def __init__(self, parent: Place | None = None, name: bytes = b"") -> None:
         self.parent, self.name = parent, name
         self.children: dict[bytes, Place] = {}
         self.key: Key | None = None
         """Its inode, where that is known."""
+        self.closed: set[bytes] = set()
+        """Names in it that the guest held although its user could not reach them by path; b"": the directory itself."""
 
     def path(self) -> bytes:
         """Where it is now; relative for one that is nowhere."""

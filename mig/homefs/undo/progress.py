@@ -9,10 +9,14 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from struct import Struct
+
+import msgpack
 
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
+from mig.kernel.fullio import pread_all, pwrite_all, write_all
 
 _HEAD = Struct("=qqq")  # the mark; steps that are undone, or FINISHED; when it began (ns since 1970)
 _ENDED = Struct("=qqq")  # when it began and ended; how many of _AGAIN follow
@@ -32,11 +36,11 @@ class Progress:
         """What could not come back as the same inode."""
         self._taken: dict[Key, Key] = {}
         """By the inode that it has now: what came back as that one."""
-        written = os.pread(self.fd, os.fstat(self.fd).st_size, 0)
+        written = pread_all(self.fd, os.fstat(self.fd).st_size, 0)
         self.goes_on = len(written) >= _HEAD.size
         """It was broken off."""
         if len(written) < _HEAD.size:
-            os.pwrite(self.fd, _HEAD.pack(to, 0, time.time_ns()), 0)
+            pwrite_all(self.fd, _HEAD.pack(to, 0, time.time_ns()), 0)
             os.fsync(self.fd)
             self._end = _HEAD.size
             return
@@ -48,7 +52,7 @@ class Progress:
     def done(self, steps: int) -> None:
         """So many are undone, or all (``FINISHED``)."""
         self.steps = steps
-        os.pwrite(self.fd, steps.to_bytes(8, sys.byteorder, signed=True), 8)
+        pwrite_all(self.fd, steps.to_bytes(8, sys.byteorder, signed=True), 8)
 
     def finished(self) -> None:
         """All is undone; that is on the disk when this returns."""
@@ -67,7 +71,7 @@ class Progress:
 
     def _note(self, was: Key, now: Key) -> None:
         self._take(was, now)
-        os.pwrite(self.fd, _AGAIN.pack(*was, *now), self._end)
+        pwrite_all(self.fd, _AGAIN.pack(*was, *now), self._end)
         self._end += _AGAIN.size
 
     def _take(self, was: Key, now: Key) -> None:
@@ -113,10 +117,35 @@ def _head(directory: str) -> tuple[int, int] | None:
 def begin_again(directory: str) -> None:
     """Of what an undoing has done, if one has begun, a part may be missing."""
     if begun(directory) is not None:
+        _forget_checked(directory)
         steps = Progress(directory, 0)
         steps.done(0)
         os.fsync(steps.fd)
         steps.close()
+
+
+Checked = dict[Key, tuple[int, int]]
+"""Size and mtime that regular files had when they were found to be as the guest has left them."""
+
+
+def note_checked(directory: str, files: Checked, stopped: str = "") -> None:
+    """For whoever goes on.  ``stopped``: why nobody may."""
+    fresh = Path(directory, "checked.new")
+    fresh.write_bytes(msgpack.packb((list(files.items()), os.fsencode(stopped))))
+    fresh.rename(f"{directory}/checked")
+
+
+def checked(directory: str) -> tuple[Checked, str]:
+    """What :func:`note_checked` was given."""
+    try:
+        files, stopped = msgpack.unpackb(Path(directory, "checked").read_bytes(), use_list=False)
+    except FileNotFoundError:
+        return {}, ""
+    return dict(files), os.fsdecode(stopped)
+
+
+def _forget_checked(directory: str) -> None:
+    Path(directory, "checked").unlink(missing_ok=True)
 
 
 def came_back(directory: str) -> dict[Key, Key]:
@@ -152,8 +181,14 @@ def end(directory: str) -> None:
         (_, _, began), again = _HEAD.unpack(f.read(_HEAD.size)), f.read()
     if all(u.began != began for u in undone(directory)):
         with open(_undone(directory), "ab", 0) as f:
-            f.write(_ENDED.pack(began, time.time_ns(), len(again) // _AGAIN.size) + again)
+            size, again = f.tell(), again[: len(again) - len(again) % _AGAIN.size]
+            try:
+                write_all(f.fileno(), _ENDED.pack(began, time.time_ns(), len(again) // _AGAIN.size) + again)
+            except OSError:
+                f.truncate(size)  # the next attempt appends all of it again
+                raise
             os.fsync(f.fileno())
+    _forget_checked(directory)
     os.unlink(_path(directory))
 
 

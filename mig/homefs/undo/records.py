@@ -5,6 +5,7 @@ Under the directory that the home agent gives lies one directory for each genera
 * ``log``: records, in the order of the changes that they precede;
 * ``data``: old contents;
 * ``seen``: a slot of fixed size for each file that was touched: how the guest left it last;
+* ``sums``: a slot likewise for the checksum of its contents (:mod:`mig.homefs.undo.checksum`); logs of version 0.1 have none;
 * ``kept-N``: what the guest has deleted, as a hard link or a copy.
 
 A record is its head and a tuple in msgpack; after the last one come zeros.  Files are told by device and inode number; within one
@@ -35,6 +36,10 @@ BEGINNING = Struct("=16sQ")  # MAGIC; when it was begun, ns since 1970
 HEAD = Struct("=IQ")  # bytes of the tuple, xxh3 of it
 SLOT = Struct("=QQIIIII")  # Seen
 OTHERS = Struct("=I")  # how it ends
+UNCHANGED_AT, SHARED_AT = SLOT.size, SLOT.size + 1  # a byte each: the rest of Seen, which is set without a lock
+CONTENTS, CHANGE, XATTRS = Struct("=7Q"), Struct("=6Q"), Struct("=Q")  # Contents, and its two parts
+LOCAL, REMOTE = 1, 2
+CLOSED, GRANTED, UNKNOWN = 1, 2, -1
 SETTLED = Struct("=QQ")  # slot 0, from SETTLED_AT on: when all slots were on the disk, and how much of the log (ns since 1970, bytes)
 SETTLED_AT = 8
 WRITTEN = Struct("=Q")  # slot 0, from WRITTEN_AT on: bytes of the log that were written whole; 0: not known
@@ -65,6 +70,8 @@ class Found(NamedTuple):
     links: int
     path: bytes
     xattrs: dict[bytes, bytes]
+    held: int = UNKNOWN
+    """What the guest could do only by a descriptor or working directory that it had.  ``CLOSED``: reach it; ``GRANTED``: write to it."""
 
 
 class Old(NamedTuple):
@@ -154,11 +161,47 @@ class Seen(NamedTuple):
     gid: int = 0
     others: int = 0
     """1: somebody else has changed it between two changes of the guest's."""
+    unchanged: int = 0
+    """1: no request has changed it: all were refused."""
+    shared: int = 0
+    """1: somebody else may have written to it (:mod:`mig.homefs.undo.writers`)."""
 
-    def is_changed(self, ctime: int, links: int) -> bool:
-        """Whether somebody else has changed the file, which is like this now.  Another name does not count."""
+    @classmethod
+    def at(cls, slots: bytes | bytearray, slot: int) -> Seen:
+        """In the file of all slots."""
+        its = bytes(slots[slot * SLOT_SIZE : (slot + 1) * SLOT_SIZE]).ljust(SLOT_SIZE, b"\0")
+        return cls._make((*SLOT.unpack_from(its), its[UNCHANGED_AT], its[SHARED_AT]))
+
+    def is_changed(self, ctime: int, mtime: int, links: int) -> bool:
+        """Whether the timestamps show that somebody else has changed the file.  Another name alone does not count."""
         until = self.busy + BUSY_NS if self.busy else self.done
-        return bool(self.others) or (ctime > until and links == self.links)
+        return bool(self.others) or (ctime > until and (links == self.links or until < mtime <= ctime))
+
+
+class Contents(NamedTuple):
+    """How the guest has left the contents of a file."""
+
+    state: int = 0
+    """0: not known; ``LOCAL``; ``REMOTE``: on a file system whose timestamps are another machine's."""
+    total: int = 0
+    """By how much the guest has changed its checksum."""
+    size: int = 0
+    next_size: int = 0
+    """After the change that is under way, in whose blocks from ``start`` to ``end`` the total counts zeros; ``end`` 0: none is."""
+    start: int = 0
+    end: int = 0
+    xattrs: int = 0
+    """See :func:`xattr_digest`; 0: not known."""
+
+    @classmethod
+    def at(cls, slots: bytes | bytearray, slot: int) -> Contents:
+        """In the file of all slots."""
+        return cls(*CONTENTS.unpack(slots[slot * SLOT_SIZE : slot * SLOT_SIZE + CONTENTS.size].ljust(CONTENTS.size, b"\0")))
+
+
+def xattr_digest(xattrs: dict[bytes, bytes]) -> int:
+    """Without file capabilities, which any write removes."""
+    return xxhash.xxh3_64_intdigest(msgpack.packb(sorted(item for item in xattrs.items() if item[0] != b"security.capability"))) or 1
 
 
 class Damaged(Exception):
@@ -222,10 +265,7 @@ def translated(record: Record, now: Callable[[Key], Key]) -> Record:
 
 def without_torn(log: bytes) -> bytes:
     """All that :func:`read` returns, as it is in the log."""
-    at = BEGINNING.size
-    for record in read(log):
-        at += len(pack(record))
-    return log[:at]
+    return log[: max((end for _, end in whole(log)), default=BEGINNING.size)]
 
 
 def _unpack(body: bytes) -> Record:

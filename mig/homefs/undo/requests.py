@@ -1,26 +1,36 @@
 """What each request of a host changes in home's files, noted before it is done.
 
-While the undo log is on, these methods stand in the place of those of :class:`Operations` and call them.
+While the undo log is on, these methods stand in the place of those of :class:`Operations` and call them.  They run as the guest.  What
+home's kernel refuses counts for nothing; where a refusal can be foreseen it is raised here, before root has saved anything.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol, TypeVar
 
+from mig.homefs import directories, syscalls
 from mig.homefs import protocol as p
+from mig.homefs.handles import OpenFile
 from mig.homefs.operations import RENAME_EXCHANGE, Later, Operations, Request
+from mig.homefs.undo import files
 from mig.homefs.undo import records as r
-from mig.homefs.undo.log import File, UndoLog
+from mig.homefs.undo.log import UndoLog
 from mig.homefs.undo.records import Key
+from mig.homefs.undo.touched import PARTIAL, File, Unreadable
 
 _EVER = 1 << 62
 """No file is longer."""
 _RENAME_NOREPLACE, _RENAME_WHITEOUT = 1 << 0, 1 << 2
+_KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 0x1, 0x2, 0x10
+_SET_ID = stat.S_ISUID | stat.S_ISGID
+_RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 T = TypeVar("T")
 
 
@@ -30,13 +40,16 @@ class Noted:
     def __init__(self, operations: Operations, log: UndoLog, peace: Callable[[Key], int]) -> None:
         """``peace``: see :meth:`Sharing.peace`."""
         self._o, self._log, self._peace = operations, log, peace
+        self._readers: dict[OpenFile, int] = {}
         self._plain, self.on = operations.table, False
-        self._table = operations.table | {
+        noted: dict[int, Callable[[Request], bytes | int | Later]] = {
             p.WRITE: self.write, p.SETATTR: self.setattr, p.FALLOCATE: self.fallocate, p.OPEN: self.open, p.CREATE: self.create,
             p.SETXATTR: self.xattr(operations.setxattr), p.REMOVEXATTR: self.xattr(operations.removexattr),
             p.MKNOD: self.mknod, p.MKDIR: self.mkdir, p.SYMLINK: self.symlink, p.LINK: self.link,
             p.UNLINK: self.unlink, p.RMDIR: self.rmdir, p.RENAME: self.rename, p.RENAME2: self.rename2,
+            p.LOOKUP: self.lookup, p.READDIR: partial(self.readdir, p.READDIR), p.READDIRPLUS: partial(self.readdir, p.READDIRPLUS),
         }  # fmt: skip
+        self._table = operations.table | noted
 
     def switch(self, *, on: bool) -> None:
         """Note changes from now on, or no more."""
@@ -47,55 +60,143 @@ class Noted:
 
     def write(self, q: Request) -> bytes:
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(q.body)
-        f = self._o.handles.file(fh)
-        file = self._log.files.get(f.key) or self._log.touch(f.key, f.fd)
+        f, log = self._o.handles.file(fh), self._log
+        file = log.touch(f.key, f.fd, writes=True)
         if file is None:
             return self._o.write(q)
-        if offset < file.size and (flags & p.WRITE_CACHE or not f.flags & os.O_APPEND):
-            self._log.save(file, f.fd, offset, offset + size)
-        self._log.begins(file, f.fd, self._peace(f.key))
-        try:
-            return self._o.write(q)
-        finally:
-            self._log.ended(file)
+        data, peace = q.body[p.READ_IN.size : p.READ_IN.size + size], self._peace(f.key)
+        with file.contents.lock:
+            if file.shared != (not peace):
+                log.writes(f.key, file, f.fd, shared=not peace)
+            if f.flags & os.O_APPEND and not flags & p.WRITE_CACHE:
+                offset = file.contents.size
+            elif offset < file.size:
+                log.save(file, f.fd, offset, offset + size)
+            log.begins(file, f.fd, peace)
+            refused = False
+            try:
+                written = file.contents.write(partial(self._reader, f), offset, data, lambda: p.WRITE_OUT.unpack(self._o.write(q))[0])
+                return p.WRITE_OUT.pack(written, 0)
+            except Unreadable as e:
+                log.give_up(f"a file cannot be read: {e.__cause__}")
+                return self._o.write(q)
+            except OSError as e:
+                refused = e.errno not in PARTIAL
+                raise
+            finally:
+                if file.attributes[0] & _SET_ID:  # a write clears them
+                    log.ended_all(file, f.fd, refused=refused)
+                else:
+                    log.ended(file, refused=refused)
+
+    def _reader(self, f: OpenFile) -> int:
+        """A descriptor by which an open file can be read, for as long as it is open."""
+        if f.flags & os.O_ACCMODE == os.O_RDWR:
+            return f.fd
+        if f not in self._readers:
+            self._readers[f], close = files.reopen(f.fd), f.close
+
+            def close_both(fd: int, duplicated: bool) -> None:
+                os.close(self._readers.pop(f))
+                close(fd, duplicated)
+
+            f.close = close_both
+        return self._readers[f]
 
     def fallocate(self, q: Request) -> bytes:
-        fh, offset, length, _ = p.FALLOCATE_IN.unpack_from(q.body)
+        fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(q.body)
         f = self._o.handles.file(fh)
-        file = self._log.touch(f.key, f.fd)
+        file = self._log.touch(f.key, f.fd, writes=self._is_writable(fh, f.key))
         if file is None:
             return self._o.fallocate(q)
-        self._log.save(file, f.fd, offset, offset + length)
-        return self._changing(file, f.fd, lambda: self._o.fallocate(q))
+        end = offset + length if mode & (_PUNCH_HOLE | _ZERO_RANGE) else offset
+        with file.contents.lock:
+            size = file.contents.size if mode & _KEEP_SIZE else max(file.contents.size, offset + length)
+            return self._clear(file, f.fd, offset, end, size, lambda: self._o.fallocate(q))
 
     def open(self, q: Request) -> bytes | Later:
         flags, _ = p.OPEN_IN.unpack_from(q.body)
-        if not flags & os.O_TRUNC:
+        if not flags & os.O_TRUNC or not (node := self._o.nodes.own(q.node)).regular:
             return self._o.open(q)
-        return self._resize(q, 0, lambda: self._o.open(q))
+        return self._truncate(node, 0, lambda: self._o.open(q))
 
     def setattr(self, q: Request) -> bytes | Later:
-        valid, _, _, size, *_ = p.SETATTR_IN.unpack_from(q.body)
-        return self._resize(q, size if valid & p.FATTR_SIZE else _EVER, lambda: self._o.setattr(q))
+        valid, _, fh, size, *_ = p.SETATTR_IN.unpack_from(q.body)
+        node, do = self._o.nodes.own(q.node), partial(self._o.setattr, q)
+        if not valid & p.FATTR_SIZE or not node.regular:
+            return self._attributes(node, do, attributes=bool(valid & _RIGHTS))
+        writes = bool(valid & p.FATTR_FH) and self._is_writable(fh, node.key)
+        return self._truncate(node, size, do, writes=writes, attributes=bool(valid & _RIGHTS))
 
     def xattr(self, do: Callable[[Request], bytes]) -> Callable[[Request], bytes]:
         """SETXATTR or REMOVEXATTR."""
-        return lambda q: self._resize(q, _EVER, lambda: do(q))
+        return lambda q: self._attributes(self._o.nodes.own(q.node), lambda: do(q), attributes=True)
 
-    def _resize(self, q: Request, size: int, do: Callable[[], T]) -> T:
-        node = self._o.nodes.own(q.node)
-        file = self._log.touch(node.key, node.fd)
-        if file is None:
+    def _is_writable(self, fh: int, key: Key) -> bool:
+        f = self._o.handles.file(fh)
+        return f.key == key and f.flags & os.O_ACCMODE != os.O_RDONLY
+
+    def _attributes(self, o: _Open, do: Callable[[], T], *, attributes: bool) -> T:
+        if (file := self._log.touch(o.key, o.fd)) is None:
             return do()
-        self._log.save(file, node.fd, size, file.size)
-        return self._changing(file, node.fd, do, empties=not size)
+        with file.contents.lock, self._changing(file, o.fd, attributes=attributes):
+            return do()
 
-    def _changing(self, file: File, fd: int, do: Callable[[], T], *, empties: bool = False) -> T:
+    def _truncate(self, o: _Open, size: int, do: Callable[[], T], *, writes: bool = False, attributes: bool = False) -> T:
+        if not writes:
+            syscalls.access(f"/proc/self/fd/{o.fd}", os.W_OK)
+        if (file := self._log.touch(o.key, o.fd, writes=writes)) is None:
+            return do()
+        with file.contents.lock:
+            return self._clear(file, o.fd, size, _EVER, size, do, attributes=attributes)
+
+    def _clear(self, file: File, fd: int, start: int, end: int, size: int, do: Callable[[], T], *, attributes: bool = False) -> T:
+        """``do`` leaves zeros or nothing from ``start`` to ``end``, and the file with ``size`` bytes."""
+        self._log.save(file, fd, start, end)
+        attributes = attributes or bool(file.attributes[0] & _SET_ID)
+        with self._changing(file, fd, attributes=attributes, empties=not size), contextlib.ExitStack() as held:
+            try:
+                return file.contents.clear(lambda: held.enter_context(files.readable(fd)), start, end, size, do)
+            except Unreadable as e:
+                self._log.give_up(f"a file cannot be read: {e.__cause__}")
+                return do()
+
+    @contextlib.contextmanager
+    def _changing(self, file: File, fd: int, *, attributes: bool, empties: bool = False) -> Iterator[None]:
+        if attributes:
+            self._log.look_at_attributes(file, fd)
         self._log.begins(file, fd, 0, empties=empties)
+        refused = False
         try:
-            return do()
+            yield
+        except OSError as e:
+            refused = e.errno not in PARTIAL
+            raise
         finally:
-            self._log.ended_all(file, fd)
+            self._log.ended_all(file, fd, refused=refused, attributes=attributes)
+
+    # -- directories that an undo has left in place --------------------------------------------------------------------------------------
+
+    def lookup(self, q: Request) -> bytes | int | Later:
+        if self._log.stayed.names and p.name_at(q.body) in self._hidden(q.node):
+            raise OSError(errno.ENOENT, "the guest has not made it yet")
+        return self._plain[p.LOOKUP](q)
+
+    def readdir(self, op: int, q: Request) -> bytes | int | Later:
+        if not (self._log.stayed.names and (hidden := self._hidden(q.node))):
+            return self._plain[op](q)
+        fh, offset, size, *_ = p.READ_IN.unpack_from(q.body)
+        directories.seek(d := self._o.handles.directory(fh), offset, hidden)
+        return directories.pack_names(d, size, self._o.nodes if op == p.READDIRPLUS else None)
+
+    def _hidden(self, node: int) -> list[bytes]:
+        above = self._o.nodes.get(node)
+        return self._log.stayed.within(above.key, above.fd)
+
+    def _take_over(self, q: Request) -> bytes:
+        """MKDIR of one."""
+        self._o.nodes.changed(q.node)
+        return self._o.nodes.lookup(q.node, p.name_at(q.body, p.MKDIR_IN.size))
 
     # -- new names ---------------------------------------------------------------------------------------------------------------------
 
@@ -113,16 +214,13 @@ class Noted:
 
     def _create_existing(self, q: Request, name: bytes) -> bytes:
         """Somebody at home has made it just now."""
-        fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._o.nodes.own(q.node).fd)
-        try:
-            file = self._log.touch(_key(os.stat(fd)), fd)
-            if file is None:
-                return self._o.create(q)
-            if p.CREATE_IN.unpack_from(q.body)[0] & os.O_TRUNC:
-                self._log.save(file, fd, 0, file.size)
-            return self._changing(file, fd, lambda: self._o.create(q))
-        finally:
-            os.close(fd)
+        with contextlib.ExitStack() as held:
+            there = _Entry.of(self._o.nodes.own(q.node).fd, name, held)
+            if there is None:
+                return self.create(q)  # and has removed it again
+            if p.CREATE_IN.unpack_from(q.body)[0] & os.O_TRUNC and stat.S_ISREG(there.st.st_mode):
+                return self._truncate(there, 0, lambda: self._o.create(q))
+            return self._o.create(q)
 
     def mknod(self, q: Request) -> bytes:
         if self._o.is_toolbox(q.node):
@@ -130,29 +228,39 @@ class Noted:
         return self._make(q, p.name_at(q.body, p.MKNOD_IN.size), self._o.mknod)
 
     def mkdir(self, q: Request) -> bytes:
-        return self._make(q, p.name_at(q.body, p.MKDIR_IN.size), self._o.mkdir, is_directory=True)
+        name = p.name_at(q.body, p.MKDIR_IN.size)
+        with self._log.names:
+            if not (self._log.stayed.names and name in self._hidden(q.node)):
+                return self._make(q, name, self._o.mkdir, is_directory=True)
+            reply = self._make(q, name, self._take_over, is_directory=True, exists=True)
+            self._log.stayed.reveal(self._o.nodes.get(q.node).key, name)
+            return reply
 
     def symlink(self, q: Request) -> bytes:
         return self._make(q, p.name_at(q.body), self._o.symlink)
 
-    def _make(self, q: Request, name: bytes, do: Callable[[Request], bytes], *, is_directory: bool = False) -> bytes:
+    def _make(self, q: Request, name: bytes, do: Callable[[Request], bytes], *, is_directory: bool = False, exists: bool = False) -> bytes:
         log = self._log
         with log.names:
             above = self._o.nodes.own(q.node)
-            file = log.touch(above.key, above.fd)
-            if file is None or _exists(above.fd, name):
+            if not exists and _exists(above.fd, name):
                 return do(q)  # where it fails, and we were killed now, what is there would be taken for the guest's
+            _may_change(above.fd)
+            if (file := log.touch(above.key, above.fd)) is None:
+                return do(q)
             log.note(r.Make(file.slot, name, is_directory), file)
-            log.begins(file, above.fd, 1)
+            log.begins(file, above.fd, int(not file.new))
+            refused = True
             try:
                 reply = do(q)
+                refused = False
             except BaseException:
                 log.note(r.Failed(), file)
                 raise
             finally:
-                log.ended(file)
+                log.ended(file, refused=refused)
             made = self._o.nodes.get(p.U64.unpack_from(reply)[0])
-            log.made(made.key, made.fd, is_directory=is_directory)
+            log.made(made.key, made.fd)
             return reply
 
     def link(self, q: Request) -> bytes:
@@ -161,7 +269,7 @@ class Noted:
             old, above = self._o.nodes.own(p.U64.unpack_from(q.body)[0]), self._o.nodes.own(q.node)
             if _exists(above.fd, name):
                 return self._o.link(q)  # likewise
-            return self._names(lambda: self._o.link(q), lambda slot: r.Link(slot, name, old.key), above, old)
+            return self._names(lambda: self._o.link(q), lambda slots: r.Link(slots[0], name, old.key), above, old)
 
     # -- names that go -----------------------------------------------------------------------------------------------------------------
 
@@ -178,9 +286,10 @@ class Noted:
             old = self._going(above.fd, name, held)
             if old is None or old.is_directory != is_directory:
                 return do(q)  # which fails
+            _may_change(above.fd, old.st)
 
-            def record(slot: int) -> r.Remove:
-                return r.Remove(slot, name, old.key, self._log.keep(above.fd, name, old.st), is_directory)
+            def record(slots: list[int]) -> r.Remove:
+                return r.Remove(slots[0], name, old.key, self._log.keep(old.fd, old.st), is_directory)
 
             reply = self._names(lambda: do(q), record, above, *old.tracked)
             self._log.gone(old.key, old.links)
@@ -204,12 +313,14 @@ class Noted:
                 return do(q)  # which fails, or does nothing
             if flags & _RENAME_WHITEOUT:
                 self._log.give_up("the guest has made a whiteout")
+            if replaced and above.key[0] == below.key[0]:  # else EXDEV comes first
+                _may_change(above.fd, moved.st)
+                _may_change(below.fd, replaced.st)
 
-            def record(slot: int) -> r.Rename:
-                into = self._log.touch(below.key, below.fd)
-                kept = self._log.keep(below.fd, new_name, replaced.st) if replaced and not exchange else 0
+            def record(slots: list[int]) -> r.Rename:
+                kept = self._log.keep(replaced.fd, replaced.st) if replaced and not exchange else 0
                 return r.Rename(
-                    slot, name, into.slot if into else 0, new_name, moved.key, moved.is_directory, replaced.key if replaced else None,
+                    slots[0], name, slots[below is not above], new_name, moved.key, moved.is_directory, replaced.key if replaced else None,
                     replaced is not None and replaced.is_directory, kept, exchange,
                 )  # fmt: skip
 
@@ -229,25 +340,28 @@ class Noted:
             return _Entry(_key(st), -1, st)  # nothing will be left of it
         return _Entry.of(directory, name, held)
 
-    def _names(self, do: Callable[[], bytes], record: Callable[[int], r.Record], above: _Open, *others: _Open) -> bytes:
-        """Have names in ``above`` changed.  ``record`` gets its slot."""
-        log, files = self._log, list[tuple[File, int]]()
+    def _names(self, do: Callable[[], bytes], record: Callable[[list[int]], r.Record], above: _Open, *others: _Open) -> bytes:
+        """Have names in ``above`` changed.  ``record`` gets the slots of all."""
+        log, touched = self._log, list[tuple[File, int]]()
         for o in (above, *others):
             if (file := log.touch(o.key, o.fd)) is None:
                 return do()
-            files.append((file, o.fd))
-        log.note(record(files[0][0].slot), files[0][0])
-        for file, fd in files:
-            log.begins(file, fd, int(file is files[0][0]))
+            touched.append((file, o.fd))
+        directory, refused = touched[0][0], True
+        log.note(record([file.slot for file, _ in touched]), directory)
+        for file, fd in touched:
+            log.begins(file, fd, int(file is directory and not file.new))
         try:
-            return do()
+            reply = do()
+            refused = False
+            return reply
         except BaseException:
-            log.note(r.Failed(), files[0][0])
+            log.note(r.Failed(), directory)
             raise
         finally:
-            log.ended(files[0][0])
-            for file, fd in files[1:]:
-                log.ended_all(file, fd)
+            log.ended(directory, refused=refused)
+            for file, fd in touched[1:]:
+                log.ended_all(file, fd, refused=refused, attributes=False)
 
 
 class _Open(Protocol):
@@ -290,6 +404,15 @@ class _Entry:
     def tracked(self) -> tuple[_Entry, ...]:
         """Itself, unless nothing will be left of it."""
         return () if self.fd < 0 else (self,)
+
+
+def _may_change(directory: int, going: os.stat_result | None = None) -> None:
+    """Raises as the kernel would if the guest may not change names in a directory, or not remove that of this file."""
+    syscalls.access(f"/proc/self/fd/{directory}", os.W_OK | os.X_OK)
+    if going is None:
+        return
+    if (st := os.stat(directory)).st_mode & stat.S_ISVTX and syscalls.setfsuid(-1) not in (0, st.st_uid, going.st_uid):
+        raise OSError(errno.EPERM, "the directory is sticky")
 
 
 def _exists(directory: int, name: bytes) -> bool:

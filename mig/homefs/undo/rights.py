@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeVar
 
 from mig.homefs import syscalls
+from mig.homefs.credentials import Groups
+from mig.homefs.guest import Guest
 from mig.kernel.libc import oserror
 
 T = TypeVar("T")
@@ -26,6 +28,13 @@ class User(NamedTuple):
 
 
 ROOT = User(0, 0)
+
+
+def of_guest(guest: Guest, groups: Groups) -> User:
+    """Root for a guest whose processes may be several users."""
+    if guest.privileged and guest.uids != {guest.uid}:
+        return ROOT
+    return User(guest.uid, guest.gid, tuple(groups.get(guest.uid, guest.gids)))
 
 
 @contextlib.contextmanager

@@ -1,0 +1,121 @@
+"""Hears of other processes that may write to the files which the guest has changed.
+
+After a power failure any part of the guest's last writes may be missing, so neither timestamps nor checksums tell them from another's.
+That nobody else had the file must be known from before: a process that opens it for writing waits until that is noted on the disk.  One
+that had it open already is noted when it writes, or is found to have it mapped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import logging
+import os
+import re
+import select
+import threading
+from collections.abc import Callable
+
+from mig.homefs import syscalls
+from mig.homefs.undo.records import Key
+from mig.kernel import libc, openers
+
+log = logging.getLogger(__name__)
+
+_FAN_MODIFY, _FAN_MARK_FLUSH = 0x2, 0x80
+_BETWEEN_S = 0.1
+"""Between two passes over /proc."""
+_MAPPING = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
+
+
+class Writers:
+    """Made by a thread with root's privileges.  Raises ``OSError`` and ``RuntimeError``.
+
+    ``found`` is called in a thread for which all who open these files wait, our own threads too: it must take none of their locks.
+    """
+
+    def __init__(self, found: Callable[[Key], None]) -> None:
+        self._found, self._events = found, openers.Openers()
+        self._end, self._over = os.eventfd(0, os.EFD_CLOEXEC), threading.Event()
+        self._suspects: set[Key] = set()
+        self._asked = threading.Event()
+        try:
+            threading.Thread(target=self._scan, name="mappers", daemon=True).start()
+            self._thread = threading.Thread(target=self._listen, name="writers", daemon=True)
+            self._thread.start()
+        except RuntimeError:
+            self._over.set()
+            self._asked.set()
+            self._events.close()
+            os.close(self._end)
+            raise
+
+    def watch(self, fd: int, *, shared: bool) -> None:
+        """``shared``: somebody may have it open already.  Raises ``OSError``."""
+        self._mark(openers.FAN_MARK_ADD, openers.FAN_OPEN_PERM | (_FAN_MODIFY if shared else 0), fd)
+
+    def shared(self, key: Key, fd: int, *, shared: bool) -> None:
+        """It has become known whether somebody else has it open.  Each of the guest's writes is an event too while it is ``shared``."""
+        self._mark(openers.FAN_MARK_ADD if shared else openers.FAN_MARK_REMOVE, _FAN_MODIFY, fd)
+        if shared:
+            self._suspects.add(key)
+            self._asked.set()
+
+    def forget(self) -> None:
+        """All files."""
+        if _libc.fanotify_mark(self._events.fd, _FAN_MARK_FLUSH, 0, openers.AT_FDCWD, None) < 0:
+            libc.oserror("fanotify_mark")
+
+    def close(self) -> None:
+        """Whoever waits goes on."""
+        self._over.set()
+        self._asked.set()
+        os.eventfd_write(self._end, 1)
+        self._thread.join()
+        os.close(self._end)
+
+    def _mark(self, how: int, mask: int, fd: int) -> None:
+        with syscalls.as_root():
+            if _libc.fanotify_mark(self._events.fd, how, mask, openers.AT_FDCWD, b"/proc/self/fd/%d" % fd) < 0:
+                libc.oserror("fanotify_mark")
+
+    def _listen(self) -> None:
+        poll, me = select.poll(), os.getpid()
+        for fd in (self._end, self._events.fd):
+            poll.register(fd, select.POLLIN)
+        try:
+            while self._end not in dict(poll.poll()):
+                try:
+                    events = self._events.read()
+                except OSError as e:  # the kernel could not open the file for us, and has dropped the event
+                    log.warning("an event about a file that the guest has changed is lost: %s", e)
+                    continue
+                for event in events:
+                    if event.pid != me and (not event.asks or openers.opens_to_write(event.pid)):
+                        st = os.fstat(event.fd)
+                        self._found((st.st_dev, st.st_ino))
+                    self._events.allow(event.fd) if event.asks else os.close(event.fd)
+        finally:
+            self._events.close()
+
+    def _scan(self) -> None:
+        """In a thread of its own: reading a process's maps waits while it is in a page fault, which may wait for an open of ours."""
+        while self._asked.wait() and not self._over.is_set():
+            self._asked.clear()
+            keys = {self._suspects.pop() for _ in range(len(self._suspects))}
+            for key in _mapped(keys):
+                self._found(key)
+            self._over.wait(_BETWEEN_S)
+
+
+def _mapped(keys: set[Key]) -> set[Key]:
+    """Those that a process has mapped shared and writable."""
+    found, inodes = set[Key](), {inode for _, inode in keys}
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:  # it has ended, or unmapped the file
+            for area, inode in _MAPPING.findall(maps.read()):
+                if int(inode) in inodes:
+                    found.add(libc.identity(f"/proc/{pid}/map_files/{area.decode()}"))
+    return found & keys
