@@ -365,7 +365,7 @@ class Checkpoints:
                 f"{about.comm} ({about.pid}) does not go on by itself", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
         _, state = await asyncio.to_thread(old.load, number)
-        undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust)
+        undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != a.who.boot, force=trust)

@@ -75,6 +75,8 @@ class Survival:
         self.guarding = Guarding(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
         self.permitting = Permitting(agent, self.checkpoints, self.guarding)
         self.starting_again = False
+        self.connected_at = 0.0
+        """Wall time at which the guest was last seen to make a connection, whose effects no undo reaches."""
         self.cut_off: list[int] | None = None
         """Input pipes whose writer was lost when home restarted, by their ids."""
         agent.together.lacks = self._lacks
@@ -93,6 +95,9 @@ class Survival:
     def wanted(self, order: orders.Move) -> None:
         """What an order says of checkpoints."""
         self.checkpoints.wanted |= bool(order.saves or order.save_s)
+        if self.checkpoints.wanted and not self.agent.present()[0]:
+            self.agent.belongings.tracked, self.checkpoints.files.untracked = True, not order.frozen
+        self.checkpoints.flags = order.flags or self.checkpoints.flags
         if order.save_s:
             self.checkpoints.every, self.checkpoints.strict = order.save_s, bool(order.strict)
             self.checkpoints.keep(order.keep or 0)
@@ -134,6 +139,7 @@ class Survival:
     async def arrived(self, saves: bool) -> None:
         """The guest has come to a place from which checkpoints can be taken, or to one from which they cannot."""
         self._host_saves = saves
+        self.checkpoints.files.runs()
         if self._saving is not None:
             self._saving.cancel()
             self._saving = None
@@ -215,7 +221,7 @@ class Survival:
         except Exception as error:  # whatever it is, the deputy must not wait for ever
             log.exception("it cannot be started again")
             a.change(state=a.idle_state())  # who ends the deputy waits while it settles
-            reasons = "; ".join([str(error) or type(error).__name__, *getattr(error, "reasons", [])])
+            reasons = "; ".join(filter(None, [str(error) or repr(error), *getattr(error, "reasons", []), getattr(error, "hint", "")]))
             return f"{why}, and it cannot be started again: {reasons}"
         finally:
             self.starting_again = self._again is None
@@ -223,10 +229,26 @@ class Survival:
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
         again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
         again += SENT_AGAIN if a.belongings.network.is_used else ""
+        again += self._with_old_files()
+        if self.connected_at > taken:
+            repeats = "it was connected to the network or a service after its checkpoint, and may have done there twice what it did"
+            again += f"; {repeats}"
+            a.ending.warn(f"it was restarted; {repeats}", unreliable=False)
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         await a.watchers.changed()
         return ""
+
+    def _with_old_files(self) -> str:
+        old = self.checkpoints.files.old
+        return f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
+
+    async def may_resume(self) -> bool:
+        """Whether the stored guest's files are still as they were found when it was restarted.  If not, it is restarted once more."""
+        if await self.checkpoints.files.still_hold():
+            return True
+        self.agent.tasks.spawn(self.agent.lost("a file that it uses has changed while it waited for a node"))
+        return False
 
     async def _store(self, stands: float) -> float:
         """Make a stored guest of the last checkpoint; returns when that was taken.  Raises :class:`CannotMove`.
@@ -363,10 +385,12 @@ class Survival:
                 taken = await self._revive(order)
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot go on: {e}")
+            await a.event("recover", "failed", error=error.message, reason="; ".join(filter(None, [*error.reasons, error.hint])))
             await reply(orders.Moved(ok=False, error=error.to_wire()))
             a.finish()
             return
-        await a.event("recover", "stored", reason=f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago")
+        again = f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago{self._with_old_files()}"
+        await a.event("recover", "stored", reason=again)
         self.cut_off = [e.id for e in a.facts.externals if e.kind == "pipe" and e.dir == "r" and not e.ended] or None
         if self.cut_off:
             await a.event("recover", "cut off", reason=CUT_OFF)

@@ -21,12 +21,12 @@ from typing import Any
 from mig import logs, native, patience, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
+from mig.cell.held_files import add_ghosts
 from mig.cell.stored import Stored, StoredSource
 from mig.checkpoints.disk import State
 from mig.checkpoints.whole import Pages, put_together
-from mig.criu import ghosts, images
+from mig.criu import images
 from mig.errors import MigError, MoveFailed
-from mig.homefs.undo.rights import User, acting_as
 from mig.memory.kept import Memory
 from mig.memory.source.page_source import PageSource
 from mig.messages import home
@@ -62,7 +62,7 @@ class Recovered(Stored):
         for f in self._from.iterdir():
             # memory is never written to, and may be large; the other images are changed on the way
             (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
-        await asyncio.to_thread(ghosts.add, Path(self.img), self._old, self.facts.uid, self.facts.gid, self._may_write)
+        await asyncio.to_thread(add_ghosts, Path(self.img), self._old, self.facts)
         can_follow = await asyncio.to_thread(_can_follow, self.img)
         if can_follow and self._state.lacking:
             self.lacking = self._state.lacking
@@ -73,12 +73,6 @@ class Recovered(Stored):
         self.rest, self.settings, self.uses = self._state.rest, self._state.settings, self._state.uses
         self.sockets = self._state.sockets
         self.journal.forget()  # no source will ask
-
-    def _may_write(self, directory: str) -> bool:
-        """Whether the job's user may create a file there, or in the nearest directory above it that exists."""
-        with acting_as(User(self.facts.uid, self.facts.gid, tuple(self.facts.groups or ()))):
-            there = next(d for d in (Path(directory), *Path(directory).parents) if os.path.lexists(d))
-            return os.access(there, os.W_OK | os.X_OK, effective_ids=True)
 
     def pages(self) -> dict[str, Pages]:
         """From now on the images name all memory; the contents of those that are to hold it."""

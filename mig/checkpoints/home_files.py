@@ -8,7 +8,7 @@ from mig.checkpoints.disk import Kept
 from mig.homefs.undo.mend import mend
 from mig.homefs.undo.restore import Result, undo
 from mig.homefs.undo.rights import User
-from mig.kernel import procfs
+from mig.kernel import pidfd, procfs
 
 
 def user_of(kept: Kept) -> User:
@@ -17,11 +17,13 @@ def user_of(kept: Kept) -> User:
     return User(about.uid, about.gid, tuple(about.groups))
 
 
-def put_back(kept: Kept, number: int, *, trust: bool = False) -> Result:
-    """``trust``: also where home has lost its power and what it noted may be incomplete."""
+def put_back(kept: Kept, number: int, *, trust: bool = False, emptied: bool = True) -> Result:
+    """``trust``: also where home has lost its power and what it noted may be incomplete.  ``emptied``: what a boot has removed from
+    /tmp is no conflict."""
+    booted = emptied and kept.about().boot != pidfd.boot_id()
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
-        if (reasons := mend(str(kept.undo), number, started, user=user_of(kept))) and not trust:
+        if (reasons := mend(str(kept.undo), number, started, booted=booted, user=user_of(kept))) and not trust:
             return Result(reasons)
     root = kept.about().root or "/"
-    return undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, trust=trust and kept.lost_power())
+    return undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())
