@@ -34,6 +34,7 @@ from mig.homefs.dying import AskDying, is_dying, never_dying
 from mig.homefs.guest import Guest, Held, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks
+from mig.homefs.home_only import HomeOnly
 from mig.homefs.locks import LockTable
 from mig.homefs.mapped import Ask, Listener, Mapped, NobodyListens, nobody_asks
 from mig.homefs.names import GuestNames
@@ -92,6 +93,8 @@ class Mount:
         self._noticed, self._using = Noticed(self.nodes, server.using), server.using
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
         self._borders = Borders(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
+        self._home_only = HomeOnly(self.operations, server.ask_caller)
+        self.nodes.own_pipes = server.own_pipes
         self._parts = server.parts(server, self) if server.parts else None
         self.switch(notes=server.undo_log.on)
         self.over = False
@@ -103,7 +106,7 @@ class Mount:
     def switch(self, *, notes: bool) -> None:
         """Have requests done as it is wanted now; ``notes``: what they change is noted, so that it can be undone."""
         self.noted.switch(on=notes)
-        self.operations.table = self._borders.over(self._positions.over(self.operations.table))
+        self.operations.table = self._home_only.over(self._borders.over(self._positions.over(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.over(self.operations.table)
         if self._using.on:
@@ -255,6 +258,7 @@ class HomeServer:
         self.groups: Groups = {} if groups is None else groups
         self.guest = Guest()
         self.held = Held()
+        self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
         self.names = GuestNames()
         self.guest_locks = GuestLocks()
