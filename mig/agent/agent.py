@@ -98,6 +98,7 @@ class Agent:
         )  # fmt: skip
         self.standing = Standing(self.row)
         self.ending = Ending(pid, self.standing)
+        self.together.is_saved, self.together.on_unwritten = lambda: self.survival.checkpoints.wanted, self._report_loss
         self.watchers = Watchers(paths.AGENTS / f"{pid}.sock", lambda: self.row, self._obey)
         self.survival = Survival(self)
 
@@ -217,6 +218,9 @@ class Agent:
         about = {"t": time.time(), "kind": kind, "pid": self.pid, "comm": self.facts.comm, "home": self.node.name}
         await self.watchers.event(**(about | {"outcome": outcome, "reason": reason} | more))
 
+    def _report_loss(self, why: str) -> None:
+        self.tasks.spawn(self.event("error", "failed", error=why))
+
     def _report_error(self, e: BaseException) -> None:
         """Make an error that nobody handles an event."""
         error = failure(f"the home agent of {self.facts.comm} ({self.pid}) met an error", e)
@@ -330,13 +334,13 @@ class Agent:
 
     def homes_part(self, mid: str, epoch: int, kind: str, hold_s: float = 0.0) -> dict[str, Any]:
         """The part of a prepare message that is ours: how the new cell reaches home."""
-        files = self.belongings.files
+        files, saves = self.belongings.files, self.survival.checkpoints.wanted and not self.together.needs_home
         return HomesPart(
             version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.board.addr, self.board.port),
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
-            store=kind == "store", home_decides=True, opens_ahead=True, saves=self.survival.checkpoints.wanted or None,
+            store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
             network=self.belongings.network.offer(self.facts) if kind == "remote" else None,
-            taken=self.belongings.network.in_use() if kind == "remote" else None,
+            taken=self.belongings.in_use() if kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
             limits=unit.state(self.pid).limits,
         ).to_map()  # fmt: skip
@@ -508,7 +512,7 @@ class Agent:
                 self._arrive(k.epoch, runs.proxied)
                 self.together.arrived(runs.answers, runs.offers)
                 if runs.offers:
-                    self.tasks.spawn(taken.follow(self.belongings.network.in_use, self._tell_keeper, lambda: self.present()[1] is k))
+                    self.tasks.spawn(taken.follow(self.belongings.in_use, self._tell_keeper, lambda: self.present()[1] is k))
                 await self.survival.arrived(bool(runs.saves))
             case home.Mark(number=number):
                 self.tasks.spawn(self.survival.checkpoints.mark(k, number))
@@ -518,6 +522,10 @@ class Agent:
                 if self._at_home(k):
                     self.change(uses=uses or self.row.uses)  # what it did in its last second there is not told otherwise
                     self._arrive(k.epoch, [], stored=True)
+            case home.Duplicated(what=what) if k.epoch == self.epoch:
+                why = f"it has made {what} on {self.row.where}, and another program has made the same at home: the two are not shared"
+                self._report_loss(why)
+                self.ending.warn(f"{why}; run it at home", unreliable=True)
             case home.Speaks():
                 self.tasks.spawn(self._speaks(k))
             case home.Bound(protocol=protocol, local=local, address=address):
@@ -596,6 +604,8 @@ class Agent:
             log.exception("its last output was not delivered")
             self._report_error(e)
             self.ending.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        if self.together.unwritten:
+            self.ending.warn(self.together.unwritten, unreliable=True)
         own, status = status, self.ending.status(status)
         with self._reported():
             await self.survival.checkpoints.let_go(own)

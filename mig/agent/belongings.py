@@ -15,12 +15,14 @@ from mig.agent.fifos import NamedPipes
 from mig.agent.files import FileServer
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.together import Together
+from mig.cell import ipc
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.messages.message import read
+from mig.messages.moving import Taken
 from mig.model import HeldLock, ProcessFacts
 from mig.network import sockets
 from mig.network.home import HomeNetwork
@@ -38,6 +40,7 @@ class Belongings:
         self, pid: int, token: bytes, externals: Externals, together: Together, network: HomeNetwork, at_home: Callable[[KeeperLink], bool]
     ) -> None:
         self.pid, self.token, self.externals, self.together = pid, token, externals, together
+        self._originals: list[f.Original] = []  # in the move that is under way
         self.network, self.at_home = network, at_home
         self.pipes = NamedPipes()
         self.root = ""
@@ -107,8 +110,12 @@ class Belongings:
         except (EOFError, OSError, TimeoutError) as e:
             log.error("%d name(s) of its sockets and its locks are left to themselves: the file server is silent (%s)", self._kept, e)
         if done:
-            self._kept = 0
+            self._kept, self._originals = 0, []
             self.pipes.settle(arrived=not back)
+
+    def in_use(self) -> Taken:
+        """The names, ports and IPC objects of programs at home."""
+        return ipc.with_objects(self.network.in_use())
 
     async def locks(self) -> list[HeldLock]:
         """Those of home's files that the guest has."""
@@ -181,13 +188,14 @@ class Belongings:
                 if self.at_home(k):
                     self.pipes.make_room(unread)
                     self.network.make_room()
-                await k.send(home.Busy(busy=self.externals.busy()))
+                await k.send(home.Busy(busy=self.externals.busy(), originals=self._originals if self.at_home(k) else []))
             case home.Expire(leaves=leaves, unread=unread, heard=heard):
                 misnamed = await self.expire_names(heard=heard)
+                self._originals = (await self.files.ask(f.AskOriginals(), f.Originals)).files
                 if leaves is not None and self.at_home(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
-                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed))
+                await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals))
             case home.AskReplaced():
                 await k.send(home.Replaced(names=(await self.files.ask(f.AskReplaced(), f.Misnamed)).misnamed))
             case home.KeepNames(names=names):

@@ -194,6 +194,7 @@ class HostSource(SourceBase):
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
                 if given_away := set(expired.misnamed) - self.misnamed:
                     raise _given_away(given_away)
+                self._refuse_copies(expired.originals)
                 self.house.sync()
             case Step.LOCKS:
                 await self._locks()

@@ -246,6 +246,8 @@ class Keeper(TakingIn):
             case home.Datagram(packet=packet):
                 self.network.deliver(packet)
             case home.InUse(taken=taken):
+                for what in self.ipc.have(taken):
+                    self._tasks.spawn(self.tell_agent(home.Duplicated(what=what)))
                 self._tasks.spawn(self.services.follow(self.network.placeholders, taken))
             case home.AskBound(protocol=protocol, local=local):
                 address = self.network.who_has(protocol, local)

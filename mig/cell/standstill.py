@@ -23,7 +23,7 @@ async def answer(guest: Guest, m: Mapped | StandStill, tell: Callable[[Message],
     """
     on = True
     if isinstance(m, Mapped):
-        on = await asyncio.to_thread(_has_mapped, guest.pids(), m.ino, False)
+        on = await asyncio.to_thread(_has_mapped, guest.pids(), m.ino, m.sleeps)
     elif not stands:
         on = m.on
         group = guest.cell.guest_cgroup

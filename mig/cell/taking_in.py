@@ -24,6 +24,7 @@ from mig.cell.brought_home import BroughtHome
 from mig.cell.confinement import InUnit, OnHost
 from mig.cell.guest import Guest
 from mig.cell.house import House, cell_cgroup
+from mig.cell.ipc import IpcPlaceholders
 from mig.cell.keeping import KeeperBase, made
 from mig.cell.lease import Lease
 from mig.cell.network import CellNetwork
@@ -45,7 +46,7 @@ from mig.kernel import libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
 from mig.messages import home, pager
 from mig.messages.message import read
-from mig.messages.moving import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready
+from mig.messages.moving import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready, Taken
 from mig.messages.units import Cgroups
 from mig.migration import workdir
 from mig.migration.journal import RUNNING
@@ -74,6 +75,7 @@ class TakingIn(KeeperBase):
         self.proxies = Proxies(self.facts.externals, self.mode)
         self._guest: Guest | None = None
         self.shared = Shared()
+        self.ipc = IpcPlaceholders(0)
         self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
         self.positions: Positions | None = None
         self._clocks = (0, 0)
@@ -136,6 +138,8 @@ class TakingIn(KeeperBase):
             namespace.close()
         if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
             self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
+        self.ipc = IpcPlaceholders(self.house.cell.init_pid if self.mode == "remote" else 0)
+        self.ipc.have(self.request.taken or Taken())
         if self._to_network is not None:
             self._network.carry(self._to_network)
             self._internal = Internal(self.house.cell.init_pid)
@@ -348,7 +352,9 @@ class TakingIn(KeeperBase):
         """At home: outputs of which the agent still holds bytes that a slow reader has not taken.  It hears what comes in named pipes."""
         if self.mode != "home":
             return []
-        return (await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)).busy
+        answer = await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)
+        self.shared.take_originals(str(self.work / "img"), answer.originals)
+        return answer.busy
 
     def _end_copy(self) -> None:
         try:

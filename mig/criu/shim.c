@@ -39,6 +39,9 @@
  *
  * 11. For a restore of a tree of one user: MIG_OWNER is "UID GID GROUP...".  Firewall rules by user and SO_REUSEPORT go by the credentials
  *    with which a socket was created, and CRIU creates them as root.
+ *
+ * 12. For a dump of unlinked files.  CRIU tells them apart by 32 bits of their inode numbers, but compares those with all 64: of a file with a
+ *    larger number each process would get a copy of its own.  So it is shown a hash of 32 bits (mig.criu.unlinked).
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -330,6 +333,15 @@ ssize_t readlink(const char *restrict link, char *restrict target, size_t size)
 		memcpy(target, path, (size_t)(n = (ssize_t)strlen(path)));
 	errno = saved;
 	return n;
+}
+
+int fstat64(int fd, struct stat64 *file)
+{
+	int ret = (int)shim_syscall(SYS_fstat, fd, (long)file, 0, 0, 0, 0);
+
+	if (!ret && !file->st_nlink && file->st_ino >> 32 && getenv("MIG_FAKE"))
+		file->st_ino = (unsigned)(file->st_ino + (file->st_ino >> 32) * 0x9E3779B1);
+	return ret;
 }
 
 /* a copy of another process's descriptor; -1 with errno */

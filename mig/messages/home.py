@@ -10,6 +10,7 @@ from dataclasses import field
 from typing import Any
 
 from mig.errors import ErrorMap
+from mig.messages.file_server import Original
 from mig.messages.message import Message
 from mig.messages.moving import HomesNetwork, Taken
 from mig.messages.units import Cgroups, Unit
@@ -153,6 +154,13 @@ class Exit(Message, op="exit", by="the keeper"):
     """As wait(2) gives it."""
     positions: dict[int, int] = field(default_factory=dict)
     """In files that it shared with processes at home, by the number of the file."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Duplicated(Message, op="duplicated", by="the keeper"):
+    """The guest has made an IPC object under a key or name that one at home has too."""
+
+    what: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,6 +319,8 @@ class Expired(Message, op="expired", by="the agent"):
     """The same of ``replaced``."""
     misnamed: list[str] = field(default_factory=list)
     """As in ``held``."""
+    originals: list[Original] = field(default_factory=list)
+    """Unlinked files that the guest shares with processes at home."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -485,6 +495,8 @@ class Busy(Message, op="busy", by="the agent"):
     """Those of them for which the agent still holds bytes that a reader has not taken."""
 
     busy: list[int]
+    originals: list[Original] = field(default_factory=list)
+    """As in ``expired``: the guest is to get these, not copies."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -568,6 +580,8 @@ class Mapped(Message, op="mapped?", by="the agent", answered=(Answer,)):
     id: int
     ino: int
     name: str
+    sleeps: bool = False
+    """Only if a thread sleeps on a futex in it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -687,6 +701,7 @@ NEWS = (
     Shelved,
     Exit,
     Lost,
+    Duplicated,
     Memory,
     Progress,
     Doubt,

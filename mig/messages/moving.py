@@ -94,6 +94,10 @@ class Taken(Mapped):
     """Addresses and ports at which TCP connections are taken; ``::`` stands for those of IPv6 only."""
     datagrams: list[tuple[str, int]] = field(default_factory=list)
     """The same of UDP."""
+    objects: list[tuple[str, int, int]] = field(default_factory=list)
+    """System V objects: ``shm``, ``sem`` or ``msg``, key, number."""
+    queues: list[str] = field(default_factory=list)
+    """Names of POSIX message queues."""
 
 
 @dataclass(frozen=True, kw_only=True)
