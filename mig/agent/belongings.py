@@ -69,6 +69,10 @@ class Belongings:
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.told(facts)
             self._files = await FileServer.start(addr, self.token, groups, guest, self.pid, self.root)
             await self._begin()
+        await self._share()
+
+    async def _share(self) -> None:
+        await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
 
     async def _begin(self) -> None:
         """The file server is new."""
@@ -83,6 +87,7 @@ class Belongings:
             await self.files.stop()
             self._files = await self.files.again()
             await self._begin()
+            await self._share()
 
     async def move(self, addr: str) -> None:
         """Home has another address; as :meth:`FileServer.move`."""
@@ -176,7 +181,11 @@ class Belongings:
                 await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.ahead))
             case home.AskEnds():
                 fds, groups = self.externals.numbers(), unit.cgroups(self.pid)
-                await k.send(home.Ends(pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups))
+                ends_here = home.Ends(
+                    pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups,
+                    files=self.externals.files() or None,
+                )  # fmt: skip
+                await k.send(ends_here)
             case home.AskRefused(files=wanted, sockets=ends):
                 if self.at_home(k):
                     # what is stored here was looked at when it came

@@ -19,11 +19,12 @@ from mig.agent.files import FileServer
 from mig.agent.move_order import MoveOrder
 from mig.agent.watchers import Reply
 from mig.errors import MigError
+from mig.homefs.callers import COMES_HOME
 from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import file_questions
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Dying, Mapped, Offer, StandStill
+from mig.messages.home import Answer, Caller, Dying, Mapped, Offer, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.model import NodeInfo
@@ -100,6 +101,8 @@ class Together:
                         self._tasks.spawn(self._offer(files, offer))
                     case file_questions.Lacks() as lacking:
                         self._tasks.spawn(self._lack(files, lacking))
+                    case file_questions.Caller() as caller:
+                        self._tasks.spawn(self._caller(files, caller))
                     case file_questions.Dying(id=number):
                         self._tasks.spawn(self._dying(files, number))
                     case file_questions.Used() as used:
@@ -121,6 +124,27 @@ class Together:
             with contextlib.suppress(TimeoutError):
                 done = await asyncio.wait_for(self._ask(offer), patience.FACTS())
         await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=done).to_map())
+
+    async def _caller(self, files: FileServer, m: file_questions.Caller) -> None:
+        """See :mod:`mig.homefs.callers`.  In a move the keeper that hears us may be an older one, which never answers."""
+        await self._settled()
+        on = False
+        if self._able:
+            question = Caller(id=next(self._numbers), what=m.what, tid=m.tid, ino=m.ino)
+            with contextlib.suppress(TimeoutError):
+                on = await asyncio.wait_for(self._ask(question), patience.FACTS() if self._moving() else None)
+        comes = on and m.what in COMES_HOME
+        first = comes and not self._comes
+        self._comes = self._comes or comes
+        if comes:
+            await self._ask(StandStill(id=next(self._numbers), on=True))
+        await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=on).to_map())
+        if first:
+            try:
+                if await self._come_or_wait(COMES_HOME[m.what].format(m.name)):
+                    await self._ask(StandStill(id=next(self._numbers), on=False))
+            finally:
+                self._comes = False
 
     async def _dying(self, files: FileServer, number: int) -> None:
         """See :mod:`mig.homefs.dying`."""
@@ -177,29 +201,33 @@ class Together:
     async def _bring_home(self, files: FileServer, key: Key, path: str, other: int) -> None:
         """Until it is home, or may go on where it is: it then touches the page again."""
         await self._let_go(files, key, path)
+        who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
+        if await self._come_or_wait(f"{who} at home uses memory of {path} that it uses too", may_pass=True):
+            await self._let_go(files, key, path)  # what it was given since
+            await self._ask(StandStill(id=next(self._numbers), on=False))
+
+    async def _come_or_wait(self, reason: str, *, may_pass: bool = False) -> bool:
+        """True: it is still away, has waited, and is to be thawed.  ``may_pass``: waiting may end the reason."""
         while self._moving():  # it takes the guest along, or gives up
             await asyncio.sleep(0.02)
         if not self._able:
-            return
-        who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
+            return False
         if time.monotonic() - self._waited_at > WAITS_S[1]:
             self._wait = WAITS_S[0]
-        reason = f"{who} at home uses memory of {path} that it uses too"
         if not self.is_saved():
             why = await self._come(reason)
-        elif self._wait < SAVED_WAIT_S:
+        elif may_pass and self._wait < SAVED_WAIT_S:
             why = "no checkpoints would be taken there"
         else:
             why = await self._come(f"{reason}; it has no checkpoints until it leaves home again")
         if not why:
             self._wait = WAITS_S[0]
-            return
-        log.warning("the guest uses memory of %s together with %s and cannot come home, so it waits: %s", path, who, why)
+            return False
+        log.warning("%s; the guest cannot come home, so it waits: %s", reason, why)
         self.waits_for = f"{reason}, and it has not come home: {why}"
         await asyncio.sleep(self._wait)
         self.waits_for, self._wait, self._waited_at = "", min(2 * self._wait, WAITS_S[1]), time.monotonic()
-        await self._let_go(files, key, path)  # what it was given since
-        await self._ask(StandStill(id=next(self._numbers), on=False))
+        return True
 
     async def _let_go(self, files: FileServer, key: Key, path: str) -> None:
         if not (await files.ask(LetGo(file=key), Gone)).done:
@@ -222,7 +250,7 @@ class Together:
             self.needs_home = False
         return failure
 
-    async def _ask(self, question: Offer | StandStill | Mapped | Dying) -> bool:
+    async def _ask(self, question: Offer | StandStill | Mapped | Dying | Caller) -> bool:
         """Ask the keeper; False when the guest is in another cell before it answers."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._asked[question.id] = answer

@@ -22,7 +22,7 @@ from mig import faults, logs, paths, patience, wire
 from mig.agent.lease import SILENT_S
 from mig.agent.unit import FROZEN
 from mig.agent.watchers import Reply
-from mig.cell import lease, snapshot, standstill
+from mig.cell import callers, lease, snapshot, standstill
 from mig.cell.cell import Exited, Stopped
 from mig.cell.harm import Harm
 from mig.cell.host_source import HostSource, look
@@ -116,7 +116,7 @@ class Keeper(TakingIn):
                     break
                 case Exited(status=status):
                     await self.proxies.finish()
-                    at = self.positions.read() if self.positions is not None else {}
+                    at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
                     await self.tell_agent(home.Exit(status=status, positions=at))
                     self.over.set()
                     return
@@ -239,6 +239,8 @@ class Keeper(TakingIn):
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
+            case home.Caller() as caller:
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
             case home.Network(network=lent):

@@ -460,6 +460,8 @@ class Ends(Message, op="ends", by="the agent"):
     gids: list[int]
     rights: Rights = field(default_factory=Rights)
     cgroups: Cgroups = field(default_factory=Cgroups)
+    files: dict[int, int] | None = None
+    """Its descriptor for each open file whose position the guest shares with processes at home."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -592,6 +594,21 @@ class Dying(Message, op="dying?", by="the agent", answered=(Answer,)):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
+    """About a thread of the guest that waits for the file server."""
+
+    id: int
+    what: str
+    """``position``: is it in a call that uses the file position?  ``offset``: in one that does not?  ``border``: was its program told to
+    stay on one file system, and not to start at this mount point of home's?  ``pipe``: is it opening a file?  ``locker``: is it flock(1) or
+    a shell?  ``locked``: has any process of the guest locked a directory of home's?"""
+    tid: int
+    """As the keeper numbers it."""
+    ino: int
+    """Of the file or directory, as its host shows it."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
     """No thread of the guest gets back to its program, because home uses memory of a file that the guest has mapped; or it goes on."""
 
@@ -715,5 +732,5 @@ QUESTIONS = (
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
-    Datagram, Unit,
+    Datagram, Unit, Caller,
 )  # fmt: skip

@@ -56,6 +56,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Whether it knows ``look up``."""
     connects: bool = False
     """Whether it takes ``connections``."""
+    device: int = -1
+    """The device number that the guest's files have there; 0: home's own."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,0 +1,102 @@
+"""The keeper's answers to home's questions about a thread that waits for a file request (:mod:`mig.homefs.callers`)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable
+
+from mig.cell.guest import Guest
+from mig.homefs import syscalls
+from mig.homefs.callers import AT_OFFSET, AT_POSITION, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, WILL_LOCK
+from mig.inspect import commands
+from mig.kernel import libc, procfs
+from mig.messages.home import Answer, Caller
+from mig.messages.message import Message
+
+_READ, _WRITE, _READV, _WRITEV, _SENDFILE, _SPLICE, _COPY_FILE_RANGE, _PREADV2, _PWRITEV2 = 0, 1, 19, 20, 40, 275, 326, 327, 328
+_CREAT, _OPENAT2, _FLAGS_AT = 85, 437, {2: 1, 257: 2}  # open and openat: which argument has the flags
+_LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
+_LOOKS = 2500
+_NO_OFFSET = (1 << 64) - 1
+
+
+async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]]) -> None:
+    """No, if the thread is not the guest's."""
+    on = False
+    with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+        if m.what == LOCKED_DIRECTORY:
+            on = await asyncio.to_thread(_has_locked_directory, guest.pids())
+        elif int(procfs.status(m.tid).fields["Tgid"]) in guest.pids():
+            if m.what == MUST_NOT_ENTER:
+                on = await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
+            elif m.what == WILL_LOCK:
+                on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS
+            elif m.what == OPENS_PIPE:
+                on = _opens(await _call(m.tid))
+            else:
+                on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
+    await tell(Answer(id=m.id, on=on))
+
+
+async def _call(tid: int) -> procfs.Syscall:
+    """In which it waits for home; it may not have gone to sleep yet.  Asynchronous I/O does not wait, and counts as no call."""
+    for _ in range(_LOOKS):
+        if (call := procfs.syscall(tid, tid)) is not None:
+            return call
+        await asyncio.sleep(0.002)
+    return procfs.Syscall(-1, (), 0, 0)
+
+
+def _opens(call: procfs.Syscall) -> bool:
+    return call.nr in (_CREAT, _OPENAT2) or (call.nr in _FLAGS_AT and not call.args[_FLAGS_AT[call.nr]] & os.O_PATH)
+
+
+def _has_locked_directory(pids: list[int]) -> bool:
+    for pid, its in procfs.targets(pids).items():
+        for fd in (fd for fd, to in its.items() if to.startswith("/")):
+            with contextlib.suppress(ProcessLookupError):  # closed meanwhile
+                if any(" FLOCK " in line for line in procfs.descriptor(pid, fd).extra.get("lock", [])) and _is_homes_directory(pid, fd):
+                    return True
+    return False
+
+
+def _is_homes_directory(pid: int, fd: int) -> bool:
+    link = f"/proc/{pid}/fd/{fd}"
+    return os.path.isdir(link) and libc.identity(link)[0] == libc.identity(f"/proc/{pid}/root")[0]
+
+
+def _uses_position(call: procfs.Syscall, tid: int, ino: int) -> bool:
+    """Of the file with this inode number."""
+    if call.nr in (_PREADV2, _PWRITEV2):
+        return call.args[3] == _NO_OFFSET
+    if call.nr not in (_SENDFILE, _SPLICE, _COPY_FILE_RANGE):
+        return call.nr in (_READ, _WRITE, _READV, _WRITEV)
+    a = call.args
+    source, source_offset, sink_offset = (a[1], a[2], 0) if call.nr == _SENDFILE else (a[0], a[1], a[3])
+    return not (source_offset if procfs.descriptor(tid, source & 0xFFFFFFFF).ino == ino else sink_offset)
+
+
+def _must_not_enter(tid: int, ino: int) -> bool:
+    """Whether it stays on one file system, and was not told to start at this mount point."""
+    argv = [os.fsdecode(a) for a in procfs.cmdline(tid)]
+    if not commands.stays_on_one_filesystem(argv):
+        return False
+    cwd = os.readlink(f"/proc/{tid}/cwd")
+    root = os.open(f"/proc/{tid}/root", os.O_PATH | os.O_CLOEXEC)
+    try:
+        return not any(_inode(root, os.path.join(cwd, path)) == ino for path in commands.operands(argv))
+    finally:
+        os.close(root)
+
+
+def _inode(root: int, path: str) -> int:
+    try:
+        fd = syscalls.open_in_root(root, path, os.O_PATH | os.O_CLOEXEC)
+    except OSError:
+        return 0  # not every argument is a path
+    try:
+        return os.fstat(fd).st_ino
+    finally:
+        os.close(fd)
