@@ -86,7 +86,7 @@ def test_a_node_that_is_gone_is_said_to_be(pool: Any) -> None:
 @pytest.mark.thorough
 def test_it_is_done_from_mosmon(pool: Any) -> None:
     pid = guest(pool)
-    session = pool.pty("n1", ["mosmon", "--view", "nodes"], env={"TERM": "screen"}, dimensions=(30, 120))
+    session = pool.pty("n1", ["mosmon", "--view", "nodes"], 0, env={"TERM": "screen"}, dimensions=(30, 120))
     until = screen_of(session, 120, 30)
 
     until("3 of 3 nodes up")
