@@ -63,7 +63,9 @@ def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone:
 
 def names_then(seen: Seen, log: Log, directory: Key) -> dict[bytes, Key]:
     """All names in a directory."""
-    names = {} if directory in log.removed else dict(seen.names.get(directory, {}))
+    found = {} if directory in log.removed else seen.names.get(directory, {})
+    # a neighbour's new file may have the inode of one that the job has made and deleted since the mark
+    names = {name: key for name, key in found.items() if key not in log.made}
     names.update(log.names.get(directory, {}))
     return {name: key for name, key in names.items() if key != _NOTHING}
 
