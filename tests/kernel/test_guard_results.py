@@ -81,7 +81,8 @@ def test_results_that_do_not_fit_stay_at_the_guard(job: Job) -> None:
         libc.umount2(str(job.here), libc.MNT_DETACH)
 
 
-def test_a_short_write_is_an_error(job: Job) -> None:
+@pytest.mark.parametrize("edited", [False, True])
+def test_a_short_write_is_an_error(job: Job, edited: bool) -> None:
     """Filling a hole takes room that the file's size does not tell of."""
     libc.mount("tmpfs", str(job.here), "tmpfs", 0, "size=128k,uid=1000,gid=1000")
     try:
@@ -92,7 +93,12 @@ def test_a_short_write_is_an_error(job: Job) -> None:
         with pytest.raises(OSError, match="No space left"):
             job.come_home(whole=False)
         subprocess.run(["mount", "-o", "remount,size=1m", job.here], check=True)
-        assert job.come_home() == [] and (job.here / "result").read_bytes() == b"x" * 200_000
+        if edited:
+            (job.here / "result").write_bytes(b"by others")
+            assert job.come_home() == ["/work/result"] and (job.here / "result").read_bytes() == b"by others"
+        else:
+            assert job.come_home() == []
+        assert (job.here / ("apart/work/result" if edited else "result")).read_bytes() == b"x" * 200_000
     finally:
         libc.umount2(str(job.here), libc.MNT_DETACH)
 

@@ -55,6 +55,14 @@ def test_an_empty_directory_stays_for_who_is_about_to_use_it(home: Home, host: H
     assert found(home) == {"out/entered", "out/entered/b", "out/seen by a guest"}
 
 
+def test_a_neighbour_may_change_the_mode_of_a_common_directory(home: Home, host: Host, log_directory: str) -> None:
+    (out := Path(home.here, "out")).mkdir(0o700)
+    home.ask("mark", number=1, directory=log_directory)
+    host.run('open("out/a", "w")')
+    out.chmod(0o775)
+    assert home.ask("undo", to=1)["conflicts"] == [] and found(home) == set() and out.stat().st_mode & 0o777 == 0o775
+
+
 def test_a_guest_that_does_not_make_it_again_sees_it_in_the_end(log_directory: str) -> None:
     home = Home(change="from mig.homefs.undo import stayed; stayed.SLOWER, stayed.MARGIN_S = 0, -1")
     try:

@@ -183,6 +183,14 @@ def test_a_write_just_before_a_power_failure(s: Scene, other: str) -> None:
     s.refuses(power=True)
 
 
+def test_a_write_before_a_power_failure_with_two_marks(s: Scene) -> None:
+    s.write(b"job", 98)
+    s.mark(2)
+    s.write(b"job", 98)
+    _write(s.f, b"other", 100)
+    s.refuses(power=True)
+
+
 @pytest.mark.parametrize("how", ["writes", "maps"])
 def test_who_had_the_file_open_before_a_power_failure(s: Scene, how: str) -> None:
     with _mapped(s.f) if how == "maps" else s.f.open("r+b", buffering=0) as f:

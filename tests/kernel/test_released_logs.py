@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import lzma
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,10 +51,11 @@ def test_its_log_is_undone(marks: tuple[int, ...], power_failed: bool) -> None:
         assert picture(str(WORK)) == at(mark)
 
 
-def test_its_guard_takes_over_and_the_results_come_home() -> None:
+def test_its_guard_takes_over_and_the_results_come_home(tmp_path: Path) -> None:
     store, tree = Store(f"{TOP}/guard"), Path(TOP, "guard/tree")
     store.lay_out(tree)
     assert store.mark == 1 and differences(at(1), tree / "work") == []
     (tree / "work/appended").write_text("at the guard")
     assert undo(LOG, 1, user=USER).conflicts == []
-    assert brought_home(store, tree, f"{TOP}/kept", TOP) == [] and (WORK / "appended").read_text() == "at the guard"
+    kept = shutil.copytree(f"{TOP}/kept", tmp_path / "kept")  # results want more room than that disk has
+    assert brought_home(store, tree, str(kept), TOP) == [] and (WORK / "appended").read_text() == "at the guard"

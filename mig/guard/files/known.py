@@ -14,7 +14,7 @@ from mig.homefs.undo import files
 from mig.kernel import handles
 from mig.kernel.fullio import pread_all, write_all
 
-_THERE, _CHANGING, _BY_PATH = 0, 1, 2
+_THERE, _CHANGING, _BY_PATH, _LEFT = 0, 1, 2, 3
 
 
 class Known:
@@ -25,6 +25,7 @@ class Known:
         self.fds: dict[int, int] = {}
         self.changing: set[int] = set()
         """Those whose contents may be half written."""
+        self._noted: set[int] = set()
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         notes = pread_all(self._notes, os.fstat(self._notes).st_size, 0)
@@ -35,11 +36,15 @@ class Known:
     def _find(self, notes: bytes) -> None:
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
         records.feed(notes)
-        end = 0
+        end, left = 0, dict[int, bytes]()
         for kind, number, top, handle in _whole(records):
             end = records.tell()
             if kind == _CHANGING:
                 self.changing.add(number)
+                left.pop(number, None)
+                continue
+            if kind == _LEFT:
+                left[number] = handle
                 continue
             if kind == _BY_PATH:
                 self._find_by_path(number, top, handle)
@@ -55,6 +60,10 @@ class Known:
                 else:
                     os.close(fd)
         os.ftruncate(self._notes, end)  # a torn record would hide all that follow it
+        for number, state in left.items():
+            if number in self.fds and _state(self.fds[number]) != state:  # somebody has written to it since the last attempt
+                os.close(self.fds.pop(number))
+                self.changing.discard(number)
 
     def _find_by_path(self, number: int, path: bytes, inode: bytes) -> None:
         if (fd := _opened(path)) >= 0:
@@ -80,7 +89,8 @@ class Known:
 
     def changes(self, number: int) -> None:
         """Its contents are about to be."""
-        if number not in self.changing:
+        if number not in self._noted:
+            self._noted.add(number)
             self.changing.add(number)
             self._note(_CHANGING, number, b"", b"")
 
@@ -95,11 +105,20 @@ class Known:
 
     def close(self, *, over: bool) -> None:
         """``over``: nobody needs to find anything again."""
-        for fd in (self._notes, *self.fds.values()):
-            os.close(fd)
+        try:
+            for number in () if over else self.changing & self.fds.keys():
+                self._note(_LEFT, number, b"", _state(self.fds[number]))
+        finally:
+            for fd in (self._notes, *self.fds.values()):
+                os.close(fd)
         if over:
             with syscalls.as_root():
                 os.unlink(self._file)
+
+
+def _state(fd: int) -> bytes:
+    st = os.fstat(fd)
+    return b"%d %d" % (st.st_size, st.st_mtime_ns)
 
 
 def _opened(path: bytes) -> int:

@@ -163,6 +163,9 @@ class Putting:
         if stat.S_ISDIR(thing.mode) or not (thing.is_here or stat.S_ISLNK(thing.mode)) or number in self._apart_of:
             return
         place = self._apart + path
+        os.makedirs(self._apart, mode=0o700, exist_ok=True)
+        if os.lstat(self._apart).st_uid != syscalls.setfsuid(-1):
+            raise MigError(f"{os.fsdecode(self._apart)} is another user's", hint="have it removed: the job's version of a file goes there")
         os.makedirs(os.path.dirname(place), mode=0o755, exist_ok=True)
         with suppress(FileNotFoundError):
             os.unlink(place)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import stat
 from collections.abc import Callable
@@ -107,9 +108,9 @@ class Check:
             return ""  # the undo leaves them alone
         self.checked[key] = st.st_size, st.st_mtime_ns
         try:
-            if versions and all(v.left.state for v in versions):
+            if summed := list(itertools.takewhile(lambda v: v.left.state, reversed(versions)))[::-1]:
                 with files.readable(fd) as file:
-                    if not checksum.matches(file, st.st_size, versions, self._data):
+                    if not checksum.matches(file, st.st_size, summed, self._data):
                         return CHANGED
             for step in self._steps.get(key, ()):
                 if (v := step.version) is not None and not v.is_unwritten and not step.held & r.GRANTED:
@@ -146,9 +147,12 @@ class Check:
         if (left := history.left.get(key)) is None:
             return {}
         if self._has_other_attributes(key, fd):
-            if not may_stay:
+            if may_stay:
+                history.staying.add(place)
+            elif place in history.made or place in history.set_attributes:
                 return {place.path(): _PERMISSIONS}
-            history.staying.add(place)
+            else:
+                history.others_attributes.add(place)
         if history.is_changed(key, st.st_ctime_ns, st.st_mtime_ns, left.links, 0):
             history.busy.add(place)
             history.staying |= {place} if may_stay else set()

@@ -91,6 +91,10 @@ class History:
         """Directories in which others change names, too."""
         self.staying: set[Place] = set()
         """Directories that the guest has made, and others use."""
+        self.set_attributes: set[Place] = set()
+        """Directories whose mode, owner or extended attributes the guest may have changed."""
+        self.others_attributes: set[Place] = set()
+        """Those where only others have: they stay as they are."""
         self.settled: r.Record | None = None
         """To be added to the log of the newest generation, so that its last change is known to have been done, or not."""
         self._new = set[Key]()
@@ -145,6 +149,10 @@ class History:
         for step in self.steps[first:]:
             if isinstance(step.record, r.Found) and (step.held & r.CLOSED or step.record.path.startswith(self._own)):
                 step.place.closed.add(step.name)
+            if isinstance(found := step.record, r.Found) and r.is_directory(found.mode) and not step.refused:
+                left, was = seen(found.slot), (0, found.mode, found.uid, found.gid, r.xattr_digest(found.xattrs))
+                if (left.busy, left.mode, left.uid, left.gid, contents(found.slot).xattrs) != was:
+                    self.set_attributes.add(step.place)
         named = set(self.names.values())
         self.contents |= {key: contents(slot) for key, slot in slots.items()}
         self.left |= {key: seen(slot) for key, slot in slots.items()}

@@ -210,6 +210,7 @@ class _Mending:
     def _see(self, history: History) -> None:
         """What has changed since it was noted how the guest had left its files."""
         slots, first = dict[Key, tuple[_Torn, int]](), list[tuple[_Torn, r.Found]]()
+        all_slots = dict[Key, list[tuple[_Torn, int]]]()
         overwritten = {(g.number, record.slot) for g in self._torn for record in g.records if isinstance(record, r.Old)}
         for g, _, step in self._steps(history):
             match step.record:
@@ -220,10 +221,12 @@ class _Mending:
                         self._take(*slots[key], found.ctime, found.mtime, found.links, found.mode, found.uid, found.gid)
                     slots[key] = g, slot
                     first.append((g, found))
-                    _distrust(g, slot)
+                    all_slots.setdefault(key, []).append((g, slot))
                 case r.New(slot=slot, key=key) if slot:
                     slots[key] = g, slot
-                    _distrust(g, slot)
+                    all_slots.setdefault(key, []).append((g, slot))
+        for of_file in all_slots.values():
+            _distrust(of_file)
         at_rest = set[Key]()
         for path in [path_of(*name) for name in history.names] + [place.path() for place in history.directories]:
             try:
@@ -247,13 +250,14 @@ class _Mending:
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
 
 
-def _distrust(g: _Torn, slot: int) -> None:
-    """The checksum may be older or newer than the contents.  Where nobody else can have written it is not needed."""
-    seen, contents = r.Seen.at(g.slots, slot), r.Contents.at(g.sums, slot)
-    if seen.shared and not contents.state:
-        r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
-    if contents.state:
-        r.CONTENTS.pack_into(g.sums, slot * r.SLOT_SIZE, *(contents._replace(xattrs=0) if seen.shared else r.Contents()))
+def _distrust(slots: list[tuple[_Torn, int]]) -> None:
+    """The checksums of a file may be older or newer than its contents.  Where nobody else can have written they are not needed."""
+    shared = any(r.Seen.at(g.slots, slot).shared for g, slot in slots)
+    for g, slot in slots:
+        if (contents := r.Contents.at(g.sums, slot)).state:
+            r.CONTENTS.pack_into(g.sums, slot * r.SLOT_SIZE, *(contents._replace(xattrs=0) if shared else r.Contents()))
+        elif r.Seen.at(g.slots, slot).shared:
+            r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
 
 
 def _left(g: _Torn, slot: int, done: int, links: int, mode: int, uid: int, gid: int) -> None:

@@ -166,11 +166,11 @@ class Noted:
         if attributes:
             self._log.look_at_attributes(file, fd)
         self._log.begins(file, fd, 0, empties=empties)
-        refused = False
+        refused, size = False, file.contents.size
         try:
             yield
         except OSError as e:
-            refused = e.errno not in PARTIAL
+            refused = e.errno not in PARTIAL and file.contents.size == size
             raise
         finally:
             self._log.ended_all(file, fd, refused=refused, attributes=attributes)

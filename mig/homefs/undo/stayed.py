@@ -83,6 +83,8 @@ class Hidden:
                 is_there = os.stat(name, dir_fd=fd, follow_symlinks=False).st_ino == inode
             except FileNotFoundError:
                 is_there = False
+            except PermissionError:  # the request finds that out by itself
+                is_there = True
             if not is_there or time.monotonic() - self._since > SLOWER * lost_s + MARGIN_S:
                 self.reveal(parent, name)
         return list(self.names.get(parent, ()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import threading
@@ -107,6 +108,10 @@ class Checksum:
                 new = b"".join((head, data[:written], tail)) if head or tail else data[:written]
                 self._total, self.size = rest + checksum.of(new, start), max(self.size, offset + written)
             return written
+        except OSError as e:
+            if e.errno in PARTIAL:
+                self._read_again(reader, rest, start, end)
+            raise
         finally:
             self._store(self._total)
 
@@ -131,15 +136,21 @@ class Checksum:
         try:
             reply = do()
         except OSError as e:
-            if e.errno in PARTIAL:
-                self.size = os.stat(fd := reader()).st_size
-                self._total += checksum.of_file(fd, start, min(end, self.size)) - old
+            with contextlib.suppress(OSError):  # as in _read_again
+                if e.errno in PARTIAL or self.size != size == os.stat(reader()).st_size:  # a later part of the request has failed
+                    self._read_again(reader, self._total - old, start, end)
             raise
         else:
             self._total, self.size = self._total - old + new, size
             return reply
         finally:
             self._store(self._total)
+
+    def _read_again(self, reader: Callable[[], int], rest: int, start: int, end: int) -> None:
+        """A part of a change was done.  ``rest``: the total without these blocks."""
+        with contextlib.suppress(OSError):  # the guest gets the request's own error, and an undo will refuse the file
+            size = os.stat(fd := reader()).st_size
+            self._total, self.size = rest + checksum.of_file(fd, start, min(end, size)), size
 
     def _store(self, total: int, start: int = 0, end: int = 0, size: int | None = None) -> None:
         kind = r.REMOTE if self.remote else r.LOCAL

@@ -152,6 +152,8 @@ class Undoing:
         with self._tree.opened(step.place, step.name, self._now(found.key)) as fd:
             if fd < 0:
                 return  # it had no name at the mark, and is not open any more
+            if not step.name and step.place in self._history.others_attributes:
+                return
             self.files += 1
             st, v = os.stat(fd), step.version
             self._check(found.key, st, step)
