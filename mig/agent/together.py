@@ -194,7 +194,7 @@ class Together:
 
     async def _has_mapped(self, ino: int, name: str, *, sleeps: bool) -> bool:
         try:
-            return await asyncio.wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name)), patience.FACTS())
+            return await asyncio.wait_for(self._ask(Mapped(id=next(self._numbers), ino=ino, name=name, sleeps=sleeps)), patience.FACTS())
         except TimeoutError:
             return True  # a thread of it that maps something waits for another that waits for us
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+from pathlib import Path
 
 from mig.kernel import ipc
 from mig.messages.moving import Taken
@@ -28,8 +29,10 @@ def with_objects(taken: Taken) -> Taken:
 class IpcPlaceholders:
     """In the namespace of process ``pid``, with which they end; 0: the cell has none of its own."""
 
-    def __init__(self, pid: int) -> None:
-        self._pid = pid
+    def __init__(self, pid: int = 0, work: Path = Path()) -> None:
+        """``work``: a directory of the keeper's, in its own mount namespace."""
+        self._pid, self._work = pid, work
+        self._settings = -1
         self._objects: dict[tuple[str, int, int], int] = {}  # the number that each has here
         self._queues: set[str] = set()
         self._told: set[str] = set()
@@ -48,11 +51,11 @@ class IpcPlaceholders:
             self._queues &= queues
             for kind, key, number in objects - self._objects.keys():
                 try:
-                    self._objects[kind, key, number] = ipc.reserve(kind, key, number)
+                    self._objects[kind, key, number] = ipc.reserve(kind, key, number, self._open_settings())
                 except FileExistsError:
                     twice.append(f"the System V {ipc.KINDS[kind]} with key {key & 0xFFFFFFFF:#x}")
                 except OSError as e:  # at a limit the guest cannot create one either
-                    log.info("home's %s %d has no placeholder: %s", ipc.KINDS[kind], number, e)
+                    log.warning("home's %s %d has no placeholder: %s", ipc.KINDS[kind], number, e)
             for name in queues - self._queues:
                 try:
                     ipc.reserve_queue(name)
@@ -64,3 +67,10 @@ class IpcPlaceholders:
         news = [what for what in twice if what not in self._told]
         self._told.update(news)
         return news
+
+    def _open_settings(self) -> int:
+        """Once; the descriptor ends with the keeper."""
+        if self._settings < 0:
+            (empty := self._work / "proc").mkdir(exist_ok=True)
+            self._settings = ipc.open_settings(str(empty))
+        return self._settings

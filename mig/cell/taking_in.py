@@ -75,7 +75,7 @@ class TakingIn(KeeperBase):
         self.proxies = Proxies(self.facts.externals, self.mode)
         self._guest: Guest | None = None
         self.shared = Shared()
-        self.ipc = IpcPlaceholders(0)
+        self.ipc = IpcPlaceholders()
         self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
         self.positions: Positions | None = None
         self._clocks = (0, 0)
@@ -138,7 +138,7 @@ class TakingIn(KeeperBase):
             namespace.close()
         if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
             self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
-        self.ipc = IpcPlaceholders(self.house.cell.init_pid if self.mode == "remote" else 0)
+        self.ipc = IpcPlaceholders(self.house.cell.init_pid if self.mode == "remote" else 0, self.work)
         self.ipc.have(self.request.taken or Taken())
         if self._to_network is not None:
             self._network.carry(self._to_network)

@@ -6,9 +6,9 @@ import contextlib
 import ctypes
 import os
 from collections.abc import Iterator
-from pathlib import Path
 
 from mig.kernel import libc
+from mig.kernel.fullio import write_all
 
 KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
 _IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
@@ -53,16 +53,35 @@ def namespace_of(pid: int) -> Iterator[None]:
         yield
 
 
-def reserve(kind: str, key: int, number: int) -> int:
-    """Create an object that only root may use, with this number if it is free; returns the one it has.  Raises ``OSError``."""
-    Path(f"/proc/sys/kernel/{kind}_next_id").write_text(str(number))
+def open_settings(empty: str) -> int:
+    """A descriptor of /proc/sys/kernel in a new procfs, mounted for a moment on the directory ``empty``: in a container /proc/sys is
+    read-only, even for the settings of another IPC namespace."""
+    libc.mount("proc", empty, "proc")
+    try:
+        return os.open(f"{empty}/sys/kernel", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    finally:
+        libc.umount2(empty, libc.MNT_DETACH)
+
+
+def reserve(kind: str, key: int, number: int, settings: int) -> int:
+    """Create an object that only root may use, with this number if it is free; returns the one it has.  ``settings``: from
+    :func:`open_settings`.  Raises ``OSError``."""
+    _set_next(kind, number, settings)
     size = () if kind == "msg" else (ctypes.c_size_t(1),)
     made = int(getattr(_libc, f"{kind}get")(key, *size, _CREATE))
     if made < 0:
         error = ctypes.get_errno()
-        Path(f"/proc/sys/kernel/{kind}_next_id").write_text("-1")
+        _set_next(kind, -1, settings)
         raise OSError(error, os.strerror(error))
     return made
+
+
+def _set_next(kind: str, number: int, settings: int) -> None:
+    fd = os.open(f"{kind}_next_id", os.O_WRONLY | os.O_CLOEXEC, dir_fd=settings)
+    try:
+        write_all(fd, b"%d" % number)
+    finally:
+        os.close(fd)
 
 
 def remove(kind: str, number: int) -> None:
