@@ -67,6 +67,7 @@ class Together:
         self._numbers = itertools.count(1)
         self._asked: dict[int, asyncio.Future[bool]] = {}
         self._comes = False  # from when it has been told to stand still, until it is home
+        self._touched: dict[Key, str] = {}  # meanwhile: the shared files of which it was given pages
         self._wait = WAITS_S[0]
         self._tasks = Tasks()
         self.lacks: Callable[[str], None] = lambda path: log.warning("the guest waits for %s", path)
@@ -176,15 +177,19 @@ class Together:
         comes = self._comes or (self._able and await self._has_mapped(m.file[1], name, sleeps=isinstance(m, file_questions.Opened)))
         first = comes and not self._comes
         self._comes = self._comes or comes
+        if comes:
+            self._touched[m.file] = m.path
         if comes and self._able:  # each time: a move that was under way has thawed it, here or elsewhere
             await self._ask(StandStill(id=next(self._numbers), on=True))
         if isinstance(m, file_questions.Used):
             await wire.asend(files.questions, **file_questions.Answer(id=m.id, comes=comes).to_map())
         if first:
             try:
-                await self._bring_home(files, m.file, m.path, m.pid)
+                waited = await self._bring_home(files, m.path, m.pid)
             finally:
-                self._comes = False
+                self._comes, self._touched = False, {}
+            if waited:  # not before: its next question would find it on its way home, and nobody would thaw it again
+                await self._ask(StandStill(id=next(self._numbers), on=False))
 
     async def _settled(self) -> None:
         """A copy may ask before its keeper has told us that it runs: we would have its frozen original stand still."""
@@ -198,13 +203,13 @@ class Together:
         except TimeoutError:
             return True  # a thread of it that maps something waits for another that waits for us
 
-    async def _bring_home(self, files: FileServer, key: Key, path: str, other: int) -> None:
-        """Until it is home, or may go on where it is: it then touches the page again."""
-        await self._let_go(files, key, path)
+    async def _bring_home(self, files: FileServer, path: str, other: int) -> bool:
+        """Until it is home, or (True) is to go on where it is: it then touches the page again."""
+        await self._let_go(files)
         who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
-        if await self._come_or_wait(f"{who} at home uses memory of {path} that it uses too", may_pass=True):
-            await self._let_go(files, key, path)  # what it was given since
-            await self._ask(StandStill(id=next(self._numbers), on=False))
+        if waited := await self._come_or_wait(f"{who} at home uses memory of {path} that it uses too", may_pass=True):
+            await self._let_go(files)  # what it was given since
+        return waited
 
     async def _come_or_wait(self, reason: str, *, may_pass: bool = False) -> bool:
         """True: it is still away, has waited, and is to be thawed.  ``may_pass``: waiting may end the reason."""
@@ -229,9 +234,10 @@ class Together:
         self.waits_for, self._wait, self._waited_at = "", min(2 * self._wait, WAITS_S[1]), time.monotonic()
         return True
 
-    async def _let_go(self, files: FileServer, key: Key, path: str) -> None:
-        if not (await files.ask(LetGo(file=key), Gone)).done:
-            log.warning("the guest's host does not say that it has dropped %s", path)
+    async def _let_go(self, files: FileServer) -> None:
+        for key, path in list(self._touched.items()):
+            if not (await files.ask(LetGo(file=key), Gone)).done:
+                log.warning("the guest's host does not say that it has dropped %s", path)
 
     async def _come(self, reason: str) -> str:
         """Have it come home; returns why it did not, or nothing."""

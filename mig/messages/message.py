@@ -39,6 +39,8 @@ class Message:
         for name, key, _ in fields(type(self)):
             value = getattr(self, name)
             if value is not None:
+                if type(value) is list and value and isinstance(value[0], Mapped):
+                    value = [item.to_map() for item in value]
                 m[key] = value.to_map() if isinstance(value, (Mapped, Message)) else value
         return m
 
@@ -106,6 +108,8 @@ def _taken(kind: Any, value: Any) -> Any:
         return tuple(_taken(k, v) for k, v in zip(of, value, strict=True))
     if issubclass(origin, Mapped) or (issubclass(origin, Message) and isinstance(value, dict)):
         return origin.from_map(value)
+    if origin is list and isinstance(value, list) and isinstance(of[0], type) and issubclass(of[0], Mapped):
+        return [of[0].from_map(item) for item in value]
     if origin is float and type(value) is int:
         return float(value)
     if not isinstance(value, origin) or (origin is int and isinstance(value, bool)):
