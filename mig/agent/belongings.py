@@ -47,6 +47,8 @@ class Belongings:
         """The copy of another home's files that the guest has in the place of ours (:mod:`mig.guard`); to be said before :meth:`open`."""
         self.used = ""
         """Where it is noted what the guest uses of home's files, for the guard of its job; to be said before :meth:`open`."""
+        self.tracked = False
+        """Whether the file server tracks the guest's files for its checkpoints from the start; to be said before :meth:`open`."""
         self.ahead: clocks.Pair = (0, 0)
         """By how much the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
         self._files: FileServer | None = None
@@ -77,6 +79,8 @@ class Belongings:
     async def _begin(self) -> None:
         """The file server is new."""
         self._tasks.spawn(self.together.listen(self.files))
+        if self.tracked:
+            await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
             await self.files.ask(f.NoteUse(file=self.used), f.UseNoted)
 
