@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import subprocess
 import time
@@ -17,11 +18,14 @@ from collections.abc import Callable
 from mig import paths, patience
 from mig.deputy import link
 from mig.kernel import procfs
+from mig.kernel.ready import readable
 
 MANAGERS = ("systemd", "slurmstepd", "condor_procd")
 """Signals of other senders are never held back."""
 WINDOW_S = 1.0
 """The longest time between a manager's signal to the deputy and to the sentinel.  A signal to the deputy alone is that late."""
+_REMEMBERED_S = 10.0
+"""How long the sentinel's report waits for the deputy's, which passes through the agent."""
 
 
 class Sentinel:
@@ -60,12 +64,20 @@ class Sentinel:
 
     def forward(self, sig: int, sender: int, deliver: Callable[[], None]) -> None:
         """The deputy got this signal: call ``deliver``, unless the guest got it directly."""
-        window = WINDOW_S * patience.factor()
         if self._link is None or not _is_manager(sender):
             deliver()
-        elif time.monotonic() - self._seen.pop((sig, sender), -window) >= window:
+        elif time.monotonic() - self._seen.pop((sig, sender), -math.inf) >= _REMEMBERED_S:
             self._held.append(held := ((sig, sender), deliver))
-            asyncio.get_running_loop().call_later(window, self._release, held)
+            asyncio.get_running_loop().call_later(WINDOW_S * patience.factor(), self._due, held)
+
+    def _due(self, held: tuple[tuple[int, int], Callable[[], None]]) -> None:
+        if self._process is None or self._link is None or held not in self._held:
+            return
+        state = procfs.state(self._process.pid)
+        if state == "R" or (state == "S" and readable(self._link, seconds=0)):  # a busy machine: its report is on the way
+            asyncio.get_running_loop().call_later(0.05, self._due, held)
+        else:
+            self._release(held)
 
     def flush(self) -> None:
         """Deliver what is held back: the guest is about to leave."""

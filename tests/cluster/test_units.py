@@ -150,7 +150,7 @@ def kill_agent(job: Job) -> None:
     job.goes_on()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_job_that_omdiscd_restarts_returns_to_its_unit_or_its_users_slice(machine: Booted) -> None:
     job = Job(machine, "mosrun -h -A 1")
     other = machine.sh(f"setsid sleep 1000 </dev/null >/dev/null 2>&1 & echo $! | tee /sys/fs/cgroup{job.group}/cgroup.procs")
