@@ -335,15 +335,27 @@ class Agent:
     def homes_part(self, mid: str, epoch: int, kind: str, hold_s: float = 0.0) -> dict[str, Any]:
         """The part of a prepare message that is ours: how the new cell reaches home."""
         files, saves = self.belongings.files, self.survival.checkpoints.wanted and not self.together.needs_home
+        network = self._network_for(kind, saves=saves)
         return HomesPart(
             version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.board.addr, self.board.port),
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
-            network=self.belongings.network.offer(self.facts) if kind == "remote" else None,
-            taken=self.belongings.in_use() if kind == "remote" else None,
+            network=network, keeps_sockets=True,
+            taken=self.belongings.in_use() if network or kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
             limits=unit.state(self.pid).limits,
         ).to_map()  # fmt: skip
+
+    def _network_for(self, kind: str, *, saves: bool) -> HomesNetwork | None:
+        """A job with checkpoints has a network of its own at home too: only there can its sockets be saved and resumed."""
+        if kind == "remote":
+            return self.belongings.network.offer(self.facts)
+        if kind == "home" and saves:
+            try:
+                return self.belongings.network.offer(self.facts)
+            except CannotMove as e:
+                log.warning("it has home's own network, and gets no checkpoint while it has sockets: %s", "; ".join(e.reasons))
+        return None
 
     def _at_home(self, k: KeeperLink) -> bool:
         """Whether the keeper is this node's own: another node has nothing to say about processes of this one."""
@@ -407,18 +419,21 @@ class Agent:
         if self._hop is not None and not self._hop.answer.done():
             self._hop.answer.set_result(answer)
 
-    def _arrive(self, epoch: int, proxied: list[int], *, stored: bool = False) -> None:
+    def _arrive(self, epoch: int, proxied: list[int], *, stored: home.Stored | None = None) -> None:
         """The guest runs in the cell ``epoch``, where ``proxied`` externals go through us, or is ``stored`` there."""
         if epoch > self.epoch:
             self.epoch = epoch
-            self._shelved, self._stored = False, stored
+            self._shelved, self._stored = False, stored is not None
             self.standing.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
             if stored:
                 self.is_at(self.node)
             elif self._order is not None:  # what its new keeper tells next is about that place
                 self.is_at(self._order.to)
-            self._join(epoch)
-            self.belongings.network.arrived(epoch, home=self.board.hosts.get(epoch) == self.node.id)
+            if stored:
+                self.belongings.network.stored(epoch, stored)
+            else:
+                self._join(epoch)
+                self.belongings.network.arrived(epoch, home=self.board.hosts.get(epoch) == self.node.id)
             self.externals.attach(epoch, self.board, proxied)
             self.arrived.set()
             self._send_late()
@@ -518,10 +533,10 @@ class Agent:
                 self.tasks.spawn(self.survival.checkpoints.mark(k, number))
             case home.Saved() as saved:
                 self.survival.checkpoints.saved(saved)
-            case home.Stored(uses=uses):
+            case home.Stored(uses=uses) as stored:
                 if self._at_home(k):
                     self.change(uses=uses or self.row.uses)  # what it did in its last second there is not told otherwise
-                    self._arrive(k.epoch, [], stored=True)
+                    self._arrive(k.epoch, [], stored=stored)
             case home.Duplicated(what=what) if k.epoch == self.epoch:
                 why = f"it has made {what} on {self.row.where}, and another program has made the same at home: the two are not shared"
                 self._report_loss(why)

@@ -44,6 +44,8 @@ class Services:
         if which is None or hello.type is None or hello.uid is None:
             connection.close()
             return
+        if hello.named:
+            self._tell("it sends datagrams to a unix socket at home from a socket with a name: no answer will reach it there (mosrun -h)")
         self._tasks.spawn(self._serve(files, connection, which, hello.type, hello.uid))
 
     async def _serve(self, files: FileServer, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:

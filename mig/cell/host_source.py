@@ -47,6 +47,7 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
+from mig.network import internal, settling
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
@@ -255,9 +256,9 @@ class HostSource(SourceBase):
         if self.at_home:
             await self.keeper.ask_agent(home.HoldNetwork(pids=self.group.procs()), home.NetworkHeld)
             return
-        self.keeper.network.deafen(True)
         own = [(c.protocol, c.local, c.remote) for s in self.inet.values() if (c := s.connection) is not None]
         await self.keeper.ask_agent(home.HoldNetwork(connections=own), home.NetworkHeld)
+        self.keeper.network.deafen(True)  # not before: datagrams that were on their way would be lost
 
     async def _let_finish(self) -> None:
         """What it has closed is still being sent from here, and goes on so when it has left."""
@@ -272,7 +273,29 @@ class HostSource(SourceBase):
         """As :meth:`SourceBase._not_now`."""
         known = {e.id for e in self.facts.externals}
         new = self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
-        return super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
+        why = super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
+        if not why and self.store and (found := internal.external(self.inet.values())):
+            return f"it has had {min(found)}"
+        return why
+
+    async def against_storing(self, now: ProcessFacts) -> list[str]:
+        """The network sockets with which it cannot be kept on a disk, as sentences."""
+        if now.connected and (self.at_home or not HomesPart.from_map(self.request).keeps_sockets):
+            return ["it has network sockets, which " + ("are home's own" if self.at_home else "the older version at its home cannot keep")]
+        found = self._external() if now.connected else set()
+        for _ in range(_LOOKS):  # it runs, so one end of a connection may be seen before the other
+            if found:
+                await asyncio.sleep(random.uniform(0.01, 0.03))
+                found &= self._external()
+        return [f"it has {what}, whose other end cannot be saved with it" for what in sorted(found)]
+
+    def _external(self) -> set[str]:
+        its = inet.of_tree(self.group.procs()).values()
+        try:
+            settling.pull(its)
+            return internal.external(its)
+        finally:
+            inet.close(its)  # or what the guest closes would stay open
 
     async def _ask(self) -> None:
         await self.keeper.services.claim_datagrams()
@@ -283,9 +306,7 @@ class HostSource(SourceBase):
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=["it holds file locks, which nobody could keep meanwhile"])
         if now.connected:
             await self.keeper.network.join()
-            self.request["saves"] = False  # at home it needs home's own network
-        if self.store and now.connected:
-            reasons = ["it has network connections, which nobody could keep meanwhile"]
+        if self.store and (reasons := await self.against_storing(now)):
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=reasons)
         if self.keeper.mode != "remote":  # at home set-id programs are what they are: it may be somebody else by now
             await self.keeper.ask_agent(home.Leaves(pids=[self.pid, *self.group.procs()]), home.Leave)

@@ -134,10 +134,10 @@ class Services:
     async def _pass_on(self, s: socket.socket, which: Which) -> int | None:
         """The guest's datagrams, all of them as those of who sends the first; returns as :meth:`_adopt`."""
         await _readable(s)
-        _, ancillary, _, _ = s.recvmsg(1, socket.CMSG_SPACE(CREDENTIALS.size), socket.MSG_PEEK)
+        _, ancillary, _, sender = s.recvmsg(1, socket.CMSG_SPACE(CREDENTIALS.size), socket.MSG_PEEK)
         s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 0)
         self._open.pop(which, None)  # it ends with the service
-        return await self._adopt(s, which, CREDENTIALS.unpack(ancillary[0][2])[1], "")
+        return await self._adopt(s, which, CREDENTIALS.unpack(ancillary[0][2])[1], "", bound=bool(sender))
 
     async def claim_datagrams(self) -> None:
         """The guest is about to move on: each of its sockets that sends to one of ours becomes an external of its own."""
@@ -156,12 +156,15 @@ class Services:
         for key, (which, uid) in found.items():
             await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), which, uid, key)
 
-    async def _adopt(self, end: socket.socket, which: Which, uid: int, key: str) -> int | None:
-        """Join ``end`` with the service, as this user; returns the id of that external.  Where that fails it is closed."""
+    async def _adopt(self, end: socket.socket, which: Which, uid: int, key: str, *, bound: bool = False) -> int | None:
+        """Join ``end`` with the service, as this user; returns the id of that external.  Where that fails it is closed.
+
+        ``bound``: whether the guest's datagram socket has a name.
+        """
         named = {"name": which.name} if isinstance(which, Name) else {"number": which}
         connection = None
         try:
-            connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid)
+            connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid, named=bound or None)
             made = Reached.from_map(await wire.arecv(connection)).id
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, which, e or type(e).__name__)

@@ -31,6 +31,7 @@ from mig.migration.machine import Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, ProcessFacts
+from mig.network import sockets as inet
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ class Snapshot(HostSource):
         self.journal = Journal(self.mid, "source")
         self.number, self.ahead_of_images = order.number, order.ahead
         self.whole = False
+        self._sockets: list[dict[str, Any]] = []
         self.thawed_at = 0.0
         """When the guest went on, by the monotonic clock."""
 
@@ -103,14 +105,19 @@ class Snapshot(HostSource):
 
     async def _look(self) -> ProcessFacts:
         now = await look(self.keeper)
-        reasons = list(now.reasons)
+        reasons = [*now.reasons, *await self.against_storing(now)]
         if now.connected:
-            reasons.append("it has network connections, whose other ends would know what it does not know any more")
+            await self.keeper.network.join()
         if any(e.kind == "socket" for e in now.externals):
             reasons.append("it is connected to a service at home, which would know what it does not know any more")
         if reasons:
             raise CannotMove(f"no checkpoint can be taken of {now.comm} ({now.pid})", reasons=reasons)
         return now
+
+    async def _let_finish(self) -> None:
+        """Data in a connection that it has closed is in no image, and the guest takes it for sent."""
+        if self.keeper.network.used and (closed := await asyncio.to_thread(inet.undelivered, self.pid)):
+            raise MoveFailed(f"it has closed a connection to {closed[0].remote[0]} whose data has not all arrived yet", hint="try again")
 
     async def _ask(self) -> None:
         self.facts = await self._look()
@@ -133,6 +140,7 @@ class Snapshot(HostSource):
             raise MoveFailed("it has a deleted file open that has other names still")
         self.verify()
         await self.keeper.ask_agent(home.Mark(number=self.number), home.Marked)
+        self._sockets = [vars(r) for _, r in self.rests]
         self.whole = True
         raise Dumped("the checkpoint is dumped")
 
@@ -140,7 +148,7 @@ class Snapshot(HostSource):
         """The images to the agent, and what memory it lacks, while the guest runs; returns bytes."""
         self.bytes += await self.dest.ship(
             self.img, rest=self.rest, settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
-            lacking=self.carrier.lacking(),
+            lacking=self.carrier.lacking(), sockets=self._sockets,
         )  # fmt: skip
         await self.dest.ready()
         return self.bytes + (await self.carrier.serve()).bytes

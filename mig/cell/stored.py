@@ -24,7 +24,7 @@ from mig.cell.held_files import HeldFiles
 from mig.cell.keeping import KeeperBase
 from mig.cpu.abilities import Abilities
 from mig.cpu.programs import together
-from mig.criu import images, rings
+from mig.criu import images, opened, rings
 from mig.errors import CannotMove, MigError
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs
@@ -74,7 +74,7 @@ class Stored(KeeperBase):
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
         except (OSError, EOFError, TimeoutError) as e:
             raise MigError(f"{self.node.name} cannot reach the home agent: {describe(e)}") from e
-        await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="it is stored", rings=rings.STORES))
+        await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="", pins=True, rings=rings.STORES))
         head = self._due(await wire.arecv(self.conn), Images)
         await receive_images(self.conn, head.files, self.img)
         if reasons := await self.agent.refused(self.img, stores=True):
@@ -94,7 +94,9 @@ class Stored(KeeperBase):
     async def _keep(self) -> None:
         self.row.state, self.row.since = "stored", time.time()
         each = {p: a for p, text in self.uses.items() if (a := Abilities.from_text(text)) is not None}
-        await self.tell_agent(home.Stored(uses=together(each).text if each else self.facts.uses))
+        uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened.sockets(self.img)}
+        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=opened.bound(self.img), addresses=sorted(addresses))
+        await self.tell_agent(stored)
         self.watchers.start()
         self._tasks.spawn(self._read_agent())
         self._tasks.spawn(self._source_knows())
@@ -180,7 +182,7 @@ class StoredSource:
                 raise AssertionError(step)
 
     def _must_have_network(self, answer: Prepared) -> None:
-        if self.stored.facts.connected and (why := answer.network):
+        if self.stored.facts.connected and (why := answer.network or ("" if answer.pins else "an older version runs there")):
             raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"it has network sockets, which need home's network: {why}"])
 
     async def _ask(self) -> Prepared:

@@ -142,7 +142,9 @@ class TakingIn(KeeperBase):
         self.ipc.have(self.request.taken or Taken())
         if self._to_network is not None:
             self._network.carry(self._to_network)
-            self._internal = Internal(self.house.cell.init_pid)
+        if lent is not None and (self.facts.connected or lent.private_ports or lent.private_addresses):
+            addresses = set(lent.private_addresses) - set(lent.addresses)
+            self._internal = Internal(self.house.cell.init_pid, lent.private_ports, addresses)
 
     async def _connect_home(self) -> None:
         """Connect to the agent: one link, and one connection for each external."""
@@ -185,7 +187,7 @@ class TakingIn(KeeperBase):
         self._connects = shim and self.network.is_homes
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
-            rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects,
+            rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, pins=True,
         )  # fmt: skip
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)

@@ -53,6 +53,8 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     """The type of its socket."""
     uid: int | None = None
     """Whose process connects."""
+    named: bool | None = None
+    """Whether its datagram socket has a name, as one has that waits for an answer."""
     mid: str | None = None
     """The move that has made the keeper: one that was given up may be late, and its cell has the number of the next one's."""
     boot: str | None = None
@@ -86,6 +88,12 @@ class Stored(Message, op="stored", by="the keeper"):
 
     uses: str = ""
     """What it may use of a CPU."""
+    connected: bool = False
+    """Whether it needs home's network from its first moment."""
+    bound: list[tuple[str, str, int]] = field(default_factory=list)
+    """Protocol, address and port of its TCP listeners and UDP sockets."""
+    addresses: list[str] = field(default_factory=list)
+    """The local addresses of all its sockets."""
 
 
 @dataclass(frozen=True, kw_only=True)

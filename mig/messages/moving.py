@@ -56,6 +56,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Whether it knows ``look up``."""
     connects: bool = False
     """Whether it takes ``connections``."""
+    pins: bool = False
+    """Whether it keeps connections with both ends in the tree inside the cell (``mig.network.internal``)."""
     device: int = -1
     """The device number that the guest's files have there; 0: home's own."""
 
@@ -84,6 +86,10 @@ class HomesNetwork(Mapped):
     """Protocol, address and port of what the guest has bound though another program has it at home: its sockets there are aborted."""
     required: bool = False
     """Whether the guest may not have its host's network instead, because home's firewall has rules by user or cgroup."""
+    private_ports: list[tuple[str, int]] = field(default_factory=list)
+    """Protocol and port of what another program had at home when the guest resumed: only its own processes reach its socket there."""
+    private_addresses: list[str] = field(default_factory=list)
+    """Addresses that its sockets had when it resumed, and home had not: they exist only in its cell."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,6 +143,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether the cell may open mapped files before the freeze: home tells it of those that have changed until then."""
     saves: bool | None = None
     """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
+    keeps_sockets: bool | None = None
+    """Whether home can store and resume a guest that has sockets of TCP or UDP."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
     leased: bool | None = None

@@ -68,13 +68,14 @@ class Destination:
         self.looks_up = False
         self.device = -1
         """The device number that files have there: :attr:`mig.model.ProcessFacts.device`; -1: it does not tell."""
-        self._saves = False
+        self._saves = self._needs_pins = False
         self.connects = False
         """Whether plain connections may go there before the images, which then lack them."""
 
     async def ask_for_cell(self, request: dict[str, Any]) -> None:
         """Connect, and send the prepare message; raises :class:`MoveFailed` when the node cannot be reached."""
         self._saves = bool(request.get("saves"))
+        self._needs_pins = self._saves and bool(request.get("facts", {}).get("connected"))
         try:
             self.sock = await self._connect()
         except (OSError, TimeoutError) as e:
@@ -92,6 +93,9 @@ class Destination:
         m = await self._expect(Prepared)
         self.restores, self.shares, self.rings, self.looks_up = m.restores, m.shares, m.rings, m.looks_up
         self.connects = m.connects
+        if self._needs_pins and not m.pins:  # home may know nothing of the connections of a job that has resumed
+            why = f"{self.node.name} runs an older version, which takes no checkpoints of a job with network sockets"
+            raise CannotMove(why, hint="update it, or take another node")
         if self._saves and m.restores < SERVICES:  # there the job would die with the node
             raise CannotMove(f"{self.node.name} runs an older version, which takes no checkpoints", hint="update it, or take another node")
         return m

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import math
+import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from mig.messages.home import PortsUsed
@@ -14,7 +16,7 @@ from mig.network import portset
 from mig.network.census import Bound
 from mig.network.lease import Lease
 from mig.network.ports import Kept
-from mig.network.rules import Connection
+from mig.network.rules import PROTOCOLS, Connection
 from mig.network.sender import Sender
 
 _CONFLICT_S = 2.0
@@ -37,6 +39,9 @@ class GuestPorts:
         self._missing: dict[Bound, float | None] = {}
         """Where the guest is bound and home keeps no port yet, and since when another program is known to have it."""
         self._lost: set[Bound] = set()
+        self._private_ports: set[tuple[str, int]] = set()
+        self._private_addresses: set[str] = set()
+        """Both as in :class:`HomesNetwork`."""
         self._brought: set[Bound] | None = None
         """Where it was bound when it arrived.  After a restart another program may have such a port, and the job goes on."""
 
@@ -53,6 +58,7 @@ class GuestPorts:
         """What the guest's cell must know."""
         assert self._lease is not None
         pool = portset.ranges(self._lease.lent)
+        network = dataclasses.replace(network, private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses))
         return dataclasses.replace(network, ports=self._lease.base, pool=pool, kept=self.kept.alone(), lost=sorted(self._lost))
 
     def adjust(self, wanted: int | None = None) -> None:
@@ -70,11 +76,22 @@ class GuestPorts:
             self._lease.recall(0)
             self._lease.release(portset.of_ports(c.local[1] for c in at_home))
 
+    def reserve(self, bound: Collection[Bound], addresses: Iterable[str]) -> None:
+        """The guest is stored with sockets that are ``bound`` so: keep these ports and no others.  What home cannot give stays private."""
+        self.kept.close()
+        self._private_addresses = {a for a in addresses if not _is_ours(a)}
+        here = [place for place in bound if place[1] not in self._private_addresses]
+        self._private_ports = {(p[0], p[2]) for p in here if not ((self._root or p[2] >= 1024) and self.kept.have(p, bound))}
+        self.kept.release({name: portset.of_ports(p[2] for p in here if (name, p[2]) not in self._private_ports) for name in PROTOCOLS})
+        for protocol, port in sorted(self._private_ports):
+            self._tell(f"another program has its {protocol.upper()} port {port}: it goes on, but only its own processes reach it there")
+
     def reported(self, report: PortsUsed) -> None:
         """Note a report for the next :meth:`review`."""
         self._unread, self._wanted = report, report.wanted
         self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
         self._brought = self._bound if self._brought is None else self._brought & self._bound
+        self._bound = {p for p in self._bound if (p[0], p[2]) not in self._private_ports and p[1] not in self._private_addresses}
         self._lost &= self._bound
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
@@ -114,3 +131,13 @@ class GuestPorts:
         self.kept.close()
         if self._lease is not None:
             self._lease.close()
+
+
+def _is_ours(address: str) -> bool:
+    """Whether a socket can be bound to it here."""
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as s:
+        try:
+            s.bind((address, 0))
+        except OSError as e:
+            return e.errno != errno.EADDRNOTAVAIL
+    return True

@@ -20,7 +20,7 @@ from typing import Protocol
 from mig import paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
-from mig.messages.home import PortsUsed
+from mig.messages.home import PortsUsed, Stored
 from mig.messages.moving import HomesNetwork, Taken
 from mig.model import ProcessFacts
 from mig.network import addresses, oversized, policy, portset, rules, sender, sockets, taken, wiring
@@ -344,6 +344,8 @@ class HomeNetwork:
         if self._wires is not None:
             ports = self._kept.ports("tcp")
             self._wires.change(*self._wires.table.add("gate", [of_port(k.protocol, k.address[1]) for k in self._kept.free()]))
+            if not self._epoch:  # it was stored: the packets of one restored socket must wait for the next
+                self._wires.change(*self._connections(self._own))
             sockets.bury(self._own, ports)
 
     def stays(self) -> None:
@@ -384,6 +386,7 @@ class HomeNetwork:
 
     def arrived(self, epoch: int, *, home: bool) -> None:
         """It runs in the cell of this epoch: at ``home``, or elsewhere, where it does not use its network yet if there is no tunnel."""
+        home = home and not self._offered  # a job with checkpoints has a network of its own there too
         self._away = not home and self._routes is not None
         if epoch != self._present:  # its cell has what was offered, and has missed all changes since
             self._present, self._offered, self._lent = epoch, False, None
@@ -405,6 +408,22 @@ class HomeNetwork:
     def is_used(self) -> bool:
         """Whether the guest has had a socket or sent a packet since it left."""
         return self._wires is not None
+
+    def stored(self, epoch: int, images: Stored) -> None:
+        """The guest runs nowhere.  Its ports are reserved, and whoever connects waits until it has arrived.  Raises ``OSError``."""
+        for earlier in self._tunnels.keys() - self._late.keys():
+            self.drop(earlier)
+        self._away, self._epoch, self._present, self._offered = False, 0, epoch, False
+        self._ports.arrived(None)
+        if images.connected:
+            self.open()
+        if self._wires is not None:
+            self._ports.reserve([(protocol, address, port) for protocol, address, port in images.bound], images.addresses)
+            self._leave_shut()
+            self._gated = True
+            self._wires.change(*self._connections([]), *self._wires.table.add("gate", self._kept.keys()))
+            self._wires.guest.release(DROP)  # for a copy that is lost, which was further on than these images
+            self._sync()
 
     def _at_home(self) -> None:
         """Home's sockets are the guest's."""

@@ -29,8 +29,8 @@ def paired(connections: Iterable[Connection]) -> set[Connection]:
     return {c for c in tcp if Connection("tcp", c.remote, c.local) in tcp}
 
 
-def external(its: Collection[Inet]) -> list[Inet]:
-    """The sockets of a tree that are connected to something outside of it.
+def external(its: Collection[Inet]) -> set[str]:
+    """What the sockets of a tree are connected to outside of it, each as the end of "it has …".
 
     A local peer that has sent its FIN does not count: all its data is here, and it cannot be told from a process of the tree that has
     closed its end.
@@ -45,7 +45,12 @@ def external(its: Collection[Inet]) -> list[Inet]:
             return True
         return s.has_local_peer and (s.state in (CLOSE_WAIT, LAST_ACK, CLOSING) or (s.state == SYN_SENT and s.remote[1] in listens))
 
-    return [s for s in its if not is_internal(s)]
+    def described(s: Inet) -> str:
+        if s.protocol == "tcp" and s.local[1] in listens:
+            return f"a TCP connection from {s.remote[0]} to its port {s.local[1]}"
+        return f"a {s.protocol.upper()} connection to {s.peer}"
+
+    return {described(s) for s in its if not is_internal(s)}
 
 
 class Internal:
@@ -58,7 +63,7 @@ class Internal:
     that its sockets have, and home has not.
     """
 
-    def __init__(self, pid: int, ports: Iterable[tuple[str, int]] = (), addresses: Collection[str] = ()) -> None:
+    def __init__(self, pid: int, ports: Iterable[tuple[str, int]], addresses: Collection[str]) -> None:
         self._known: list[Connection] = []
         with netlink.within(pid):
             if addresses:

@@ -312,6 +312,23 @@ def test_a_stored_guest_keeps_files_that_are_replaced_meanwhile(nowhere: Any) ->
 
 
 @pytest.mark.thorough
+def test_a_stored_guest_keeps_its_port_and_the_data_of_its_own_connections(nowhere: Any) -> None:
+    with servant(nowhere) as s:
+        s.do("import socket; own = socket.create_server(('127.0.0.1', 0)); a = socket.create_connection(own.getsockname())")
+        s.do("b = own.accept()[0]; data = os.urandom(1 << 20); port = own.getsockname()[1]")
+        port = s.ask("port")
+        s.move("n2")
+        for back in (lambda: back_on_n2(nowhere, s.pid), lambda: migrate(nowhere, s.pid, "home")):
+            s.do("sent = a.send(data, socket.MSG_DONTWAIT)")
+            assert expel_from_n2(nowhere, s.pid) == "stored"
+            taken = nowhere.run("n1", ["python3", "-S", "-c", f"import socket; socket.create_server(('127.0.0.1', {port}))"])
+            assert "already in use" in taken.stderr
+            back()
+            assert s.ask("b.recv(sent, socket.MSG_WAITALL) == data[:sent]")
+            s.do("socket.create_connection(own.getsockname()), own.accept()")
+
+
+@pytest.mark.thorough
 def test_a_stored_guest_can_be_killed_and_one_with_locks_goes_home_instead(nowhere: Any) -> None:
     (pid,) = counters(nowhere, 1)
     assert expel_from_n2(nowhere, pid) == "stored" and len(stored(nowhere)) == 1
