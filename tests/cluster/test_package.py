@@ -54,7 +54,7 @@ def files(machine: Booted) -> set[str]:
     """All on the machine's own disk and in its memory that is named like something of ours."""
     lab = machine.lab.lab
     disk = lab.node_directory(lab.node("n1")) / "upper"
-    found = {f"/{f.relative_to(disk)}" for f in disk.rglob("*") if f.exists()}
+    found = {f"/{f.relative_to(disk)}" for f in disk.rglob("*") if f.exists() and not f.is_char_device()}  # overlayfs whiteouts
     found |= set(machine.sh("find /run /dev/shm /sys/fs/cgroup").splitlines())
     return {f for f in found if OURS.search(f) and not f.startswith("/root/")}
 
