@@ -453,11 +453,12 @@ class Agent:
     async def _speaks(self, k: KeeperLink) -> None:
         """The guest uses its network for the first time where it is."""
         try:
-            await self.board.wait_for(k.epoch, [home.TUNNEL])
-            self.belongings.network.open()
-            self._join(k.epoch)
-            if k.epoch == self.epoch:
-                self.belongings.network.arrived(k.epoch, home=False)
+            if not self.belongings.network.reaches(k.epoch):  # else our answer was late, and it asks again
+                await self.board.wait_for(k.epoch, [home.TUNNEL])
+                self.belongings.network.open()
+                self._join(k.epoch)
+                if k.epoch == self.epoch:
+                    self.belongings.network.arrived(k.epoch, home=False)
             await k.send(home.Joined())
         except OSError as e:
             log.warning("the guest on %s cannot use our network: %s", self.row.where, e or type(e).__name__)
@@ -526,6 +527,8 @@ class Agent:
             case home.Running() as runs:
                 self._arrive(k.epoch, runs.proxied)
                 self.together.arrived(runs.answers, runs.offers)
+                if why := runs.no_network and (self.belongings.network.why_not or runs.no_network):
+                    self.network_failed(f"on {self.row.where} it has the host's network and localhost, not home's: {why}")
                 if runs.offers:
                     self.tasks.spawn(taken.follow(self.belongings.in_use, self._tell_keeper, lambda: self.present()[1] is k))
                 await self.survival.arrived(bool(runs.saves))

@@ -81,7 +81,10 @@ class Keeper(TakingIn):
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
         proxied = sorted(self.proxies.proxied)
         await self._ping()
-        await self.tell_agent(home.Running(host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None))
+        runs = home.Running(
+            host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
+        )
+        await self.tell_agent(runs)
         self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
         self._tasks.spawn(self._read_agent())

@@ -18,7 +18,7 @@ from mig.kernel import netlink
 from mig.messages import home
 from mig.messages.message import Message
 from mig.messages.moving import HomesNetwork
-from mig.network import census, nft, portset
+from mig.network import census, groups, nft, portset
 from mig.network.census import Bound, Census
 from mig.network.queue import ACCEPT, Queue, way_in
 from mig.network.rules import SYN
@@ -50,6 +50,7 @@ class CellPorts:
         self._pool = portset.of(lent.pool)
         self._parts = contextlib.ExitStack()
         self._bound: set[Bound] = set()
+        self._groups: list[str] = []
         self._counted = (0, 0)
         """Sockets of TCP and UDP at the last report."""
         self._foreign = 0
@@ -91,7 +92,9 @@ class CellPorts:
     def _news(self) -> home.PortsUsed | None:
         counts = tcp, udp = census.counts(self._pid)
         datagrams = self._census.bound("udp", connected=True) if udp else set()
-        bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if not self._pool >> p[2] & 1}
+        bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
+        joined = groups.joined(self._pid) if udp else []
+        self._dirty, self._groups = self._dirty or joined != self._groups, joined
         connecting = bool(self._samples) and time.monotonic() < self._samples[-1] + _RECOUNT_S
         stale = counts != self._counted or self._lingering or self._wanted > wanted(max(counts), connecting=connecting)
         if not self._dirty and bound == self._bound and not (stale and time.monotonic() >= self._recount):
@@ -104,7 +107,7 @@ class CellPorts:
         self._dirty, self._bound, self._counted, self._foreign = False, bound, counts, max(0, tcp - own)
         self._wanted = wanted(max(own, 2 * sum(self._pool >> p[2] & 1 for p in datagrams)), connecting=connecting)
         return home.PortsUsed(
-            pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound),
+            pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound), groups=joined,
             tcp=portset.ranges(portset.of_ports(ports | {p for protocol, _, p in bound if protocol == "tcp"})),
             udp=portset.ranges(portset.of_ports(p for _, _, p in datagrams)),
         )  # fmt: skip

@@ -80,6 +80,8 @@ class Running(Message, op="running", by="the keeper"):
     """Whether it takes ``offer``."""
     saves: bool | None = None
     """Whether it takes checkpoints (``save``)."""
+    no_network: str | None = None
+    """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -682,6 +684,8 @@ class PortsUsed(Message, op="ports used", by="the keeper"):
     """The ranges of ports at which it has any TCP socket."""
     udp: list[tuple[int, int]]
     """The same of UDP."""
+    groups: list[str] = field(default_factory=list)
+    """The multicast groups that it has joined."""
 
 
 @dataclass(frozen=True, kw_only=True)

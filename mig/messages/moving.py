@@ -80,6 +80,8 @@ class HomesNetwork(Mapped):
     127.0.0.1:8080`` or ``tcp ::1:8080`` at one."""
     loopback6: bool = False
     """Whether home has ``::1``, and lends it."""
+    broadcasts: list[str] = field(default_factory=list)
+    """The broadcast addresses of home's subnets."""
     pool: list[tuple[int, int]] = field(default_factory=list)
     """The ranges of ports from which the guest connects, first and last of each; empty: an older home has only ``ports``."""
     lost: list[tuple[str, str, int]] = field(default_factory=list)

@@ -25,7 +25,8 @@ _GET_LINK, _GET_ADDRESS, _GET_ROUTE, _GET_RULE = 18, 22, 26, 34
 _DESTINATION, _DEVICE, _SOURCE, _UID = 1, 4, 7, 25
 _LINK_SCOPE = 253
 _LOOPBACK, _UP = 8, 1
-_BITS: dict[int, int] = {socket.AF_INET: 32, socket.AF_INET6: 128}
+_V4, _V6 = socket.AF_INET, socket.AF_INET6
+_BITS: dict[int, int] = {_V4: 32, _V6: 128}
 _NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL, errno.EAGAIN)
 """What a lookup gives for no route, and for one of the types unreachable, prohibit, blackhole and throw."""
 _MOST_PREFIXES = 20000
@@ -92,18 +93,16 @@ class Prefix(NamedTuple):
         return f"{socket.inet_ntop(self.family, self.packed(self.first))}/{self.length}"
 
 
-_SPECIAL = [
-    Prefix(socket.AF_INET, 0, 8), Prefix(socket.AF_INET, 127 << 24, 8), Prefix(socket.AF_INET, 224 << 24, 3),
-    Prefix(socket.AF_INET6, 0, 80), Prefix(socket.AF_INET6, 0x3FA << 118, 10), Prefix(socket.AF_INET6, 0xFF << 120, 8),
-]  # fmt: skip
-"""Unspecified, loopback, link-local and multicast addresses, whose routes say nothing about the prefix around them."""
+_LOCAL = [Prefix(_V4, 0, 8), Prefix(_V4, 127 << 24, 8), Prefix(_V6, 0, 80), Prefix(_V6, 0x3FA << 118, 10)]
+_MULTICAST = [Prefix(_V4, 224 << 24, 3), Prefix(_V6, 0xFF << 120, 8)]
+"""The routes of unspecified, loopback, link-local and multicast addresses say nothing about the prefix around them."""
 
 
 def of_home(uid: int) -> HomesNetwork:
     """As it is now for this user, without ports."""
     with contextlib.closing(Netlink(ROUTE)) as link:
         cards = {number: (name, mtu) for number, name, mtu in _cards(link)}
-        addresses = [a for a, card in _addresses(link) if card in cards or card == 1]
+        assigned = [(a, broadcast) for a, broadcast, card in _addresses(link) if card in cards or card == 1]
         prefixes = sorted({*_prefixes(link)}, key=lambda p: p.length)
         if len(prefixes) > _MOST_PREFIXES:
             log.warning("home has %d routes: guests choose their source address by the %d widest", len(prefixes), _MOST_PREFIXES)
@@ -114,7 +113,8 @@ def of_home(uid: int) -> HomesNetwork:
     return HomesNetwork(
         device=device,
         mtu=min([_MTU, *(cards[card][1] for card in via)]),
-        addresses=addresses,
+        addresses=[a for a, _ in assigned],
+        broadcasts=sorted({broadcast for _, broadcast in assigned if broadcast}),
         routes=[(str(prefix), source) for prefix, source in condensed((prefix, source) for prefix, source, _ in routes)],
         ports=(0, 0),
         loopback6=loopback6,
@@ -130,13 +130,14 @@ def _cards(link: Netlink) -> Iterator[tuple[int, str, int]]:
             yield number, about[3].rstrip(b"\0").decode(), int.from_bytes(about[4], "little")
 
 
-def _addresses(link: Netlink) -> Iterator[tuple[str, int]]:
-    """Each address that others can use, and the number of its device."""
+def _addresses(link: Netlink) -> Iterator[tuple[str, str, int]]:
+    """Each address that others can use, the broadcast address of its subnet if it has one, and the number of its device."""
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
-        family, _, _, scope, card = struct.unpack_from("=BBBBI", body)
+        family, length, _, scope, card = struct.unpack_from("=BBBBI", body)
         about = dict(attributes(body[8:]))
         if family in _BITS and scope < _LINK_SCOPE and (raw := about.get(2, about.get(1))):
-            yield socket.inet_ntop(family, raw), card
+            last = int.from_bytes(raw, "big") | (1 << 32 - length) - 1 if family == socket.AF_INET and length < 31 else 0
+            yield socket.inet_ntop(family, raw), socket.inet_ntoa(last.to_bytes(4, "big")) if last else "", card
 
 
 def _prefixes(link: Netlink) -> Iterator[Prefix]:
@@ -153,14 +154,15 @@ def samples(prefixes: Iterable[Prefix]) -> dict[Prefix, int]:
     """For each prefix an address that lies in no longer one; none for a prefix that longer ones cover."""
     found: dict[Prefix, int] = {}
     around: list[Prefix] = []
-    for p in sorted({*prefixes, *_SPECIAL}):
+    given = {p for p in prefixes if not any(s.has(p) for s in _LOCAL)}
+    for p in sorted({*given, *_LOCAL, *_MULTICAST}):
         while around and not around[-1].has(p):
             around.pop()
         if around and found[around[-1]] == p.first:
             found[around[-1]] = p.end
         found[p] = p.first
         around.append(p)
-    return {p: address for p, address in found.items() if address < p.end and not any(s.has(p) for s in _SPECIAL)}
+    return {p: address for p, address in found.items() if address < p.end and p in given}
 
 
 def condensed(routes: Iterable[tuple[Prefix, str]]) -> Iterator[tuple[Prefix, str]]:

@@ -32,7 +32,7 @@ _CHECKSUM, _TCP4, _TCP6 = 1, 2, 4
 _NEW_LINK, _GET_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE = 16, 18, 20, 21, 22, 24, 25
 _NEW_RULE, _DEL_RULE = 32, 33
 _LINK_SCOPE = 253
-_REPLACE, _UNICAST, _UNREACHABLE = 0x100, 1, 7
+_REPLACE, _UNICAST, _BROADCAST, _UNREACHABLE = 0x100, 1, 3, 7
 _AT_ONCE = 64
 """Messages whose acknowledgements surely fit into the socket's buffer."""
 _UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
@@ -128,7 +128,7 @@ def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
     with netlink.within(pid):
         if home.pool != was.pool:
             _ports(home)
-        if (home.addresses, home.routes, home.mtu) == (was.addresses, was.routes, was.mtu):
+        if (home.addresses, home.routes, home.mtu, home.broadcasts) == (was.addresses, was.routes, was.mtu, was.broadcasts):
             return
         (name,) = (n for _, n in socket.if_nameindex() if n != "lo")
         _settings(home, name)
@@ -139,7 +139,9 @@ def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
         wanted, routes = {_parsed(a) for a in home.addresses}, _routes(home)
         new = [(_NEW_ADDRESS, REQUEST | ACK | CREATE, _address(a, device)) for a in sorted(wanted - had)]
         _apply(link, [_link(device, _mtu(home)), *new, *(_route(prefix, source, device) for prefix, source in routes.items())])
+        _apply(link, [_broadcast(a, device) for a in home.broadcasts])
         gone = [(_DEL_ROUTE, REQUEST | ACK, _route(p, source, device)[2]) for p, source in _routes(was).items() if p not in routes]
+        gone += [(_DEL_ROUTE, REQUEST | ACK, _broadcast(a, device)[2]) for a in was.broadcasts if a not in home.broadcasts]
         for message in [*rules, *gone, *((_DEL_ADDRESS, REQUEST | ACK, _address(a, device)) for a in had - wanted)]:
             with contextlib.suppress(FileExistsError, FileNotFoundError, ProcessLookupError):  # it is so already
                 _apply(link, [message])
@@ -200,6 +202,7 @@ def _tables(home: HomesNetwork, name: str) -> Iterator[Message]:
     for a in home.addresses:
         yield _NEW_ADDRESS, REQUEST | ACK | CREATE, _address(_parsed(a), device)
     yield from (_route(prefix, source, device) for prefix, source in _routes(home).items())
+    yield from (_broadcast(a, device) for a in home.broadcasts)
     if has_loopback6(home):
         yield from loopback6.routes(device)
         yield _rule(socket.AF_INET6, 1, loopback6.IN, attribute(3, name.encode() + b"\0"))
@@ -248,6 +251,12 @@ def _route(prefix: str, source: str, device: int) -> Message:
     head = struct.pack("=8BI", family, int(size), 0, 0, _HOME, 4, scope, _UNICAST if source else _UNREACHABLE, 0)
     via = attribute(4, struct.pack("=I", device)) + attribute(7, _parsed(source)[1]) if source else b""
     return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, raw) + via
+
+
+def _broadcast(address: str, device: int) -> Message:
+    """What arrives for this address is delivered, though the cell's own addresses have no subnet."""
+    head = struct.pack("=8BI", socket.AF_INET, 32, 0, 0, _LOCAL, 4, _LINK_SCOPE, _BROADCAST, 0)
+    return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, _parsed(address)[1]) + attribute(4, struct.pack("=I", device))
 
 
 def _rule(family: int, priority: int, table: int, *fields: bytes, kind: int = _NEW_RULE) -> Message:

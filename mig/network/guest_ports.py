@@ -14,6 +14,7 @@ from mig.messages.home import PortsUsed
 from mig.messages.moving import HomesNetwork
 from mig.network import portset
 from mig.network.census import Bound
+from mig.network.groups import Memberships
 from mig.network.lease import Lease
 from mig.network.ports import Kept
 from mig.network.rules import PROTOCOLS, Connection
@@ -44,6 +45,7 @@ class GuestPorts:
         """Both as in :class:`HomesNetwork`."""
         self._brought: set[Bound] | None = None
         """Where it was bound when it arrived.  After a restart another program may have such a port, and the job goes on."""
+        self._groups = Memberships(tell)
 
     def open(self) -> None:
         """Take the lease; idempotent.  Raises ``OSError``."""
@@ -71,6 +73,7 @@ class GuestPorts:
         """The guest is in another cell.  ``at_home``: its connections if it has come home, where it needs no other leased ports."""
         self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
         self._brought = None
+        self._groups.have(())
         if at_home is not None and self._lease is not None:
             self._wanted = 0
             self._lease.recall(0)
@@ -92,6 +95,7 @@ class GuestPorts:
         self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
         self._brought = self._bound if self._brought is None else self._brought & self._bound
         self._bound = {p for p in self._bound if (p[0], p[2]) not in self._private_ports and p[1] not in self._private_addresses}
+        self._groups.have(report.groups)
         self._lost &= self._bound
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
@@ -129,6 +133,7 @@ class GuestPorts:
     def close(self) -> None:
         """Idempotent."""
         self.kept.close()
+        self._groups.have(())
         if self._lease is not None:
             self._lease.close()
 

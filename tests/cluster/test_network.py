@@ -313,6 +313,8 @@ def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Serva
         with servant(lab, 1000) as plain:
             plain.do(TRY)
             migrate(lab, plain.pid, "n2")
+            told = lab.wait_for(lambda: lab.events("n1", kind="network", pid=plain.pid), what="the user is told")
+            assert "on n2 it has the host's network" in told[0]["reason"]
             plain.do("s = socket.socket()")
             with pytest.raises(MigError) as e:
                 lab.ask("n1", "migrate", wait=120, pid=plain.pid, to="n3", mode="auto")

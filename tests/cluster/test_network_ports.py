@@ -161,3 +161,23 @@ def test_a_fragmented_datagram_reaches_another_guest(lab: Any, guest: Servant, o
     guest.do(f"d = datagrams('{address}', 0); d.sendto(b'12345' * 1000, ('{address}', {port}))")
     other.do("d.sendto(*d.recvfrom(9999))")
     assert guest.ask("d.recv(9999)") == b"12345" * 1000
+
+
+@pytest.mark.thorough
+def test_it_hears_broadcasts_and_the_groups_that_it_joins(lab: Any, guest: Servant, at_home: Servant) -> None:
+    port, home, group = next(_ports), lab.lab.node("n1").addr, "239.1.2.3"
+    lab.run("n1", f"ip route add {group} dev eth0", check=True)
+    try:
+        migrate(lab, guest.pid, "n2")
+        guest.do(f"d = datagrams('', {port}); d.setsockopt(0, socket.IP_ADD_MEMBERSHIP, socket.inet_aton('{group}') + bytes(4))")
+        lab.wait_for(lambda: kept(lab, guest) and group in lab.run("n1", "ip maddr").stdout, what="home has joined")
+        at_home.do("s = datagrams('', 0); s.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)")
+        guest.do(f"datagrams('', 0).sendto(b'own', ('{group}', {port}))")
+        assert guest.ask("d.recv(99)") == b"own"
+        for to in (group, f"{home.rpartition('.')[0]}.255"):
+            at_home.do(f"s.sendto(b'{to}', ('{to}', {port}))")
+            assert guest.ask("d.recv(99)") == to.encode()
+        guest.do("d.close()")
+        lab.wait_for(lambda: group not in lab.run("n1", "ip maddr").stdout, what="home has left")
+    finally:
+        lab.run("n1", f"ip route del {group} dev eth0")
