@@ -30,9 +30,9 @@ _BLOCK = b"x" * (1 << 17)
 
 
 def _write(mode: str) -> None:
-    with open("large" if mode == "r+b" else "new", mode, buffering=0) as f:
+    with open("large" if mode == "r+b" else "new", mode, buffering=0) as raw:
         for _ in range(MIB << 3):
-            write_all(f.fileno(), _BLOCK)
+            write_all(raw.fileno(), _BLOCK)
 
 
 def _small(directory: str, mode: str) -> None:
