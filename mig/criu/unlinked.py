@@ -54,7 +54,11 @@ def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list
     img, number, opened = Path(img_dir), int(key.removeprefix(ORIGINAL)), []
     ids = {file for file, ghost in _ghosts(img).items() if ghost == number}
     magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
+    held = images.held_files(img)
     for reg in [e.reg for e in files if e.id in ids]:
+        if reg.id not in held:  # only mapped: the flags are each mapping's, and there is no position
+            reg.name = f"/.cell/master/{os.getpid()}/{fd}"
+            continue
         if reg.flags & os.O_ACCMODE and not os.lstat(f"/proc/self/fd/{fd}").st_mode & 0o200:
             raise MigError(f"{images.name_of(reg.name)} is to be opened for writing, and the guest could only read it")
         opened.append(os.open(f"/proc/self/fd/{fd}", reg.flags & ~(os.O_TMPFILE | os.O_NOFOLLOW) | os.O_CLOEXEC))

@@ -399,7 +399,13 @@ class HomeServer:
 
     def originals(self) -> list[Original]:
         """See :mod:`mig.homefs.unlinked`."""
+        self._drop_dumped()
         return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
+
+    def _drop_dumped(self) -> None:
+        """CRIU has read the guest's unlinked files into its host's page cache.  A mapping must not find pages there that home shares."""
+        for key in {key for m in self.mounts() for key in unlinked.files(m.handles, self.validity.hidden) if self.sharing.shared(key)}:
+            self.let_go(key)
 
     def kept(self, key: Key) -> bool:
         """Whether any host may have kept something of a file."""
@@ -452,6 +458,7 @@ class HomeServer:
         """See :class:`mig.messages.file_server.Mark`.  Raises :class:`MigError`."""
         if self.unwritten.why:
             raise MigError(self.unwritten.why)
+        self._drop_dumped()
         try:
             self.undo_log.mark(number, directory, rights.of_guest(self.guest, self.groups))
         except OSError as e:

@@ -19,15 +19,19 @@ from mig.kernel import procfs
 from mig.messages.file_server import Original
 
 
-def shared(handles: HandleTable, nodes: NodeTable, sharing: Sharing, hidden: Counter[Key]) -> list[Original]:
-    """Those of one mount, whose guest is frozen.  ``hidden``: links that only the undo log has."""
-    found: dict[Key, OpenFile] = {}
-    for f in sorted(handles.files.copy().values(), key=lambda f: f.flags & os.O_ACCMODE):  # the one that allows most comes last
+def files(handles: HandleTable, hidden: Counter[Key]) -> dict[Key, OpenFile]:
+    """The unlinked files of one mount, each by the handle that allows most.  ``hidden``: links that only the undo log has."""
+    found = {}
+    for f in sorted(handles.files.copy().values(), key=lambda f: f.flags & os.O_ACCMODE):
         with contextlib.suppress(OSError):  # released meanwhile
-            st = os.fstat(f.fd)
-            # a file that nobody writes stays equal to its copy
-            if stat.S_ISREG(st.st_mode) and st.st_nlink <= hidden[f.key] and (f.flags & os.O_ACCMODE or not sharing.peace(f.key)):
+            if stat.S_ISREG((st := os.fstat(f.fd)).st_mode) and st.st_nlink <= hidden[f.key]:
                 found[f.key] = f
+    return found
+
+
+def shared(handles: HandleTable, nodes: NodeTable, sharing: Sharing, hidden: Counter[Key]) -> list[Original]:
+    """Those of them that a process at home holds too; the guest is frozen.  A file that nobody writes stays equal to its copy."""
+    found = {key: f for key, f in files(handles, hidden).items() if f.flags & os.O_ACCMODE or not sharing.peace(key)}
     out = []
     for key, pid in sharing.others(found, {key for key, f in found.items() if f.flags & os.O_ACCMODE}).items() if found else ():
         link, writes = f"/proc/{os.getpid()}/fd/{found[key].fd}", bool(found[key].flags & os.O_ACCMODE)
