@@ -32,9 +32,10 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
             if m.what == MUST_NOT_ENTER:
                 on = await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
             elif m.what == WILL_LOCK:
-                on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS
+                # what the C library opens for itself is closed on exec
+                on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
             elif m.what == OPENS_PIPE:
-                on = _opens(await _call(m.tid))
+                on = _opens(await _call(m.tid), without=os.O_PATH)
             else:
                 on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
     await tell(Answer(id=m.id, on=on))
@@ -49,8 +50,8 @@ async def _call(tid: int) -> procfs.Syscall:
     return procfs.Syscall(-1, (), 0, 0)
 
 
-def _opens(call: procfs.Syscall) -> bool:
-    return call.nr in (_CREAT, _OPENAT2) or (call.nr in _FLAGS_AT and not call.args[_FLAGS_AT[call.nr]] & os.O_PATH)
+def _opens(call: procfs.Syscall, *, without: int) -> bool:
+    return call.nr in (_CREAT, _OPENAT2) or (call.nr in _FLAGS_AT and not call.args[_FLAGS_AT[call.nr]] & without)
 
 
 def _has_locked_directory(pids: list[int]) -> bool:

@@ -105,6 +105,7 @@ async def look(keeper: Host) -> ProcessFacts:
             known_pipes=keeper.proxies.keys(),
             ignore=ours,
             homes_network=at_home or keeper.network.is_homes,
+            other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
         )
         left = _orphans(keeper.house.cell.guest_cgroup, root)
         orphans = [f"process {p} has lost its parent and would be left behind: wait until it has ended" for p in left]
@@ -147,6 +148,7 @@ class HostSource(SourceBase):
         self.keeper, self.request, self.store = keeper, request, asked.store
         self.wanted = (LEAVING, 0) if self.store else memory
         self.minds_device = not self.store
+        self.external_files = keeper.positions.external if keeper.positions is not None else ()
         self.cpu_before = self.cpu_used()
         self.house, self.guest, self.proxies = keeper.house, keeper.guest, keeper.proxies
         self.settings, self.at_home = keeper.settings, keeper.mode == "home"

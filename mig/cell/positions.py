@@ -44,6 +44,12 @@ def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
     return {}
 
 
+def _path(fd: int) -> str | None:
+    """Its name, if that still leads to it."""
+    path = os.readlink(f"/proc/self/fd/{fd}")
+    return path if os.path.lexists(path) and os.path.samestat(os.lstat(path), os.fstat(fd)) else None
+
+
 def _has_others(root: str, m: Mark) -> bool:
     with contextlib.suppress(OSError):  # CRIU will report it
         return m.contended or os.lstat(root + m.name).st_size > m.position
@@ -63,10 +69,18 @@ class Positions:
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None
         self._lock = threading.Lock()
+        self.mounts: set[int] = set()
+        """At home the descriptions belong to these mounts, outside the cell's namespace."""
+        self.external: dict[str, int] = {}
+        """So CRIU has to take them for external: its names of them, and their indexes."""
         for i, m in marks.items():
             self._fds[i] = libc.pidfd_getfd(here[m.pid], m.fd)
             if bind:
                 self._bind(i, m)
+            else:
+                d = procfs.descriptor(os.getpid(), self._fds[i])
+                self.mounts.add(d.mnt_id)
+                self.external[f"file[{d.mnt_id:x}:{os.fstat(d.fd).st_ino:x}]"] = i
         for i, f in enumerate(() if marks else shared):
             if f.pid not in here:
                 continue
@@ -96,6 +110,8 @@ class Positions:
         try:
             with self._lock:
                 self._take_out()
+                if self.external:
+                    marked.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
                 marked.mark(img, {i: self._settle(self._fds[i]) for i in self._real}, targets)
         except OSError as e:
             raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e

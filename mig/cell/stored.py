@@ -162,7 +162,12 @@ class StoredSource:
                 me = pidfd.identity(os.getpid())
                 to = dataclasses.asdict(self.dest.node)
                 self.journal.write(BEGIN, pid=self.stored.facts.pid, keeper=me.pid, keeper_start=me.start, to=to)
+                facts = self.stored.facts
+                if facts.compares and facts.device and not facts.connected:
+                    self.request["saves"] = True  # at home, too, it gets a mount, which can have its device number
                 self._must_have_network(await self._ask())
+                if facts.compares and self.dest.device != facts.device:
+                    raise CannotMove(f"on {self.dest.node.name} its files cannot have the same device number", reasons=facts.compares)
                 for s in self.stored.settings or ():
                     if s.get("rings"):
                         rings.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)

@@ -17,7 +17,7 @@ import time
 from functools import partial
 
 from mig import wire
-from mig.cell import agent_link
+from mig.cell import agent_link, positions
 from mig.cell.agent_link import AgentLink
 from mig.cell.arriving import Arriving
 from mig.cell.brought_home import BroughtHome
@@ -36,12 +36,14 @@ from mig.cpu import abilities
 from mig.cpu.abilities import Abilities
 from mig.cpu.programs import Stay, together
 from mig.criu import images, layout, opened, pipe_data, rehearsal, rings
+from mig.criu import positions as marked
 from mig.criu.agreed import Agreement, objections, warm_up
 from mig.criu.credentials import Withheld
+from mig.criu.positions import Mark
 from mig.criu.settings import Settings
 from mig.errors import MigError
 from mig.faults import Fault, reach
-from mig.homefs import mount
+from mig.homefs import ioctls, mount
 from mig.kernel import libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
 from mig.messages import home, pager
@@ -78,6 +80,7 @@ class TakingIn(KeeperBase):
         self.ipc = IpcPlaceholders()
         self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
         self.positions: Positions | None = None
+        self._descriptions: dict[int, int] = {}  # at home: what it shares with processes here, by index in its facts
         self._clocks = (0, 0)
         self._to_network: socket.socket | None = None
         self._namespace: cells.Namespace | None = None
@@ -85,6 +88,7 @@ class TakingIn(KeeperBase):
         self._internal: Internal | None = None
         self.settings = Settings()
         self._no_network = ""
+        self._served = -1  # see mig.homefs.ioctls.hello
         self._connects = False
         self._stay: Stay | None = None
         self._shelved = False  # frozen by order: this node has left the pool, and nobody took the guest
@@ -113,7 +117,7 @@ class TakingIn(KeeperBase):
         """Everything that can be done while the process still runs at its source; raises :class:`MigError`."""
         self._begin()
         libc.unshare(libc.CLONE_NEWNS)
-        libc.mount("none", "/", None, libc.MS_REC | libc.MS_PRIVATE)
+        libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
         warm_up()
         self._work = workdir.make(self.mid, "destination", self.facts.rss)
         asyncio.run(self._connect_home())
@@ -130,6 +134,8 @@ class TakingIn(KeeperBase):
         self._in_unit.prepare(self.house.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
             self.on_host = OnHost(self.house.cell, self.request.limits or Limits())
+        if files is not None:
+            self._served = ioctls.hello(self.house.root, renumbered=self.house.device != self.facts.device)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
         join = partial(self.ask_agent, home.Speaks(), home.Joined)
@@ -168,6 +174,8 @@ class TakingIn(KeeperBase):
         """The real ends of what was proxied, and who the process was when it left: asked of the agent, as a host could say anything."""
         ends = await self.agent.talk(home.AskEnds(), home.Ends)
         self.proxies.take_real_ends(ends.pid, ends.fds)
+        if self.mode == "home":
+            self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}
         self._in_unit = InUnit(ends.cgroups)
         self.agreed = dataclasses.replace(
             self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
@@ -187,7 +195,7 @@ class TakingIn(KeeperBase):
         self._connects = shim and self.network.is_homes
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
-            rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, pins=True,
+            rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.house.device, pins=True,
         )  # fmt: skip
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)
@@ -215,6 +223,7 @@ class TakingIn(KeeperBase):
         if self._internal is not None:
             self._internal.note((local, remote) for protocol, local, remote in opened.sockets(img) if protocol == "tcp" and remote[1])
             self._internal.pin()
+        marks = await self._shared_positions(img) if self.facts.shared_files else {}
         await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
         self.shared.close()
         if self.house.files is not None:
@@ -234,7 +243,7 @@ class TakingIn(KeeperBase):
         if self.house.start_times is not None:
             self.house.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
-        self.positions = Positions(self.facts.shared_files, self.guest.pids())
+        self.positions = Positions(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
         self.services = Services(self.house.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         word = await wire.arecv(self.conn)
@@ -260,6 +269,16 @@ class TakingIn(KeeperBase):
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
         locks.close()
         await self._answer_go(self.guest.pid, helpers)
+
+    async def _shared_positions(self, img: str) -> dict[int, Mark]:
+        """Before the restore: the open files that will have the position of processes at home."""
+        if self.mode == "remote":
+            return await asyncio.to_thread(positions.prepare, img, self.house.root, self._served)
+        found = {i: m for i, m in marked.marks(img).items() if i in self._descriptions}
+        self.house.cell.share({i: self._descriptions[i] for i in found})
+        while self._descriptions:
+            os.close(self._descriptions.popitem()[1])
+        return found
 
     def _rehearse(self, beside: str) -> None:
         """See :mod:`mig.criu.rehearsal`."""

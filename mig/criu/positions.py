@@ -6,6 +6,7 @@ checkpoints too, and older versions ignore it.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -61,6 +62,17 @@ def mark(img: str, shared: Mapping[int, Shared], targets: procfs.Targets) -> Non
         for d in descriptors:
             d.id = new_ids.get(d.id, d.id)
         images.write_entries(Path(path), magic, descriptors)
+
+
+def name_external(img: str, paths: Mapping[str, str | None]) -> None:
+    """Make ordinary files of those that CRIU has dumped as external, by its names.  Raises ``FileNotFoundError`` for one without a path."""
+    magic, entries = _entries(img)
+    for reg in (e.reg for e in entries if e.HasField("reg") and e.reg.ext and e.reg.name in paths):
+        if (path := paths[reg.name]) is None:
+            raise FileNotFoundError(errno.ENOENT, "the file has been deleted")
+        reg.name = path
+        reg.ClearField("ext")
+    images.write_entries(Path(img) / "files.img", magic, entries)
 
 
 def marks(img: str) -> dict[int, Mark]:

@@ -20,6 +20,10 @@ from mig.homefs.using import Do, Table
 
 POLL_S = 0.2, 2.0
 """Between two questions whether a directory that stays open is locked: at first, and at the most."""
+_TO_WALK = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK
+"""Flags that neither flock(1) nor a shell's redirection has."""
+_LOCALE = b"LC_MESSAGES"
+"""glibc tries this directory as a file in every process."""
 
 
 class HomeOnly:
@@ -27,7 +31,6 @@ class HomeOnly:
 
     def __init__(self, operations: Operations, ask: AskCaller) -> None:
         self._o, self._ask = operations, ask
-        self._no_shell = 0  # the last thread that has opened a directory as a file, and was none
         self._polls = False
         self._lock = threading.Lock()
 
@@ -62,19 +65,14 @@ class HomeOnly:
         with self._lock:
             if not self._polls:
                 self._poll_later(POLL_S[0])
-        if r.uid == 0 or p.OPEN_IN.unpack_from(r.body)[0] & os.O_DIRECTORY or r.pid == self._no_shell or not isinstance(reply, bytes):
+        node, flags = self._o.nodes.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
+        if r.uid == 0 or flags & _TO_WALK or node.name == _LOCALE or not isinstance(reply, bytes):
             return reply
-        return Later(partial(self._after, WILL_LOCK, r.pid, self._o.nodes.get(r.node)), reply)
+        return Later(partial(self._after, WILL_LOCK, r.pid, node), reply)
 
     def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
         """If the guest comes home for it, it is frozen before it sees the answer."""
-
-        def heard(comes: bool) -> None:
-            if what == WILL_LOCK and not comes:
-                self._no_shell = tid
-            self._o.in_order(answer)
-
-        self._ask(what, tid, node.number, heard, os.fsdecode(node.name))
+        self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), os.fsdecode(node.name))
 
     def _poll_later(self, seconds: float) -> None:
         was_open = set(self._o.handles.directories.copy())

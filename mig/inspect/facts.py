@@ -34,7 +34,7 @@ _PAUSE_S = 0.001
 
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
-    asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False,
+    asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
 ) -> ProcessFacts:  # fmt: skip
     """The facts of ``pid`` and its descendants, with every reason against a move.
 
@@ -48,12 +48,13 @@ def gather(
     ``frozen``: it stands still, so that another look would find the same.
     ``homes_network``: of a guest, whether it has that.
     ``by_hand``: its user has ordered the move.
+    ``other_mounts``: ids of mounts outside its namespace from which it may have files open.
 
     Raises ``ProcessLookupError`` when there is no such process.
     """
     for n in range(1 if frozen else _LOOKS):
         time.sleep(n * _PAUSE_S)
-        facts = _look(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand)
+        facts = _look(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts)
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -61,11 +62,12 @@ def gather(
 
 
 def _look(
-    pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool
-) -> ProcessFacts:
+    pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
+    other_mounts: Collection[int],
+) -> ProcessFacts:  # fmt: skip
     before = procfs.tree(pid)
     scene, seen = _scene(pid, guest, at_home, known, ignore, asker, homes_network)
-    scene = dataclasses.replace(scene, by_hand=by_hand)
+    scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
     outer, status = list(seen), list(seen.values())
     externals = _pipes(scene, known)
     externals += _services(scene, known, len(externals))

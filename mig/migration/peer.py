@@ -92,7 +92,7 @@ class Destination:
         """Wait for the cell.  Raises :class:`CannotMove` with the destination's reasons, or :class:`PeerError` when preparing failed."""
         m = await self._expect(Prepared)
         self.restores, self.shares, self.rings, self.looks_up = m.restores, m.shares, m.rings, m.looks_up
-        self.connects = m.connects
+        self.connects, self.device = m.connects, m.device
         if self._needs_pins and not m.pins:  # home may know nothing of the connections of a job that has resumed
             why = f"{self.node.name} runs an older version, which takes no checkpoints of a job with network sockets"
             raise CannotMove(why, hint="update it, or take another node")

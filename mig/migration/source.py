@@ -14,6 +14,7 @@ import os
 import random
 import shutil
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +85,8 @@ class SourceBase:
         self.shared = SharedAhead()
         self._links = 0
         self._takes_calls = False
+        self.external_files: Collection[str] = ()
+        """CRIU's names of open files whose mounts it would not find."""
         self._renumbered = False
         self.minds_device = True
         """Whether it may have seen a device number, and is to run at the destination."""
@@ -248,8 +251,9 @@ class SourceBase:
             self._files = SameFiles([*ahead.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
+        external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files]
         dumping = self.dumper.dump(
-            pid, freezer, memory=self.carrier.dump_options(), external=unix_ends.external(e.key for e in self.facts.externals),
+            pid, freezer, memory=self.carrier.dump_options(), external=external,
             connected=bool(self.inet), shared=shared, plain=chosen if self.inet else None,
         )  # fmt: skip
         dumped = asyncio.ensure_future(dumping)

@@ -1,0 +1,113 @@
+"""A file position that a guest shares with a process at home is one position."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from .helpers import Servant, file_text, migrate, servant
+
+CHILD = """
+import subprocess, sys
+code = "import os, sys\\nfor line in sys.stdin:\\n try: print(repr(eval(line)))\\n except OSError as e: print(e.errno)"
+child = subprocess.Popen([sys.executable, "-Su", "-c", code], stdin=-1, stdout=-1, text=True, pass_fds=[fd])
+def tell(expression):
+    print(expression.replace("FD", str(fd)), file=child.stdin, flush=True)
+def hear():
+    return eval(child.stdout.readline())
+"""
+
+
+class Pair:
+    """A parent that stays at home, and a child that moves; both have the open file ``FD``."""
+
+    def __init__(self, parent: Servant) -> None:
+        self.parent = parent
+        parent.do(CHILD)
+        self.pid = parent.ask("child.pid")
+        self.there("0")
+
+    def here(self, expression: str) -> Any:
+        return self.parent.ask(expression.replace("FD", "fd"))
+
+    def there(self, expression: str) -> Any:
+        return self.parent.ask(f"tell({expression!r}) or hear()")
+
+    def move(self, to: str) -> None:
+        migrate(self.parent.lab, self.pid, to)
+
+    def end(self) -> None:
+        assert self.parent.ask("child.stdin.close() or child.wait()") == 0
+
+
+@contextmanager
+def pair(lab: Any, flags: str, content: str = "") -> Iterator[tuple[Pair, str]]:
+    with servant(lab) as s:
+        path = f"/tmp/position-{s.pid}"
+        s.do(f"open({path!r}, 'w').write({content!r}); fd = os.open({path!r}, {flags})")
+        p = Pair(s)
+        try:
+            yield p, path
+        finally:
+            s.do(f"child.kill(); child.wait(); os.unlink({path!r})")
+
+
+def test_no_line_of_output_is_lost(lab: Any) -> None:
+    with pair(lab, "os.O_WRONLY") as (p, path):
+        expected = []
+        p.here("fcntl.flock(FD, fcntl.LOCK_EX)")
+        for to in ("n2", "n3", "home", "n2"):
+            p.move(to)
+            lines = "len([os.write(FD, b'%s %d\\n' % ({!r}, i)) for i in range(100)])"
+            p.parent.do(f"tell({lines.format(f'{to}-guest'.encode())!r})")
+            p.here(lines.format(f"{to}-parent".encode()))
+            assert p.parent.ask("hear()") == 100
+            expected += [f"{to}-{who} {i}" for who in ("guest", "parent") for i in range(100)]
+            assert sorted(file_text(lab, path).splitlines()) == sorted(expected), to
+            assert lab.run("n1", ["flock", "-n", path, "true"], 1000).returncode == 1, to
+        p.end()
+        p.here("os.write(FD, b'end\\n')")
+        assert sorted(file_text(lab, path).splitlines()) == sorted([*expected, "end"])
+
+
+@pytest.mark.thorough
+def test_input_is_read_once_and_pread_leaves_the_position_alone(lab: Any) -> None:
+    with pair(lab, "os.O_RDONLY", "".join(f"{i:03}\n" for i in range(100))) as (p, _):
+        got = []
+        for to in ("n2", "n3", "home", "n2"):
+            p.move(to)
+            got.append(p.here("os.read(FD, 4)"))
+            assert p.there("[os.pread(FD, 4, at) for at in range(0, 400, 4)]") == [b"%03d\n" % i for i in range(100)], to
+            got += [p.there("os.read(FD, 4)"), p.here("os.read(FD, 4)"), p.there("os.read(FD, 4)")]
+        got.append(p.there("(os.read(FD, 100)[:4], os.lseek(FD, -96, os.SEEK_CUR))[0]"))  # as head(1) and the shell's read do
+        p.end()
+        got.append(p.here("os.read(FD, 4)"))
+        assert got == [b"%03d\n" % i for i in range(18)]
+
+
+@pytest.mark.thorough
+def test_seeks_and_pwrite_go_where_they_are_meant(lab: Any) -> None:
+    with pair(lab, "os.O_RDWR", "." * 20) as (p, path):
+        p.move("n2")
+        p.here("os.write(FD, b'aa')")
+        p.there("os.pwrite(FD, b'P', 0), os.write(FD, b'bb')")
+        p.here("os.write(FD, b'cc')")
+        p.there("os.lseek(FD, 10, os.SEEK_SET), os.write(FD, b'dd')")
+        p.here("os.write(FD, b'ee')")
+        p.there("os.lseek(FD, 16, os.SEEK_SET)")
+        p.move("home")
+        p.there("os.write(FD, b'ff')")
+        assert file_text(lab, path) == "Pabbcc....ddee..ff.."
+
+
+@pytest.mark.thorough
+def test_input_that_cannot_be_given_back_is_an_error(lab: Any) -> None:
+    with pair(lab, "os.O_RDONLY", "x" * 1000) as (p, _):
+        p.move("n2")
+        p.there("os.read(FD, 100), os.lseek(FD, -90, os.SEEK_CUR)")
+        p.here("os.read(FD, 10)")
+        assert p.there("os.read(FD, 10)") == errno.EIO
