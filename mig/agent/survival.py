@@ -46,7 +46,6 @@ AT_THE_LATEST_S = 30.0
 """After a new start that failed; each reads the whole checkpoint."""
 AGAIN_S = 10.0
 """After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
-SENT_AGAIN = "; what it has sent to others over the network since then is not undone, and is sent again"
 
 
 class Agent(checkpoints.Owner, permitting.Owner, Protocol):
@@ -228,9 +227,8 @@ class Survival:
         again = f"{why}; it goes on from its checkpoint of {time.time() - taken:.0f} s ago"
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
         again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
-        again += SENT_AGAIN if a.belongings.network.is_used else ""
         again += self._with_old_files()
-        if self.connected_at > taken:
+        if max(self.connected_at, a.belongings.network.last_contact()) > taken:
             repeats = "it was connected to the network or a service after its checkpoint, and may have done there twice what it did"
             again += f"; {repeats}"
             a.ending.warn(f"it was restarted; {repeats}", unreliable=False)

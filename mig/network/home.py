@@ -23,7 +23,7 @@ from mig.kernel.netlink import Message
 from mig.messages.home import PortsUsed, Stored
 from mig.messages.moving import HomesNetwork, Taken
 from mig.model import ProcessFacts
-from mig.network import addresses, oversized, policy, portset, rules, sender, sockets, taken, wiring
+from mig.network import addresses, contact, oversized, policy, portset, rules, sender, sockets, taken, wiring
 from mig.network.guest_ports import GuestPorts
 from mig.network.ports import Local, Question, about
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
@@ -404,10 +404,13 @@ class HomeNetwork:
         if self._reviewing is None:
             self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
-    @property
-    def is_used(self) -> bool:
-        """Whether the guest has had a socket or sent a packet since it left."""
-        return self._wires is not None
+    def last_contact(self) -> float:
+        """See :func:`mig.network.contact.last`; now, if that cannot be read."""
+        try:
+            return contact.last(self._wires.table) if self._wires is not None else 0.0
+        except OSError as e:
+            log.warning("when the guest last had a connection is not known: %s", e)
+            return time.time()
 
     def stored(self, epoch: int, images: Stored) -> None:
         """The guest runs nowhere.  Its ports are reserved, and whoever connects waits until it has arrived.  Raises ``OSError``."""

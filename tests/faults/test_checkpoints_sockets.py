@@ -58,9 +58,20 @@ def test_only_a_connection_to_the_outside_forbids_a_checkpoint(lab: LabUnderTest
         lab.kill("n2")
         server.do("second = s.accept()")
         (event,) = job.events(HOME, "recover", "stored")
-        assert "is sent again" in str(event["reason"])
+        assert "may have done there twice" in str(event["reason"])
         lab.start("n2")
         job.end()
+    job.is_right()
+
+
+@pytest.mark.thorough
+def test_a_job_that_talks_only_to_itself_resumes_without_a_warning(lab: LabUnderTest) -> None:
+    job = Talking(lab, "talks-alone", "-q", "-N", "n2")
+    lab.kill("n2")
+    lab.wait_for(lambda: job.events(HOME, "recover", "stored"), "it is started again")
+    lab.start("n2")
+    job.end()
+    assert job.result is not None and job.result.stderr == ""
     job.is_right()
 
 
