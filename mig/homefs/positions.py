@@ -153,9 +153,14 @@ class Cursor:
     def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
         """Whether this request uses the position; None: the keeper has to tell."""
         end, at_position = self.runs.get(tid, (-1, False))
-        matters = at_position and self.description.readable and not self.description.seeks and offset != self.description.tell()
-        if offset == end and at_position == (offset == self.position) and not matters:
-            return at_position
+        d = self.description
+        if at_position and end == self.position:
+            # a reader gets the same data either way, unless the real position differs; the shell's read returns a part of each block
+            goes_on = offset == end or (reads and 0 <= self.read_from < offset < end)
+            if goes_on and (not d.readable or d.seeks or d.tell() == end):
+                return True
+        elif not at_position and offset == end != self.position:
+            return False
         return False if reads and self.random >= RANDOM and offset != self.position else None
 
     def follow(self, offset: int) -> None:

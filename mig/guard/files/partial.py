@@ -178,7 +178,7 @@ class Partial:
 
     def _wait(self, do: Do, q: Request, path: bytes) -> Later:
         """Until somebody has put it there."""
-        again = Request(q.node, q.unique, q.uid, q.pid, q.through, memoryview(bytes(q.body)), memoryview(b""))
+        again = Request(q.node, q.unique, q.uid, q.pid, body=memoryview(bytes(q.body)), buffer=memoryview(b""))
         who = syscalls.setfsuid(-1), syscalls.setfsgid(-1)
         there = True
 

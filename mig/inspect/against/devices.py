@@ -21,6 +21,7 @@ KINDS = {
     "hdf5": Kind(
         "{who} writes the HDF5 file {what} ({fd}), which it recognizes by a device number that would change",
         "move it while the file is closed, or start it on the other node (mosrun -N)",
-        "The library would take the file for another one when it is opened a second time. Checkpoints and restarts are not affected.",
+        "The library would take the file for another one when it is opened a second time. A job started with -A is saved and restarted "
+        "all the same.",
     ),
 }
