@@ -21,10 +21,10 @@ from collections.abc import Callable, Iterator
 
 from mig.homefs import syscalls
 from mig.homefs.sharing import REMOTE
-from mig.homefs.undo import files, progress, safe, stayed
+from mig.homefs.undo import files, progress, safe, saving, stayed
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import BLOCK
-from mig.homefs.undo.generation import CHUNK, INLINE, Generation, clear_generation, kept_as, numbers_in, remove_generation
+from mig.homefs.undo.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
 from mig.homefs.undo.records import Key, Seen
 from mig.homefs.undo.restore import Result, undo
 from mig.homefs.undo.rights import ROOT, User
@@ -34,8 +34,6 @@ from mig.kernel import openers
 
 log = logging.getLogger(__name__)
 
-AHEAD = 8 << 20
-"""Of a file that is overwritten from one end to the other so much at most is saved at a time, as the disk is waited for each time."""
 SETTLE_S = 2.0
 """Between two notes on the disk of how the guest has left its files."""
 
@@ -307,58 +305,15 @@ class UndoLog:
             except OSError as e:
                 log.error("that somebody else writes to a file of the guest's is not on the disk: %s", e)
 
-    # -- old contents --------------------------------------------------------------------------------------------------------------------
+    # -- around a change -----------------------------------------------------------------------------------------------------------------
 
     def save(self, file: File, fd: int, start: int, end: int) -> None:
-        """The contents from ``start`` to ``end`` are about to go: save what existed at the mark and was not saved yet."""
-        end = min(end, file.size)
-        if start >= end or (noting := self._noting) is None or file.saved.find(0, start // BLOCK, -(-end // BLOCK)) < 0:
-            return
-        with file.lock:
-            first = start // BLOCK
-            if first and file.saved[first - 1]:
-                file.ahead = min(max(2 * file.ahead, CHUNK), AHEAD)
-                end = min(max(end, start + file.ahead), file.size)
-            else:
-                file.ahead = 0
-            if file.early is not None and start <= file.early.offsets.start < end:
-                end = max(end, file.early.offsets.stop)
-            try:
-                with files.readable(fd) as source:
-                    self._save(file, noting, source, first, -(-end // BLOCK))
-                    if file.ahead > CHUNK:
-                        self._save_early(file, noting, source, -(-end // BLOCK))
-            except OSError as e:
-                self.failed(e)
-
-    def _save_early(self, file: File, noting: Generation, fd: int, block: int) -> None:
-        at = block * BLOCK
-        end = at + min(2 * file.ahead, AHEAD, file.size - at) // CHUNK * CHUNK
-        if end > at and file.saved.find(1, block, end // BLOCK) < 0 and not files.hole(fd, at, end):
-            file.early = noting.early(file.slot, fd, range(at, end, CHUNK))
-
-    def _save(self, file: File, noting: Generation, fd: int, first: int, end: int) -> None:
-        while (first := file.saved.find(0, first, end)) >= 0:
-            last = file.saved.find(1, first, end)
-            last = end if last < 0 else last
-            at, until = first * BLOCK, min(last * BLOCK, file.size)
-            while at < until:
-                if until - at > CHUNK and (hole := files.hole(fd, at, until)):
-                    file.noted = noting.append(r.Old(file.slot, at, hole, r.HOLE, 0))
-                    at += hole
-                elif file.early is not None and (old := file.early.piece(at, until)):
-                    file.text = file.beside = noting.append(old)
-                    at += old.size
-                elif saved := noting.append_old(file.slot, fd, at, min(CHUNK, until - at)):
-                    at += saved
-                    file.text = noting.length
-                    if saved > INLINE:
-                        file.beside = file.text
-                else:
-                    break  # somebody has made it shorter
-            file.saved[first:last] = b"\1" * (last - first)
-
-    # -- around a change -----------------------------------------------------------------------------------------------------------------
+        """The contents from ``start`` to ``end`` are about to go."""
+        try:
+            if (noting := self._noting) is not None:
+                saving.save(file, noting, fd, start, end)
+        except OSError as e:
+            self.failed(e)
 
     def begins(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
         """A request is about to change the file; returns when the disk has what undoes it.

@@ -225,6 +225,7 @@ def _exchanged(again: dict[Key, Key]) -> dict[Key, Key]:
 
 def forget(directory: str) -> None:
     """There are no marks any more."""
+    _forget_checked(directory)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(_undone(directory))
 
