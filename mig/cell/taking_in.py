@@ -196,6 +196,7 @@ class TakingIn(KeeperBase):
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
             rings=rings.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.house.device, pins=True,
+            shm=True,
         )  # fmt: skip
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)

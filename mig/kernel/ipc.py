@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 from collections.abc import Iterator
 
@@ -66,14 +67,16 @@ def open_settings(empty: str) -> int:
 def reserve(kind: str, key: int, number: int, settings: int) -> int:
     """Create an object that only root may use, with this number if it is free; returns the one it has.  ``settings``: from
     :func:`open_settings`.  Raises ``OSError``."""
+    if key and _get(kind, key, 0, 0) >= 0:  # first: the next number cannot be unset, and the guest's next object would get it
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
     _set_next(kind, number, settings)
-    size = () if kind == "msg" else (ctypes.c_size_t(1),)
-    made = int(getattr(_libc, f"{kind}get")(key, *size, _CREATE))
-    if made < 0:
-        error = ctypes.get_errno()
-        _set_next(kind, -1, settings)
-        raise OSError(error, os.strerror(error))
+    if (made := _get(kind, key, 1, _CREATE)) < 0:
+        libc.oserror(f"{kind}get")
     return made
+
+
+def _get(kind: str, key: int, size: int, flags: int) -> int:
+    return int(_libc.msgget(key, flags) if kind == "msg" else getattr(_libc, f"{kind}get")(key, ctypes.c_size_t(size), flags))
 
 
 def _set_next(kind: str, number: int, settings: int) -> None:

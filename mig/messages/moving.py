@@ -60,6 +60,8 @@ class Prepared(Message, op="prepared", by="the destination"):
     """Whether it keeps connections with both ends in the tree inside the cell (``mig.network.internal``)."""
     device: int = -1
     """The device number that the guest's files have there; 0: home's own."""
+    shm: bool = False
+    """Whether the guest has home's /dev/shm there."""
 
 
 @dataclass(frozen=True, kw_only=True)

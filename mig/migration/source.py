@@ -29,7 +29,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.homefs import ahead
 from mig.homefs.ahead import Pieces
-from mig.inspect import backlog, comparing, faulted, sockets
+from mig.inspect import backlog, comparing, faulted, shm, sockets
 from mig.kernel import eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
 from mig.memory.ladder import LEAVING, Situation, choose
@@ -174,6 +174,8 @@ class SourceBase:
             if self.facts.connected and answer.network:
                 what = f"{self.facts.comm} ({self.facts.pid}) has network connections, and there it would not have its home's network"
                 raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"{what}: {answer.network}"])
+            if not answer.shm and self.dest.node.id != request["home"]["id"]:
+                await self._needs_no_shm()
             self._renumbered = self.minds_device and self.dest.device != self.facts.device
             await self._let_walks_end()
             if self.carrier.mode != "full" and (why := answer.no_pager):
@@ -183,6 +185,14 @@ class SourceBase:
             helper.cancel()
             await asyncio.gather(helper, return_exceptions=True)  # it ends what it has started
             raise
+
+    async def _needs_no_shm(self) -> None:
+        """Raises :class:`CannotMove`."""
+        # a guest's age counts from its last arrival
+        since = time.time() - self.facts.age_s if not self.settings.starts() and self.at_home else 0.0
+        if name := await asyncio.to_thread(shm.name_in_use, self.pid, self.facts.uid, since):
+            why = f"{self.dest.node.name} runs an older version, where it would not find {name}"
+            raise CannotMove(why, hint="update it, or take another node")
 
     async def _let_walks_end(self) -> None:
         """Wait, for a while, until it does not depend on the device number of its files.  Raises :class:`CannotMove`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 
 from mig.errors import MigError
 
-from .helpers import GUESTS, Servant, servant, where
+from .helpers import GUESTS, Servant, servant
 
 MAPS = """
 def mapped(name, size=4096):
@@ -120,4 +121,60 @@ def test_robust_mutexes_stay_locked(lab: Any, shm: str) -> None:
             s.move(to)
             lab.wait_for(lambda: not any(g.get("arriving") for g in lab.guests("n1")), "all memory has arrived")
         assert s.ask("[libc.pthread_mutex_trylock(m) for m in mutexes]") == [errno.EBUSY] * 2
-        assert where(lab, s.pid) == "n3"
+
+
+def test_unlinked_files_with_long_inode_numbers_stay_what_they_are(lab: Any, shm: str) -> None:
+    """A host shows one of two files that have the same number with more than the 32 bits that CRIU remembers.  Each is open twice."""
+    names = [f"{shm}/{directory}" for directory in "ab"]
+    lab.run("n1", "; ".join(f"mkdir -p {name}; mount -t tmpfs -o mode=1777 tmpfs {name}" for name in names), check=True)
+    try:
+        with servant(lab) as s:
+            s.move("n2")
+            s.do(f"names = [name + '/file' for name in {names}]; pairs = [(open(n, 'wb', 0), open(n, 'rb', 0)) for n in names]")
+            s.do("for name in names: os.unlink(name)")
+            s.move("n3")
+            s.do("for n, (writer, _) in enumerate(pairs): writer.write(b'%d' % n)")
+            assert s.ask("[reader.read() for _, reader in pairs]") == [b"0", b"1"]
+    finally:
+        lab.run("n1", ["umount", "--lazy", *names], check=True)
+
+
+@pytest.mark.thorough
+def test_unlinked_memory_that_home_holds_too_stays_one(lab: Any, shm: str) -> None:
+    """The guest may not take a copy to another host, and comes home to the original."""
+    with servant(lab) as s, servant(lab) as other:
+        s.move("n2")
+        for who in (other, s):
+            who.do(f"{MAPS}\nmemory = mapped('{shm}')")
+        other.do(f"os.unlink('{shm}'); memory.value = b'from home'")
+        assert f"shares the deleted file {shm} with python3 ({other.pid})" in refusal(lab, s.pid, "n3")
+        assert s.ask("memory.value") == b"from home"
+        s.do("memory.value = b'and back'")
+        assert other.ask("memory.value") == b"and back"
+
+
+@pytest.mark.thorough
+def test_a_job_with_checkpoints_comes_home_to_share_memory(lab: Any, shm: str) -> None:
+    """Its cell at home is no nearer to home's memory than one on a host."""
+    with servant(lab) as s, servant(lab) as other:
+        s.do(f"{MAPS}\nmemory = mapped('{shm}')")
+        lab.run("n1", ["migrate", str(s.pid), "--checkpoint"], 1000, check=True)
+        other.do(f"{MAPS}\nmemory = mapped('{shm}'); memory.value = b'from home'")
+        assert s.ask("memory.value") == b"from home"
+        s.do("memory.value = b'and back'")
+        assert other.ask("memory.value") == b"and back"
+        lab.wait_for(lambda: any("no checkpoints" in e["reason"] for e in lab.events("n1", kind="move", pid=s.pid)), "its user is told")
+
+
+@pytest.mark.thorough
+def test_a_guest_whose_mapping_is_not_stored_does_not_succeed(lab: Any, shm: str) -> None:
+    """It calls neither msync nor close.  At home it would have got SIGBUS."""
+    lab.run("n1", f"mkdir {shm}; mount -t tmpfs -o size=64k,mode=1777 tmpfs {shm}", check=True)
+    try:
+        with servant(lab) as s:
+            s.move("n2")
+            s.do(f"{MAPS}\nmemory = mapped('{shm}/file', 1 << 17); memory.raw = b'x' * len(memory)")
+            assert s.end() == os.EX_IOERR
+        lab.wait_for(lambda: any(f"{shm}/file" in e["error"] for e in lab.events("n1", kind="error", pid=s.pid)), "the file is named")
+    finally:
+        lab.run("n1", ["umount", "--lazy", shm], check=True)

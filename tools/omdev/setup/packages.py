@@ -34,8 +34,11 @@ GROUPS: dict[str, Signs] = {
     },
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
-    "soak": {"default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb"},
-}
+    "soak": {
+        "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
+        "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "",
+    },
+}  # fmt: skip
 
 
 def of(groups: list[str]) -> Signs:

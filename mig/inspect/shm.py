@@ -1,0 +1,23 @@
+"""Whether a tree may depend on names in home's /dev/shm, which the cells of version 0.1 do not have."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from mig.criu.unlinked import SHM
+from mig.kernel import procfs
+
+
+def name_in_use(pid: int, uid: int, since: float) -> str:
+    """One that the tree below ``pid`` has open or mapped, or that its user has changed ``since`` then; "" for none.  Blocking."""
+    pids = procfs.tree(pid)
+    held = [name for its in procfs.targets(pids).values() for name in its.values()] + [m.path for p in pids for m in procfs.shared_maps(p)]
+    if name := next((name for name in held if name.startswith(SHM) and not name.endswith(" (deleted)")), ""):
+        return name
+    with contextlib.suppress(FileNotFoundError), os.scandir(f"/proc/{pid}/root{SHM}") as entries:
+        for e in entries:
+            with contextlib.suppress(FileNotFoundError):
+                if (st := e.stat(follow_symlinks=False)).st_uid == uid and st.st_ctime >= since:
+                    return SHM + e.name
+    return ""

@@ -1,0 +1,64 @@
+"""System V objects and POSIX message queues are each machine's own, and a guest never takes one of its own for home's."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from .helpers import servant
+
+CALLS = """
+libc = ctypes.CDLL(None, use_errno=True)
+def error(result):
+    return ctypes.get_errno() if result < 0 else 0
+def create(key):
+    calls = (libc.shmget, key, 1, 0o1600), (libc.semget, key, 1, 0o1600), (libc.msgget, key, 0o1600)
+    calls += ((libc.mq_open, b'/%d' % key, os.O_RDWR | os.O_CREAT, 0o600, None),)
+    return [error(call(*arguments)) for call, *arguments in calls]
+"""
+
+
+@pytest.fixture(autouse=True)
+def _removed(lab: Any) -> Iterator[None]:
+    yield
+    lab.run("n1", "for key in 71 72 73; do ipcrm -M $key -S $key -Q $key; rm -f /dev/mqueue/$key; done")
+
+
+def test_homes_objects_are_refused_to_a_guest(lab: Any) -> None:
+    """Those from before the move and later ones, by key, and by a number that was only looked up."""
+    with servant(lab) as other, servant(lab) as s:
+        for who in (s, other):
+            who.do(CALLS)
+        other.do("assert create(71) == [0] * 4; libc.semctl(libc.semget(71, 1, 0), 0, 16, 1)")  # SETVAL
+        other.do("libc.msgsnd(libc.msgget(71, 0), (ctypes.c_long * 2)(1), 1, 0)")
+        s.do("number = libc.semget(71, 1, 0o600)")
+        s.move("n2")
+        assert s.ask("create(71), error(libc.semctl(number, 0, 12))") == ([errno.EACCES] * 4, errno.EACCES)  # GETVAL
+        other.do("assert create(72) == [0] * 4")
+        lab.wait_for(lambda: s.ask("error(libc.mq_open(b'/72', os.O_RDWR))") == errno.EACCES, "the host has heard of the last one")
+        assert s.ask("create(72)") == [errno.EACCES] * 4
+        s.move("home")
+        assert s.ask("libc.semctl(number, 0, 12)") == 1
+
+
+@pytest.mark.thorough
+def test_a_key_that_both_have_made_fails_the_guest(lab: Any) -> None:
+    """Home cannot know of it, so the two do not exclude each other."""
+    with servant(lab) as s, servant(lab) as other:
+        s.move("n2")
+        for who in (s, other):
+            who.do(f"{CALLS}\nassert libc.semget(73, 1, 0o1600) >= 0")
+        lab.wait_for(lambda: any("key 0x49" in e["error"] for e in lab.events("n1", kind="error", pid=s.pid)), "its user is told")
+        assert s.end() == os.EX_IOERR
+
+
+def test_who_may_have_made_unused_semaphores_stays(lab: Any) -> None:
+    """The kernel records no pid before their first use."""
+    with servant(lab) as s:
+        s.do(f"{CALLS}\nassert libc.semget(73, 1, 0o1600) >= 0")
+        refused = lab.run("n1", ["migrate", str(s.pid), "n2"], 1000)
+        assert refused.returncode == 3 and "System V semaphores" in refused.stdout + refused.stderr
