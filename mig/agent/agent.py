@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import signal
+import socket
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -67,7 +68,7 @@ class Agent:
         self.who = pidfd.identity(pid)
         self.token = os.urandom(32)
         self.facts: ProcessFacts = gather(pid)
-        self.board = Switchboard(self.token, self._keeper_connected, lambda s, m: self.services.serve(self.belongings.files, s, m))
+        self.board = Switchboard(self.token, self._keeper_connected, self._service_wanted)
         self.stand_in = StandIn(pid, self._deputy_signal, self._deputy_died)
         self.externals = Externals(pid, self.stand_in.close_descriptors, self._foreground, lambda *what: self.survival.differs(*what))
         self.externals.on_refused = lambda why: self.tasks.spawn(self.event("connection", "failed", reason=why))
@@ -371,6 +372,8 @@ class Agent:
         k = self.links.get(self.epoch)
         if k is None:
             raise MigError(f"{self.row.where}, where {self.facts.comm} ({self.pid}) runs, has no connection to us")
+        if not await self.survival.may_resume():
+            raise MoveFailed(f"{self.facts.comm} ({self.pid}) was not resumed: a file that it uses has changed")
         epoch, to = self.epoch + 1, order.to
         order.mid = self.board.moves[epoch] = self.new_move()
         self.board.hosts[epoch] = to.id
@@ -472,6 +475,10 @@ class Agent:
             self._order.boots.add(k.boot)
         self.tasks.spawn(self._read_keeper(k))
 
+    def _service_wanted(self, connection: socket.socket, hello: home.Hello) -> None:
+        self.survival.connected_at = time.time()
+        self.services.serve(self.belongings.files, connection, hello)
+
     async def _read_keeper(self, k: KeeperLink) -> None:
         try:
             while True:
@@ -505,6 +512,8 @@ class Agent:
             self._join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
+        elif (used := read(m, home.PortsUsed)) and sum(b - a + 1 for a, b in used.tcp) > sum(kind == "tcp" for kind, *_ in used.bound):
+            self.survival.connected_at = time.time()
         if await self.belongings.answer(k, m, self.facts, stored=self._stored):
             return
         moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one
@@ -517,7 +526,8 @@ class Agent:
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.stamped(sent)
-                await self.survival.permitting.permit(k)
+                if await self.survival.may_resume():  # its copy has opened its files by now
+                    await self.survival.permitting.permit(k)
             case home.Accepted() if k.epoch > self.epoch:
                 self.belongings.network.goes_on(k.epoch)
                 if self.epoch:

@@ -25,6 +25,8 @@ _SYSTEM = re.compile(
 _BYTECODE = re.compile(rb"(.*/)__pycache__/([^./]+)\.[^/]*")
 """Any run of Python may write or replace it; what counts is its source."""
 _DELETED = b" (deleted)"
+_Note = Callable[[Operations, Request, int, bytes], None]
+"""Called after a request has succeeded, with its node and its reply."""
 
 
 class Tracker:
@@ -67,7 +69,7 @@ class Tracker:
     def over(self, table: Table, o: Operations, *, is_root: bool) -> Table:
         """The table of requests, which also tracks.  ``is_root``: the guest is; else root's requests are those of a restore."""
 
-        def then(op: int, note: Callable[[Operations, Request, int, bytes], None]) -> Do:
+        def then(op: int, note: _Note) -> Do:
             do = table[op]
 
             def tracked(q: Request) -> bytes | int | Later:
@@ -80,7 +82,7 @@ class Tracker:
 
             return tracked
 
-        notes = {
+        notes: dict[int, _Note] = {
             p.OPEN: self._opened, p.OPENDIR: self._listed, p.READLINK: self._followed, p.CREATE: self._created,
             p.SETATTR: self._set, p.FALLOCATE: self._wrote, p.MKDIR: partial(self._named, p.MKDIR_IN.size),
             p.MKNOD: partial(self._named, p.MKNOD_IN.size), p.SYMLINK: partial(self._named, 0), p.LINK: partial(self._named, p.U64.size),

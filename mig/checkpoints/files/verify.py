@@ -51,12 +51,12 @@ class Inputs:
         }  # fmt: skip
         self._mapped = {os.path.normpath(f.name): f.size for f in images.list_files(img) if f.size}
         """Programs and libraries, whose sizes CRIU compares."""
-        self._seen: list[tuple[int, ...] | None] = []
+        self._seen: dict[str, tuple[int, ...] | None] = {}
         self.verdict = Verdict()
 
     def check(self) -> Verdict:
         """Compare them all.  Raises ``OSError``."""
-        self._seen, verdict = self._versions(), Verdict()
+        self._seen, verdict = self._versions(), Verdict(old=dict(self.verdict.old))
         for path, needs in self._open.items():
             e = self._manifest.get(path)
             with self._found(path) as fd:
@@ -73,13 +73,15 @@ class Inputs:
             with self._found(os.fsdecode(e.path)) as fd, acting_as(self._user):
                 if fd < 0 or not e.matches(fd):
                     verdict.changed.append(f"{e.name} {_GONE if fd < 0 else 'was changed or replaced'}, and the job had read it since")
+        for path in verdict.old:  # what becomes of these names does not matter any more, and the restore uses them for a moment
+            self._open.pop(path, None)
         self.verdict = verdict
         return verdict
 
     def still_hold(self) -> bool:
         """Whether :meth:`check` would come to the same verdict now; quick if nothing was touched."""
         before = self.verdict
-        return self._versions() == self._seen or self.check() == before
+        return self._versions().items() <= self._seen.items() or self.check() == before
 
     def _held(self, e: Entry, fd: int) -> str:
         if fd < 0:
@@ -101,12 +103,12 @@ class Inputs:
         is_input = self._state.files is None and stat.S_ISREG(st.st_mode) and not needs & WRITES
         return _CHANGED if is_input and not self._root and st.st_mtime > self._state.taken else ""
 
-    def _versions(self) -> list[tuple[int, ...] | None]:
-        out: list[tuple[int, ...] | None] = []
+    def _versions(self) -> dict[str, tuple[int, ...] | None]:
+        out: dict[str, tuple[int, ...] | None] = {}
         for path in [*self._open, *(os.fsdecode(e.path) for e in self._since.read)]:
             with self._found(path) as fd:
                 st = os.stat(fd) if fd >= 0 else None
-            out.append(st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns))))
+            out[path] = st and (st.st_ino, *(() if stat.S_ISDIR(st.st_mode) else (st.st_size, st.st_mtime_ns, st.st_ctime_ns)))
         return out
 
     @contextlib.contextmanager

@@ -1,0 +1,176 @@
+"""A job that restarts from a checkpoint has the files that it had, or stops and names them."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.waiting import PATIENCE
+
+from .conftest import HOME, Faults, faults
+from .surviving import restart_home, safe_checkpoints
+
+__all__ = ["faults"]  # fixtures
+
+STEP = "step() { : > $D/at-$1; until [ -e $D/go-$1 ]; do sleep 0.1; done; }\n"
+
+
+class Script:
+    """A bash script as a job with checkpoints.  At ``step NAME`` it waits for the test."""
+
+    def __init__(self, lab: LabUnderTest, name: str, text: str, *options: str, setup: str = "true") -> None:
+        self.lab, self.directory = lab, f"/var/tmp/{name}"
+        lab.admit_as_real(True)
+        lab.run(HOME, ["sh", "-c", 'mkdir "$0" && cat > "$0/job.sh"', self.directory], 1000, input=STEP + text, check=True)
+        self.sh(setup)
+        command = f"D={self.directory} exec mosrun -q -A 1h {' '.join(options)} bash job.sh >/dev/null 2>&1"
+        self.pid = lab.spawn(HOME, command, uid=1000, cwd=self.directory)
+
+    def sh(self, command: str, uid: int = 1000) -> None:
+        self.lab.run(HOME, f"cd {self.directory} && {command}", uid, check=True)
+
+    def at(self, step: str) -> None:
+        self.lab.wait_for(self.lab.path(HOME, f"{self.directory}/at-{step}").exists, f"it is at step {step}")
+
+    def go(self, *steps: str) -> None:
+        self.sh("touch " + " ".join(f"go-{step}" for step in steps))
+
+    def save(self) -> int:
+        """Take a checkpoint, the last for an hour; returns its number."""
+        number = 0
+        while number < 2:  # the second one would come by itself, after a minute
+            self.lab.wait_for(lambda: self.lab.run(HOME, ["migrate", str(self.pid), "--checkpoint"]).returncode == 0, "it is saved")
+            number = int(self.lab.events(HOME, kind="checkpoint", outcome="saved", pid=self.pid)[-1]["checkpoint"].partition("/")[2])
+        return number
+
+    def kill_host(self) -> None:
+        """Its keeper, which is noticed at once."""
+        (row,) = [g for g in self.lab.ask("n2", "guests", all=True)["guests"] if g["pid"] == self.pid]
+        self.lab.signal("n2", row["helper"], signal.SIGKILL)
+
+    def stopped(self, kind: str, outcome: str, node: str = HOME) -> str:
+        (event,) = self.lab.wait_for(lambda: self.lab.events(node, kind=kind, outcome=outcome, pid=self.pid), "it stops")
+        self.lab.wait_for(lambda: not self.lab.alive(node, self.pid), "its process ends")
+        return str(event["reason"])
+
+    def recover(self, *options: str) -> subprocess.CompletedProcess[str]:
+        names = {c["checkpoint"].partition("/")[0] for c in self.lab.ask(HOME, "checkpoints")["checkpoints"] if c["pid"] == self.pid}
+        return self.lab.run(HOME, ["mosctl", "recover", *options, *names], 1000, timeout=PATIENCE)
+
+    def result(self) -> str:
+        self.lab.wait_for(self.lab.path(HOME, f"{self.directory}/done").exists, "it comes to its end")
+        self.lab.wait_for(lambda: not self.lab.ask(HOME, "checkpoints")["checkpoints"], "its checkpoints go")
+        return self.lab.path(HOME, f"{self.directory}/result").read_text()
+
+
+INNER = STEP + "step a\n" + "#" * 20000 + "\necho script=300 $(cat <&3) > result; : > done\n"
+
+
+def test_it_goes_on_with_the_old_script_input_and_program(lab: LabUnderTest) -> None:
+    """The program lies where its user may not write, as the system's do."""
+    lab.run(HOME, "mkdir /var/tmp/replaced-bin && cp /bin/bash /var/tmp/replaced-bin", check=True)
+    setup = f"echo input=old > input; cat > inner.sh <<'E'\n{INNER}E"
+    job = Script(lab, "replaced", "exec 3< input\nexec /var/tmp/replaced-bin/bash inner.sh\n", "-N", "n2", setup=setup)
+    job.at("a")
+    job.save()
+    job.sh("sed -i s/=300/=350/ inner.sh; rm input")
+    job.sh("rm ../replaced-bin/bash; cp /bin/true ../replaced-bin/bash", 0)
+    job.kill_host()
+    (event,) = lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored", pid=job.pid), "it is restarted")
+    job.save()  # with deleted files now
+    job.go("a")
+    assert job.result() == "script=300 input=old\n"
+    assert all(name in event["reason"] for name in ("replaced/inner.sh", "replaced/input", "replaced-bin/bash"))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("way_on", ["restored", pytest.param("forced", marks=pytest.mark.long)])
+def test_changed_inputs_stop_it(lab: LabUnderTest, way_on: str) -> None:
+    """One is open and changed in place, with its size and time; one is read only after the checkpoint, by a link that changes too."""
+    text = "exec 3< open\nstep a\necho own > own; x=$(cat own link)\nstep b\necho $x $(cat <&3) > result; : > done\n"
+    job = Script(lab, f"changed-{way_on}", text, "-N", "n2", setup="echo one > open; echo two > later; echo six > other; ln -s later link")
+    job.at("a")
+    job.save()
+    job.go("a")
+    job.at("b")
+    job.sh("touch -r open time; printf ONE | dd of=open conv=notrunc; touch -r time open; echo TWO > later; ln -sf other link")
+    job.kill_host()
+    why = job.stopped("lost", "lost")
+    assert [name for name in ("open", "later", "link", "own", "other") if f"{job.directory}/{name} " in why] == ["open", "later", "link"]
+    refused = job.recover()
+    assert refused.returncode and f"{job.directory}/open" in refused.stderr and "--force" in refused.stderr
+    job.go("b")
+    if way_on == "restored":
+        job.sh("rm open later; echo one > open; echo two > later; ln -sf later link")
+    assert (r := job.recover(*(["--force"] if way_on == "forced" else []))).returncode == 0, r
+    assert job.result() == {"restored": "own two one\n", "forced": "own six ONE\n"}[way_on]
+
+
+SCRATCH = """
+mkdir -m 750 /tmp/work /tmp/work/sub; cd /tmp/work
+echo closed > sub/closed; ln -s sub/closed link; echo top > /tmp/top; echo shm > /dev/shm/part; echo moved > moved
+exec 3<> open; echo before >&3
+step a
+echo after >&3; echo more >> sub/closed; mkdir new; echo new > new/file; mv new newer; rm /tmp/top; mv moved $D/moved
+step b
+echo $(cat open link newer/file /dev/shm/part $D/moved /tmp/given/later; stat -c %a .; ls) > $D/result; : > $D/done
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("power_fails", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_boot_empties_tmp(own_lab: Callable[..., LabUnderTest], power_fails: bool) -> None:
+    """It is a job of -j, and stays one."""
+    lab = own_lab("--set", "auto=none")
+    setup = "mkdir /tmp/given; echo first > /tmp/given/first; echo later > /tmp/given/later"
+    job = Script(lab, "scratch", "cat /tmp/given/first\n" + SCRATCH, "-j", "n3", setup=setup)
+    job.at("a")
+    number = job.save()
+    job.go("a")
+    job.at("b")
+    if power_fails:
+        undo = lab.path(HOME, f"/var/lib/mig/checkpoints/{lab.wait_for(lambda: safe_checkpoints(lab), 'it is on the disk')[0]}/undo")
+        lab.wait_for((undo / f"safe-{number}").exists, "the last checkpoint is on the disk")
+        lab.kill(HOME)
+        lab.start(HOME)
+    else:
+        restart_home(lab)
+    assert lab.wait_for(lambda: lab.events(HOME, kind="recover"), "it is restarted")[0]["outcome"] == "stored"
+    assert lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived"), "it runs")[0]["to"] == "n3"
+    job.go("b")
+    assert job.result() == "before after closed more new shm moved later 750 link newer open sub\n"
+
+
+@pytest.mark.thorough
+def test_a_scratch_file_without_a_copy_stops_it(own_lab: Callable[..., LabUnderTest]) -> None:
+    """It is a job of -h, and stays at home when it is recovered by hand."""
+    lab = own_lab("--set", "auto=none")
+    job = Script(lab, "large", "truncate -s 1G /tmp/large\nstep a\necho on > result; : > done\n", "-h")
+    job.at("a")
+    job.save()
+    restart_home(lab)
+    (event,) = lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="failed"), "it stops")
+    assert "/tmp/large: the boot has removed it" in event["reason"]
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="ended"), "nothing runs")
+    job.go("a")
+    assert (r := job.recover("--force")).returncode == 0, r
+    assert job.result() == "on\n"
+    assert [e["to"] for e in lab.events(HOME, kind="move", outcome="arrived")] == [HOME]
+
+
+@pytest.mark.thorough
+def test_an_input_is_replaced_in_the_middle_of_the_restart(lab: LabUnderTest, faults: Faults) -> None:
+    job = Script(lab, "meanwhile", "exec 3< input\nstep a\ncat <&3 > result; : > done\n", "-j", "n2", setup="echo old > input")
+    job.at("a")
+    job.save()
+    faults.set("n2", "before_restore", "hang")
+    job.kill_host()
+    faults.wait("n2", "before_restore")
+    job.sh("sed -i s/old/new/ input")
+    faults.clear("n2", "before_restore")
+    job.go("a")
+    assert job.result() == "old\n"
