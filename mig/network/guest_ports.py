@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import errno
-import math
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -43,8 +42,6 @@ class GuestPorts:
         self._private_ports: set[tuple[str, int]] = set()
         self._private_addresses: set[str] = set()
         """Both as in :class:`HomesNetwork`."""
-        self._brought: set[Bound] | None = None
-        """Where it was bound when it arrived.  After a restart another program may have such a port, and the job goes on."""
         self._groups = Memberships(tell)
 
     def open(self) -> None:
@@ -72,7 +69,6 @@ class GuestPorts:
     def arrived(self, at_home: Iterable[Connection] | None) -> None:
         """The guest is in another cell.  ``at_home``: its connections if it has come home, where it needs no other leased ports."""
         self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
-        self._brought = None
         self._groups.have(())
         if at_home is not None and self._lease is not None:
             self._wanted = 0
@@ -93,7 +89,6 @@ class GuestPorts:
         """Note a report for the next :meth:`review`."""
         self._unread, self._wanted = report, report.wanted
         self._bound = {(protocol, a, port) for protocol, a, port in report.bound if self._root or port >= 1024}
-        self._brought = self._bound if self._brought is None else self._brought & self._bound
         self._bound = {p for p in self._bound if (p[0], p[2]) not in self._private_ports and p[1] not in self._private_addresses}
         self._groups.have(report.groups)
         self._lost &= self._bound
@@ -122,13 +117,13 @@ class GuestPorts:
             elif since is None:
                 self._missing[place] = time.monotonic()
             elif time.monotonic() > since + _CONFLICT_S:
-                self._missing[place] = math.inf
-                what = f"another program at home has its {place[0].upper()} port {place[2]} at {place[1]}, and clients reach that one"
-                if place not in (self._brought or ()):
-                    del self._missing[place]
-                    self._lost.add(place)
-                    what += ": its own socket is aborted. Start it again with another port"
-                self._tell(what)
+                del self._missing[place]
+                self._lost.add(place)
+                protocol, address, port = place
+                self._tell(
+                    f"another program at home has its {protocol.upper()} port {port} at {address}, and clients reach that one: its own "
+                    "socket is aborted. Start it again with another port"
+                )
 
     def close(self) -> None:
         """Idempotent."""

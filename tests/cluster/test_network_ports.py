@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
+from tests.waiting import some
+
 from .helpers import Servant, migrate, servant
 from .test_network import TRY
 
 _ports = itertools.count(7520)
-MANY = 10_000
+MANY, ROUTE = 10_000, ("n3", "home", "n2")
 HELPERS = """
 import resource, threading
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
@@ -71,7 +73,7 @@ def test_a_server_is_reached_at_a_port_that_any_guest_has_leased(lab: Any, guest
         migrate(lab, who.pid, "n2")
         assert who.ask(f"trying(lambda: hear('127.0.0.1', {next(_ports)}))") == "ConnectionRefusedError"
     for server, owner in itertools.product((guest, other), repeat=2):
-        port = owner.ask("own_ports()")[7 + (server is owner)]
+        port = owner.ask("own_ports()")[7 + 2 * (server is owner)]  # connect() prefers the others
         assert server.ask(f"say_back({port}) or hear('127.0.0.1', {port})") == "127.0.0.1"
         assert at_home.ask(f"hear('127.0.0.1', {port})") == "127.0.0.1"
         server.do(f"d = datagrams('', {port})")
@@ -90,19 +92,23 @@ def test_connections_one_after_the_other(lab: Any, guest: Servant, at_home: Serv
         assert guest.ask(f"sum(visit({port}) for _ in range(1000))") == 1000
 
 
-@pytest.mark.parametrize("role", [pytest.param("client", marks=pytest.mark.thorough), pytest.param("server", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("role", "route"), [pytest.param("client", (), marks=pytest.mark.thorough), *some([("client", ROUTE), ("server", ROUTE)])]
+)
 @pytest.mark.timeout(900)
-def test_many_connections_at_once_go_along(lab: Any, guest: Servant, other: Servant, at_home: Servant, role: str) -> None:
+def test_many_connections_at_once(lab: Any, guest: Servant, other: Servant, at_home: Servant, role: str, route: tuple[str, ...]) -> None:
     """Beside another guest, so that the ports which it has in advance are too few."""
     port = next(_ports)
     server, client = (guest, at_home) if role == "server" else (at_home, guest)
     for who in (other, guest):
         migrate(lab, who.pid, "n2")
     server.do(f"serve({port}, True)")
+    lab.wait_for(lambda: server is at_home or kept(lab, guest), what="home knows of the guest's first use of the network")
     client.do(f"held += [socket.create_connection(('127.0.0.1', {port})) for _ in range({MANY})]")
     lab.wait_for(lambda: server.ask("len(held)") == MANY, what="all are accepted")
-    for to in ("n3", "home", "n2"):
-        migrate(lab, guest.pid, to)
+    for to in ("", *route):
+        if to:
+            migrate(lab, guest.pid, to)
         assert client.ask("sum(c.send(b'x') for c in held)") == MANY
         assert server.ask("sum(c.recv(9) == b'x' for c in held)") == MANY
 

@@ -122,12 +122,28 @@ def test_a_rule_that_comes_later_holds_for_large_segments(lab: Any, outsider: Ou
     lab.wait_for(all_are_its, what="all packets have the guest's user")
 
 
-@pytest.mark.thorough
-def test_a_rule_by_cgroup_holds(lab: Any, outsider: Outsider, guest: Servant, unit: tuple[str, str]) -> None:
+def forbid(lab: Any, unit: tuple[str, str], port: int) -> None:
     """nft looks for the cgroup in /sys/fs/cgroup, and counts levels from the root of the machine."""
     path = "/".join(unit).removeprefix("/sys/fs/cgroup/")
-    rules = "; ".join(f'socket cgroupv2 level {level} "{path}" tcp dport {BY_USER} reject' for level in range(1, 9))
-    lab.run("n1", ["nft", f"table inet own {{ chain out {{ type filter hook output priority 0; {rules}; }}; }}"], check=True)
+    rules = "; ".join(f'socket cgroupv2 level {level} "{path}" tcp dport {port} reject' for level in range(1, 9))
+    lab.run("n1", ["nft", f"table inet own {{ chain unit {{ type filter hook output priority 0; {rules}; }}; }}"], check=True)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", ["-A 5", "-A 5 -N n2"])
+def test_they_hold_for_a_job_with_checkpoints(lab: Any, outsider: Outsider, unit: tuple[str, str], options: str) -> None:
+    lab.run("n1", ["nft", FIREWALL], check=True)
+    forbid(lab, unit, SINK)
+    ports = (OPEN, BY_USER, BY_GROUP, FOR_ROOT, SINK)
+    job = f"{TRY}\nprint(*(trying(lambda: hear('{outsider.addr}', port)) for port in {ports}))"
+    start = f'echo $$ > {"/".join(unit)}/cgroup.procs; exec setpriv --reuid 1000 --regid 1000 --clear-groups mosrun {options} "$@"'
+    said = lab.run("n1", ["sh", "-c", start, "sh", "python3", "-S", "-c", job], check=True).stdout
+    assert said.split() == [outsider.home, *["ConnectionRefusedError"] * 4]
+
+
+@pytest.mark.thorough
+def test_a_rule_by_cgroup_holds(lab: Any, outsider: Outsider, guest: Servant, unit: tuple[str, str]) -> None:
+    forbid(lab, unit, BY_USER)
     for to in ("", "n2"):
         if to:
             migrate(lab, guest.pid, to)
