@@ -512,8 +512,6 @@ class Agent:
             self._join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
-        elif (used := read(m, home.PortsUsed)) and sum(b - a + 1 for a, b in used.tcp) > sum(kind == "tcp" for kind, *_ in used.bound):
-            self.survival.connected_at = time.time()
         if await self.belongings.answer(k, m, self.facts, stored=self._stored):
             return
         moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one
