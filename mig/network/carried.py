@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from mig.model import Mapped
-from mig.network import datagrams, options
+from mig.network import datagrams, options, resets
 from mig.network.datagrams import Datagram
 from mig.network.options import Option
 from mig.network.sockets import ESTABLISHED, REPAIR, Inet, Memory
@@ -29,6 +29,8 @@ class Rest(Mapped):
     unread: list[Datagram] = field(default_factory=list)
     sending: bool = False
     """Whether it is a TCP connection with data in its send queue."""
+    reset: bool = False
+    """Whether it is one that was reset, which its program has yet to see."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
@@ -45,7 +47,8 @@ def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
             rest.unread = datagrams.take(s.sock)
         else:
             rest.sending = s.state == ESTABLISHED and Memory.of(s.sock).unsent > 0
-        if rest.options or rest.unread or rest.sending:
+            rest.reset = s.was_reset
+        if rest.options or rest.unread or rest.sending or rest.reset:
             found.append((s, rest))
     return found
 
@@ -73,6 +76,8 @@ def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
                 datagrams.put(s, r.unread, pids[r.pid])
                 if r.sending:
                     _probe(s)
+                if r.reset:
+                    resets.repeat(s, pids[r.pid])
         except OSError as e:
             raise MigError(f"socket {r.fd} of process {r.pid} could not be restored completely: {e.strerror or e}") from e
 

@@ -94,11 +94,21 @@ def _packet(family: int, sender: tuple[str, int], to: tuple[str, int], data: byt
     ends = socket.inet_pton(family, sender[0]) + socket.inet_pton(family, to[0])
     size = 8 + len(data)
     head = struct.pack(">HHH", sender[1], to[1], size)
-    if family == socket.AF_INET:  # where a sum of 0 means that there is none
-        return struct.pack(">BBHHHBBH", 0x45, 0, 20 + size, 0, 0, 64, socket.IPPROTO_UDP, 0) + ends + head + bytes(2) + data
-    words = ends + struct.pack(">II", size, socket.IPPROTO_UDP) + head + bytes(2) + data
+    check = checksum(ends, socket.IPPROTO_UDP, head + bytes(2) + data) if family == socket.AF_INET6 else bytes(2)  # 0: there is none
+    return ip_header(ends, socket.IPPROTO_UDP, size) + head + check + data
+
+
+def ip_header(ends: bytes, protocol: int, size: int) -> bytes:
+    """For a raw socket.  ``ends``: the source and the destination address, of either family; ``size``: bytes that follow."""
+    if len(ends) == 8:
+        return struct.pack(">BBHHHBBH", 0x45, 0, 20 + size, 0, 0, 64, protocol, 0) + ends
+    return struct.pack(">IHBB", 6 << 28, size, protocol, 64) + ends
+
+
+def checksum(ends: bytes, protocol: int, segment: bytes) -> bytes:
+    """Of a segment of TCP or UDP whose checksum field is zero."""
+    words = ends + struct.pack(">II", len(segment), protocol) + segment
     total = sum(struct.unpack(f">{(len(words) + 1) // 2}H", words + bytes(len(words) % 2)))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
-    check = struct.pack(">H", ~total & 0xFFFF or 0xFFFF)
-    return struct.pack(">IHBB", 6 << 28, size, socket.IPPROTO_UDP, 64) + ends + head + check + data
+    return struct.pack(">H", ~total & 0xFFFF or 0xFFFF)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import select
 import socket
-import termios
 from collections.abc import Collection
 
 from mig.kernel import netlink
-from mig.network import internal, sockets
+from mig.network import internal, resets, sockets
 from mig.network.rules import Connection
 from mig.network.sockets import CLOSING, ESTABLISHED, FIN_WAIT1, FIN_WAIT2, LAST_ACK, LISTEN, Inet, Memory
 
@@ -28,6 +26,7 @@ def not_now(its: Collection[Inet]) -> str:
             return f"urgent data (MSG_OOB) from {s.peer} that it has not read yet"
     if behind := pull(its):
         return f"data on its way from {behind[0].peer}, which has closed the connection"
+    resets.note(its)
     return ""
 
 
@@ -66,11 +65,7 @@ def _is_before_mark(s: socket.socket) -> bool:
         return False
     s.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
     try:
-        whole = _unread(s)
+        whole = sockets.unread(s)
     finally:
         s.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 0)
-    return _unread(s) < whole
-
-
-def _unread(s: socket.socket) -> int:
-    return int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
+    return sockets.unread(s) < whole

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import socket
 import struct
+import termios
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
@@ -51,6 +53,8 @@ class Inet:
     """As the kernel numbers them; all of these as it was seen last."""
     connection: Connection | None = None
     """None if it has none, or one of UDP, which is found by its port."""
+    was_reset = False
+    """See :mod:`mig.network.resets`."""
     _was: object = None
 
     def __init__(self, sock: socket.socket, protocol: str, pid: int, fd: int) -> None:
@@ -65,7 +69,7 @@ class Inet:
         try:
             other = self.sock.getpeername()
         except OSError:
-            other = _connects_to(self.sock) if state == SYN_SENT else None  # else it has no other end, or none any more
+            other = last_peer(self.sock) if state == SYN_SENT else None  # else it has no other end, or none any more
         if (now := (state, self.sock.getsockname(), other)) == self._was:
             return
         self._was, self.state, self.local = now, state, plain_address(now[1])
@@ -94,12 +98,17 @@ class Inet:
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, REPAIR_OFF)
 
 
-def _connects_to(s: socket.socket) -> tuple[str, int] | None:
-    """The other end of a connection in SYN_SENT, which getpeername(2) does not tell."""
+def unread(s: socket.socket) -> int:
+    """Bytes that a read would return."""
+    return int.from_bytes(fcntl.ioctl(s, termios.FIONREAD, bytes(4)), "little")
+
+
+def last_peer(s: socket.socket) -> tuple[str, int] | None:
+    """The other end of a connection, also in SYN_SENT and CLOSE, where getpeername(2) fails."""
     length, address = (16, slice(4, 8)) if s.family == socket.AF_INET else (28, slice(8, 24))
     try:
         name = s.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, length)
-    except OSError:  # it was refused just now
+    except OSError:  # it has none
         return None
     return socket.inet_ntop(s.family, name[address]), int.from_bytes(name[2:4], "big")
 

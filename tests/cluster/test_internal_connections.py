@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.cluster import round
 
-OBJECTS = ["network.full", "network.closed_with_data", "network.unread_of_both_families"]
+OBJECTS = ["network.full", "network.closed_with_data", "network.reset", "network.unread_of_both_families"]
 
 
 def test_unread_and_unsent_data_survives_every_hop(lab: Any) -> None:

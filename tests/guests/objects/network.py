@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import itertools
 import os
 import select
 import socket
@@ -11,6 +12,7 @@ from .common import Stops, moves, refused, same, soon
 
 LOOPBACK = "127.0.0.1"
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
+FIN_WAIT2, CLOSE = 5, 7
 
 
 def pair(host: str = LOOPBACK, family: int = socket.AF_INET) -> tuple[socket.socket, socket.socket]:
@@ -72,6 +74,11 @@ def fill(s: socket.socket) -> bytes:
     return data[:sent]
 
 
+def state(s: socket.socket) -> int:
+    """Of TCP."""
+    return s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
+
+
 def connected_to(listener: socket.socket) -> tuple[socket.socket, socket.socket]:
     """The client's end and the server's."""
     return socket.create_connection(listener.getsockname()[:2]), listener.accept()[0]
@@ -112,6 +119,32 @@ def closed_with_data() -> Stops:
         for reader, data in sent:
             with reader:
                 same(reader.recv(len(data) + 1, socket.MSG_WAITALL) == data, True)
+
+
+@moves("connection of TCP that was reset, with the error that its program has not seen yet")
+def reset() -> Stops:
+    listening = listeners()
+    while True:
+        due = []
+        for s, data, in_order in itertools.product(listening, (b"", b"part"), (False, True)):
+            a, b = connected_to(s)
+            with b:
+                b.sendall(data)
+                if in_order:
+                    b.shutdown(socket.SHUT_WR)
+                    soon(lambda: state(b) == FIN_WAIT2)  # noqa: B023
+                same(a.recv(len(data), socket.MSG_PEEK) if data else b"", data)
+                b.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            soon(lambda: state(a) == CLOSE)  # noqa: B023
+            due.append((a, data, b"" if in_order else "reset"))
+        yield
+        for a, data, end in due:
+            with a:
+                same(a.recv(99) if data else b"", data)
+                try:
+                    same(a.recv(99), end)
+                except ConnectionResetError:
+                    same("reset", end)
 
 
 @moves("socket of TCP that is still connecting; socket with a classic BPF filter", root=True)
