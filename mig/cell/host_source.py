@@ -94,7 +94,8 @@ async def look(keeper: Host) -> ProcessFacts:
     """The guest as it is now, with everything that speaks against a move from here."""
     then, root = keeper.facts, keeper.guest.pid
     at_home = keeper.mode == "home"
-    ours = [os.getpid(), *procfs.tree(then.pid)] if at_home else []  # a move has its shared memory open, and the deputy what it had
+    # a move has its shared memory open, the agent its named pipes, and the deputy what it had
+    ours = [os.getpid(), keeper.proxies.agent_pid, *procfs.tree(then.pid)] if at_home else []
     for _ in range(_LOOKS):
         # in a thread: a look at a file of which the guest waits for a page waits too, maybe until we have answered home's questions
         now = await asyncio.to_thread(

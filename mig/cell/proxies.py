@@ -31,6 +31,8 @@ class Proxies:
     def __init__(self, externals: list[External], mode: str) -> None:
         self.externals, self.mode = externals, mode
         self.proxied = {e.id for e in externals}
+        self.agent_pid = 0
+        """Of the home agent, where that is on this node."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -45,6 +47,7 @@ class Proxies:
 
     def take_real_ends(self, agent_pid: int, fds: dict[int, int]) -> None:
         """At home: copies of the real pipe ends, which the agent holds."""
+        self.agent_pid = agent_pid
         if self.mode == "home":
             for e in self.externals:
                 if e.kind == "pipe":
