@@ -106,6 +106,8 @@ class HomeNetwork:
         """Home's sockets that are the guest's."""
         self._own: set[Connection] = set()
         """What it had when it stood still last."""
+        self._brought: set[Connection] = set()
+        """What it had when it left home.  It may come back with one of them that has ended, which no host names."""
         self._waiting: dict[Question, list[Packet]] = {}
         self._opening: asyncio.TimerHandle | None = None
         """Looks again whether the gate can be opened."""
@@ -296,6 +298,7 @@ class HomeNetwork:
         assert self._wires is not None
         self._its = its
         self._own = {c for s in its.values() if (c := s.connection) is not None}
+        self._brought = self._own | sockets.ended(its.values())
         ports = [of_port("tcp", p) for p in sockets.listening(its.values())]
         ports += sorted({of_port("udp", s.local[1]) for s in its.values() if s.protocol == "udp" and s.local[1]})
         self._wires.change(*self._connections(self._own), *rules.still(self._wires.table), *self._wires.table.add("gate", ports))
@@ -323,7 +326,7 @@ class HomeNetwork:
     def refuses(self, wanted: list[Connection]) -> list[str]:
         """Those of the sockets with which its images would have it restored at home that it may not have here; see :meth:`make_room`."""
         kept = {*self._kept.ports("tcp"), *self._kept.ports("udp")}
-        its = self._its_among(c for c in wanted if c.protocol == "tcp" and c.remote[1])
+        its = self._brought | self._its_among(c for c in wanted if c.protocol == "tcp" and c.remote[1] and c not in self._brought)
         return [
             f"{c.protocol} port {c.local[1]}"
             for c in wanted

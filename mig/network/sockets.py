@@ -152,6 +152,12 @@ def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
     return found
 
 
+def ended(its: Iterable[Inet]) -> set[Connection]:
+    """The TCP connections among these that are over."""
+    closed = [s for s in its if s.protocol == "tcp" and s.state == CLOSE]
+    return {Connection("tcp", s.local, plain_address(peer)) for s in closed if (peer := last_peer(s.sock))}
+
+
 def listening(its: Iterable[Inet]) -> list[int]:
     """The ports at which these take connections."""
     return sorted({s.local[1] for s in its if s.state == LISTEN})

@@ -123,7 +123,7 @@ def closed_with_data() -> Stops:
 
 @moves("connection of TCP that was reset, with the error that its program has not seen yet")
 def reset() -> Stops:
-    listening = listeners()
+    listening, ended = listeners(), []
     while True:
         due = []
         for s, data, in_order in itertools.product(listening, (b"", b"part"), (False, True)):
@@ -139,12 +139,12 @@ def reset() -> Stops:
             due.append((a, data, b"" if in_order else "reset"))
         yield
         for a, data, end in due:
-            with a:
-                same(a.recv(99) if data else b"", data)
-                try:
-                    same(a.recv(99), end)
-                except ConnectionResetError:
-                    same("reset", end)
+            ended.append(a)  # it stays open, and comes home
+            same(a.recv(99) if data else b"", data)
+            try:
+                same(a.recv(99), end)
+            except ConnectionResetError:
+                same("reset", end)
 
 
 @moves("socket of TCP that is still connecting; socket with a classic BPF filter", root=True)
