@@ -73,7 +73,7 @@ def test_output_from_two_runs_is_no_success(lab: LabUnderTest) -> None:
 @pytest.mark.long
 def test_a_job_whose_pipe_was_cut_by_a_restart_is_shown_as_waiting(lab: LabUnderTest) -> None:
     lab.admit_as_real(True)
-    lab.spawn(HOME, "(echo one; sleep 1000) | mosrun -q -A 2s cat >/dev/null 2>&1", uid=1000, cwd="/var/tmp")
+    lab.spawn(HOME, "(echo one; sleep 1000) | mosrun -q -A 5s cat >/dev/null 2>&1", uid=1000, cwd="/var/tmp")
     lab.wait_for(lambda: lab.events(HOME, kind="checkpoint", outcome="saved", comm="cat"), "it is saved")
     restart_home(lab)
     (pid,) = lab.wait_for(lambda: stands(lab, "it waits for input"), "mosps says why it stands")
