@@ -4,6 +4,7 @@ what is proxied, the clocks.
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
 from collections.abc import Callable
@@ -15,10 +16,9 @@ from mig.agent.fifos import NamedPipes
 from mig.agent.files import FileServer
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.together import Together
-from mig.cell import ipc
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
-from mig.kernel import clocks, procfs
+from mig.kernel import clocks, ipc, procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.messages.message import read
@@ -124,7 +124,7 @@ class Belongings:
 
     def in_use(self) -> Taken:
         """The names, ports and IPC objects of programs at home."""
-        return ipc.with_objects(self.network.in_use())
+        return dataclasses.replace(self.network.in_use(), objects=ipc.objects(), queues=ipc.queues())
 
     async def locks(self) -> list[HeldLock]:
         """Those of home's files that the guest has."""

@@ -7,7 +7,6 @@ its own, and a number that it had looked up at home could name another object.  
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
 from pathlib import Path
 
@@ -15,15 +14,6 @@ from mig.kernel import ipc
 from mig.messages.moving import Taken
 
 log = logging.getLogger(__name__)
-
-MOST = 4096
-"""Of each kind."""
-
-
-def with_objects(taken: Taken) -> Taken:
-    """At home: ``taken``, and this machine's objects."""
-    objects = [(kind, row["key"], row["id"]) for kind in ipc.KINDS for row in list(ipc.rows(kind))[:MOST]]
-    return dataclasses.replace(taken, objects=objects, queues=ipc.queues()[:MOST])
 
 
 class IpcPlaceholders:
@@ -39,8 +29,8 @@ class IpcPlaceholders:
 
     def have(self, homes: Taken) -> list[str]:
         """These and no others.  Returns, in words and each once, those of which the guest has made one of its own."""
-        objects = {(kind, key, number) for kind, key, number in homes.objects[: len(ipc.KINDS) * MOST] if kind in ipc.KINDS}
-        queues, twice = set(homes.queues[:MOST]), []
+        objects = {(kind, key, number) for kind, key, number in homes.objects[: len(ipc.KINDS) * ipc.MOST] if kind in ipc.KINDS}
+        queues, twice = set(homes.queues[: ipc.MOST]), []
         if not self._pid or (objects == self._objects.keys() and queues == self._queues):
             return []
         with contextlib.suppress(FileNotFoundError, ProcessLookupError), ipc.namespace_of(self._pid):  # the cell may have ended

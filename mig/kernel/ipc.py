@@ -12,6 +12,8 @@ from mig.kernel import libc
 from mig.kernel.fullio import write_all
 
 KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
+MOST = 4096
+"""Of each kind are listed by :func:`objects` and :func:`queues`."""
 _IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
 _CREATE = 0o3000  # IPC_CREAT | IPC_EXCL
 _RMID, _GETPID = 0, 11
@@ -27,6 +29,11 @@ def rows(kind: str) -> Iterator[dict[str, int]]:
             yield dict(zip(names, map(int, line.split()), strict=True))
 
 
+def objects() -> list[tuple[str, int, int]]:
+    """Kind, key and number of each System V object."""
+    return [(kind, row["key"], row["id"]) for kind in KINDS for row in list(rows(kind))[:MOST]]
+
+
 def is_placeholder(row: dict[str, int]) -> bool:
     """Whether :func:`reserve` may have made it."""
     return not row["perms"] and not row["cuid"]
@@ -40,7 +47,7 @@ def last_pid(number: int, semaphore: int) -> int:
 def queues() -> list[str]:
     """The names of POSIX message queues, where their file system is mounted."""
     with contextlib.suppress(OSError):
-        return sorted(os.listdir("/dev/mqueue"))
+        return sorted(os.listdir("/dev/mqueue"))[:MOST]
     return []
 
 
