@@ -91,6 +91,8 @@ class _Relay:
 
 
 _relay: _Relay | None = None
+_ending: list[subprocess.Popen[bytes]] = []
+"""Relays that were let go and have not ended yet, to be reaped later."""
 _lasting: dict[int, _Lasting] = {}
 _lock = threading.Lock()
 _store: store.Store | None = None
@@ -127,6 +129,7 @@ def stop() -> None:
             _relay.close()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 _relay.process.wait(0.2)
+            _ending[:] = [p for p in (*_ending, _relay.process) if p.poll() is None]
         _relay = None
 
 

@@ -94,4 +94,5 @@ async def test_a_node_is_told_when_it_exceeds_a_limit(tmp_path: Path, monkeypatc
     finally:
         run.cancel()
         server.close()
+        await until(lambda: not server._tasks)
         links.stop()
