@@ -91,8 +91,11 @@ def named_semaphore() -> Stops:
     while True:
         call("sem_post", first)
         yield
-        same(_sem_open(name, 0), first.value)  # by device and inode glibc finds the mapping that it has
-        call("sem_trywait", first)
+        again, value = ctypes.c_void_p(_sem_open(name, 0)), ctypes.c_int()  # glibc maps it anew if the device number has changed
+        call("sem_trywait", again)
+        call("sem_getvalue", first, ctypes.byref(value))
+        same(value.value, 0)
+        call("sem_close", again)
 
 
 @moves("POSIX shared memory with a name (shm_open(3))")
