@@ -89,7 +89,7 @@ def test_it_resumes_after_a_restart_of_its_home_and_moves_on(lab: LabUnderTest) 
     job.is_right()
 
 
-@pytest.mark.thorough
+@pytest.mark.long
 def test_a_guard_resumes_it_though_it_has_other_addresses_and_the_port_is_taken(lab: LabUnderTest) -> None:
     job = Talking(lab, "talks-guarded", "--guard", GUARD, "-N", "n2")
     port = int(job.files()["port"])

@@ -7,6 +7,7 @@ its own listener in each round.  While DIRECTORY.peer names a port, it also has 
 from __future__ import annotations
 
 import os
+import select
 import socket
 import sys
 import time
@@ -31,8 +32,9 @@ def main() -> None:
     mailbox = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     mailbox.bind(("::", 0))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-        sender.sendto(b"unread", ("127.0.0.1", mailbox.getsockname()[1]))
-    mailbox.recv(9, socket.MSG_PEEK)
+        while not select.select([mailbox], [], [], 0)[0]:  # one that is on its way at a checkpoint may be lost
+            sender.sendto(b"unread", ("127.0.0.1", mailbox.getsockname()[1]))
+            select.select([mailbox], [], [], 5)
     Path("port").write_text(str(listener.getsockname()[1]))
     sent: deque[list[bytes]] = deque()
     outside, n = None, 0
