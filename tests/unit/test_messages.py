@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mig import wire
-from mig.messages import cell, control, file_questions, file_server, home, keeper_orders, moving, orders, pager, watching
+from mig.messages import cell, control, file_questions, file_server, home, keeper_orders, moving, orders, pager, units, watching
 from mig.messages.message import Message, read
 from mig.model import GuestState, NodeInfo, ProcessFacts
 
@@ -74,7 +74,7 @@ def test_each_message_between_keeper_and_home_is_listened_to() -> None:
         assert {k.by for k in kinds} == {by}
     answers = {a for k in vars(home).values() if isinstance(k, type) and issubclass(k, Message) for a in k.answered}
     for k in vars(home).values():
-        if isinstance(k, type) and issubclass(k, Message) and k not in (Message, home.Hello):
+        if isinstance(k, type) and issubclass(k, Message) and k not in (Message, home.Hello, units.Cgroups):  # the last is only a field
             assert k in answers or k in heard[k.by], k
 
 
