@@ -15,9 +15,10 @@ CALLS = """
 libc = ctypes.CDLL(None, use_errno=True)
 def error(result):
     return ctypes.get_errno() if result < 0 else 0
-def create(key):
-    calls = (libc.shmget, key, 1, 0o1600), (libc.semget, key, 1, 0o1600), (libc.msgget, key, 0o1600)
-    calls += ((libc.mq_open, b'/%d' % key, os.O_RDWR | os.O_CREAT, 0o600, None),)
+def get(key, create=True):
+    flags = 0o600 | 0o1000 * create
+    calls = (libc.shmget, key, 1, flags), (libc.semget, key, 1, flags), (libc.msgget, key, flags)
+    calls += ((libc.mq_open, b'/%d' % key, os.O_RDWR | os.O_CREAT * create, 0o600, None),)
     return [error(call(*arguments)) for call, *arguments in calls]
 """
 
@@ -33,14 +34,14 @@ def test_homes_objects_are_refused_to_a_guest(lab: Any) -> None:
     with servant(lab) as other, servant(lab) as s:
         for who in (s, other):
             who.do(CALLS)
-        other.do("assert create(71) == [0] * 4; libc.semctl(libc.semget(71, 1, 0), 0, 16, 1)")  # SETVAL
+        other.do("assert get(71) == [0] * 4; libc.semctl(libc.semget(71, 1, 0), 0, 16, 1)")  # SETVAL
         other.do("libc.msgsnd(libc.msgget(71, 0), (ctypes.c_long * 2)(1), 1, 0)")
         s.do("number = libc.semget(71, 1, 0o600)")
         s.move("n2")
-        assert s.ask("create(71), error(libc.semctl(number, 0, 12))") == ([errno.EACCES] * 4, errno.EACCES)  # GETVAL
-        other.do("assert create(72) == [0] * 4")
-        lab.wait_for(lambda: s.ask("error(libc.mq_open(b'/72', os.O_RDWR))") == errno.EACCES, "the host has heard of the last one")
-        assert s.ask("create(72)") == [errno.EACCES] * 4
+        assert s.ask("get(71), error(libc.semctl(number, 0, 12))") == ([errno.EACCES] * 4, errno.EACCES)  # GETVAL
+        other.do("assert get(72) == [0] * 4")
+        lab.wait_for(lambda: s.ask("get(72, create=False)") == [errno.EACCES] * 4, "the host has heard of them")
+        assert s.ask("get(72)") == [errno.EACCES] * 4
         s.move("home")
         assert s.ask("libc.semctl(number, 0, 12)") == 1
 
