@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import os
 import queue
+import resource
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import zmq
 from omdiscd.requests import limits
@@ -21,6 +24,13 @@ from omtools.client import MORE, Client, Lost
 from mig import wire
 from mig.errors import BadInput, MigError
 from tests.waiting import PATIENCE, until
+
+NR_SETRESUID = 117
+
+
+def seteuid(uid: int) -> None:
+    """Of the calling thread only: ``os.seteuid`` would take root from the server's threads too."""
+    assert ctypes.CDLL(None).syscall(NR_SETRESUID, -1, uid, -1) == 0
 
 
 class Server:
@@ -66,11 +76,11 @@ class Server:
             self.cut.put(sent)
 
     def connect(self, uid: int = 1000) -> Client:
-        os.seteuid(uid)
+        seteuid(uid)
         try:
             return Client(self.path, timeout=PATIENCE)
         finally:
-            os.seteuid(0)
+            seteuid(0)
 
     def serves(self, uid: int = 1000) -> bool:
         with self.connect(uid) as client, contextlib.suppress(MigError):
@@ -176,3 +186,39 @@ def test_libzmq_s_heartbeats_are_answered(serve: Serve) -> None:
         for n in range(100):
             s.send_multipart([b"", wire.dumps({"v": 1, "id": n, "op": "echo"})])
             assert wire.loads(s.recv())["id"] == n
+
+
+def test_clients_that_choose_the_same_identity_stay_apart(serve: Serve) -> None:
+    server = serve()
+    with server.connect() as first, zmq.Context() as context, context.socket(zmq.DEALER) as a, context.socket(zmq.DEALER) as b:
+        for n, s in enumerate((a, b)):
+            s.setsockopt(zmq.LINGER, 0)
+            s.setsockopt(zmq.RCVTIMEO, int(PATIENCE * 1000))
+            s.setsockopt(zmq.IDENTITY, b"0")  # which the gate gave to the first
+            s.connect(f"ipc://{server.path}")
+            s.send(wire.dumps({"v": 1, "id": n, "op": "echo"}))
+            answer = wire.loads(s.recv())
+            assert (answer["id"], answer["uid"]) == (n, 0)
+        assert first.call("echo", wait=PATIENCE)["uid"] == 1000
+
+
+def test_the_router_is_private_and_nothing_is_left_after_close(tmp_path: Path) -> None:
+    me = psutil.Process()
+    threads, descriptors = {t.id for t in me.threads()}, me.num_fds()
+    with contextlib.ExitStack() as clients, contextlib.closing(Server(tmp_path / "c.sock")) as server:
+        assert next(clients.enter_context(server.connect(0)).stream("follow"))
+        assert (tmp_path / "c.sock.d").stat().st_mode & 0o777 == 0o700
+    assert not list(tmp_path.iterdir()) and me.num_fds() <= descriptors
+    until(lambda: {t.id for t in me.threads()} <= threads, "its threads have ended")
+
+
+def test_a_connection_is_refused_before_libzmq_runs_out_of_descriptors(serve: Serve) -> None:
+    """libzmq would abort the process."""
+    server, before = serve(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 8, before[1]))
+    try:
+        with server.connect() as client, pytest.raises(MigError, match="too many files are open"):
+            client.call("echo", wait=PATIENCE)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+    assert server.serves()

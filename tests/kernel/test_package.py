@@ -41,7 +41,7 @@ def test_it_suits_the_oldest_distribution(tree: Path) -> None:
     needs = field(tree, "Depends")
     glibc = re.search(r"libc6 \(>= 2\.(\d+)\)", needs)
     assert glibc and int(glibc[1]) <= 36 and "libssl3 (>= 3.0.0)" in needs, needs
-    for name in ("python3-msgpack", "python3-protobuf", "python3-nacl"):
+    for name in ("python3-zmq", "python3-msgpack", "python3-protobuf", "python3-nacl"):
         assert name in needs
 
 

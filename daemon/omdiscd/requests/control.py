@@ -1,6 +1,6 @@
-"""The control socket: a unix socket for ZeroMQ DEALERs (:mod:`.zmtp`), one msgpack map a message (:mod:`mig.messages.control`).
+"""The control socket: a ZeroMQ ROUTER, one msgpack map a message (:mod:`mig.messages.control`).
 
-Who asks is known from the kernel (SO_PEERCRED), and each user has quotas (:mod:`.limits`).
+Clients reach it through a gate (:mod:`.gate`), which knows from the kernel who asks (SO_PEERCRED); each user has quotas (:mod:`.limits`).
 """
 
 from __future__ import annotations
@@ -8,50 +8,43 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
-import resource
-import socket
-import struct
-import threading
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import zmq
+import zmq.asyncio
+
 from mig import wire
 from mig.errors import BadInput, MigError
 from mig.messages.message import M
-from mig.records import dataclass
 from mig.tasks import Tasks
 from mig.trust.strangers import Strangers
 from mig.unforeseen import failure, shortage
-from omdiscd.requests import limits, zmtp
+from omdiscd.requests import limits
+from omdiscd.requests.gate import BACKLOG, LINGER_S, ClientGone, Gate, Link
+from omdiscd.requests.gate import Caller as Caller
 from omdiscd.requests.limits import OverLimit, Quota
-from omdiscd.requests.zmtp import ClientGone
 
 log = logging.getLogger(__name__)
-
-_BACKLOG = 4096
-_SILENT_S = 30.0
-"""Seconds after which a client that has made no request is named in the log."""
-_CREDENTIALS = struct.Struct("=iII")
-
-
-@dataclass(frozen=True)
-class Caller:
-    """Who asks."""
-
-    uid: int
-    gid: int
-    pid: int
 
 
 class Client:
     """A connection, and the requests on it that end with it."""
 
-    def __init__(self, connection: zmtp.Connection) -> None:
-        self.connection = connection
+    def __init__(self, router: zmq.asyncio.Socket, link: Link) -> None:
+        self._router, self._link = router, link
         self.streams: set[asyncio.Task[Any]] = set()
         self.gone = False
+
+    async def send(self, body: bytes) -> None:
+        """Queue an answer; never waits.  Raises :class:`ClientGone`."""
+        self._link.answering(len(body))
+        try:
+            await self._router.send_multipart([self._link.identity, body], zmq.DONTWAIT)
+        except zmq.ZMQError as e:
+            self._link.cut()
+            raise ClientGone(str(e)) from e
 
 
 class Call:
@@ -91,7 +84,7 @@ class Call:
         """An answer with a name that is the protocol's own (``more``, ``ok``) is a ``TypeError`` of who calls this."""
         if self._client is None:
             raise ClientGone("it has no connection")
-        self._client.connection.send(wire.dumps({"v": wire.VERSION, "id": self.request.get("id")} | words))
+        await self._client.send(wire.dumps({"v": wire.VERSION, "id": self.request.get("id")} | words))
 
 
 Handler = Callable[[Call], Awaitable[Mapping[str, Any]]]
@@ -102,97 +95,61 @@ class Control:
 
     def __init__(self, path: Path, handlers: dict[str, Handler]) -> None:
         self.path, self.handlers = path, handlers
-        self._connections = Quota("user", "connections", limits.USER_CONNECTIONS)
+        self._private = Path(f"{path}.d", "s")  # short: the path of a socket has at most 107 bytes
         self._requests = Quota("user", "unanswered requests", limits.USER_REQUESTS)
         self._request_bytes = Quota("user", "bytes of unanswered requests", limits.USER_REQUEST_BYTES)
-        self._answer_bytes = Quota("user", "bytes of unread answers", limits.USER_ANSWER_BYTES)
-        self._listener: socket.socket | None = None
-        self._closed = threading.Event()
+        self._router: zmq.asyncio.Socket | None = None
+        self._gate: Gate | None = None
+        self._clients: dict[Link, Client] = {}
         self._strangers = Strangers()
         self._tasks = Tasks()
 
     def start(self) -> None:
-        """Bind, replacing what a dead predecessor left."""
-        self._connections.total = min(self._connections.total, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
-        self.path.unlink(missing_ok=True)
-        self._listener = socket.socket(socket.AF_UNIX)
-        self._listener.bind(os.fspath(self.path))
-        os.chmod(self.path, 0o666)  # whom a request may touch is judged by the caller's user id
-        self._listener.listen(_BACKLOG)
+        """Bind, replacing what a dead predecessor left; needs a running loop."""
+        loop = asyncio.get_running_loop()
+        self._private.parent.mkdir(0o700, exist_ok=True)
+        self._router = router = zmq.asyncio.Context().socket(zmq.ROUTER)
+        router.setsockopt(zmq.LINGER, int(LINGER_S * 1000))
+        router.setsockopt(zmq.BACKLOG, BACKLOG)
+        router.setsockopt(zmq.HANDSHAKE_IVL, 0)  # a client may be stopped for any time
+        router.setsockopt(zmq.SNDHWM, 0)  # the gate's quotas bound both queues
+        router.setsockopt(zmq.RCVHWM, 0)
+        router.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        router.bind(f"ipc://{self._private}")
+
+        def ended(link: Link) -> None:
+            loop.call_soon_threadsafe(self._ended, link)
+
+        self._gate = Gate(self.path, self._private, self._request_bytes, self._log, ended)
 
     async def run(self) -> None:
         """Serve until cancelled."""
-        assert self._listener is not None
-        accepting = threading.Thread(target=self._accept, args=(self._listener, asyncio.get_running_loop()), name="control", daemon=True)
-        accepting.start()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            self._closed.set()
-            if self._listener.fileno() >= 0:
-                self._listener.shutdown(socket.SHUT_RDWR)
-            accepting.join()
+        assert self._router is not None and self._gate is not None
+        while True:
+            frames = await self._router.recv_multipart()
+            if link := self._gate.links.get(frames[0]):
+                link.received()
+                client = self._clients.setdefault(link, Client(self._router, link))
+                self._tasks.spawn(self._serve(Call(client, {}, link.caller), frames[-1]))
+            await asyncio.sleep(0)  # a socket that always has a message would never yield to the loop
 
     def close(self) -> None:
-        """End all requests and connections, and remove the socket; after :meth:`run` has ended."""
+        """End all requests, send what is queued, and remove the sockets; after :meth:`run` has ended."""
         self._tasks.cancel()
-        if self._listener is not None:
-            self._listener.close()
-        self.path.unlink(missing_ok=True)
+        if self._router is not None and self._gate is not None:
+            self._router.close()
+            self._router.context.term()
+            self._gate.close()
+            self._router = self._gate = None
+            self._private.unlink(missing_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                self._private.parent.rmdir()
 
-    def _accept(self, listener: socket.socket, loop: asyncio.AbstractEventLoop) -> None:
-        """In a thread: a client that gets no greeting within seconds takes omdiscd for stopped, and the loop may be busy for longer."""
-        while not self._closed.is_set():
-            try:
-                s, _ = listener.accept()
-            except OSError as e:
-                if not self._closed.wait(0.1):
-                    self._strangers.say(log, "the control socket", f"accept: {e}")
-                continue
-            s.setblocking(False)
-            pid, uid, gid = _CREDENTIALS.unpack(s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-            caller = Caller(uid, gid, pid)
-            try:
-                self._connections.take(uid)
-            except OverLimit as e:
-                self._log(caller, e.message)
-                with s, contextlib.suppress(OSError):
-                    s.sendall(zmtp.WELCOME + zmtp.frame(_refusal(e)))
-                continue
-            with contextlib.suppress(OSError):  # it has left: its reader finds that out
-                s.sendall(zmtp.WELCOME)
-            loop.call_soon_threadsafe(self._welcomed, s, caller)
-
-    def _welcomed(self, s: socket.socket, caller: Caller) -> None:
-        client = Client(zmtp.Connection(s, caller.uid, self._request_bytes, self._answer_bytes))
-
-        def ended(_: object) -> None:
+    def _ended(self, link: Link) -> None:
+        if client := self._clients.pop(link, None):
             client.gone = True
-            client.connection.close()
-            self._connections.release(caller.uid)
             for task in client.streams:
                 task.cancel()
-
-        self._tasks.spawn(self._read(client, caller)).add_done_callback(ended)
-
-    async def _read(self, client: Client, caller: Caller) -> None:
-        silent = f"it has been on the control socket for {_SILENT_S:.0f} s without a request"
-        timer = asyncio.get_running_loop().call_later(_SILENT_S, self._log, caller, silent)
-        try:
-            await client.connection.greeted()
-            while True:
-                body = await client.connection.receive()
-                timer.cancel()
-                self._tasks.spawn(self._serve(Call(client, {}, caller), body))
-        except MigError as e:  # over a limit, in the middle of a message
-            self._log(caller, e.message)
-            with contextlib.suppress(ClientGone):
-                client.connection.send(_refusal(e))
-        except (EOFError, OSError, ClientGone):
-            if not timer.cancelled():
-                self._log(caller, "it left the control socket, or was sent away, without a request")
-        finally:
-            timer.cancel()
 
     def _log(self, caller: Caller, what: str) -> None:
         self._strangers.say(log, f"process {caller.pid} of user {caller.uid}", what)
@@ -230,8 +187,3 @@ class Control:
         if not isinstance(op, str) or op not in self.handlers:
             raise BadInput(f"omdiscd knows no operation {op!r}", hint="known: " + ", ".join(sorted(self.handlers)))
         return self.handlers[op]
-
-
-def _refusal(error: MigError) -> bytes:
-    """The last message on a connection that is closed for a limit; it has no ``id``, because no request was read."""
-    return wire.dumps({"v": wire.VERSION, "id": None, "more": False, "ok": False, "error": error.to_wire()})

@@ -21,6 +21,7 @@ PYTHON = {
     "protobuf": "python3-protobuf (>= 3.21)",  # as Debian counts: Python's own number of it is 4.21
     "psutil": "python3-psutil (>= 5.9)",
     "pynacl": "python3-nacl (>= 1.5)",
+    "pyzmq": "python3-zmq (>= 24)",
     "xxhash": "python3-xxhash (>= 3)",
     "zstandard": "python3-zstandard (>= 0.20)",
 }
