@@ -16,8 +16,8 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent import holding
-from mig.cell.groups import CellGroup
 from mig.kernel import cgroup, pidfd
+from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
 from mig.migration.journal import BEGIN, DAMAGED, PREPARED, RUNNING, Journal, keeper_lives

@@ -27,11 +27,11 @@ from typing import Any, Self
 from mig import paths, patience, wire
 from mig.cell import connections, init, opened_once, owners
 from mig.cell.foster import MAX_PACKET, hear, say
-from mig.cell.groups import CellGroup
 from mig.cell.mounts import TOOLBOX
 from mig.cell.spec import CellError, CellSpec
 from mig.criu import layout, rehearsal, ttys
 from mig.kernel import procfs
+from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as c

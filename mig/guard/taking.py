@@ -10,9 +10,9 @@ import fcntl
 
 from mig.checkpoints import disk
 from mig.checkpoints.disk import DIRECTORY, Damaged, Kept
+from mig.checkpoints.files import marks
 from mig.errors import MoveFailed
 from mig.guard import notes
-from mig.guard.files import marks
 from mig.guard.files.store import Store
 from mig.homefs.undo.generation import Generation
 from mig.kernel import pidfd

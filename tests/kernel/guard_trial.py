@@ -23,8 +23,8 @@ from typing import Any
 from unittest import mock
 
 from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
-from mig.guard.files.marks import BLANK
 from mig.guard.files.partial import Partial, nobody_hears
 from mig.guard.files.putting import Putting
 from mig.guard.files.results import give, take

@@ -13,7 +13,7 @@ from types import SimpleNamespace as Plain
 
 from omdiscd.balance.shares import Shares, Wanted
 from mig.cell.confinement import OnHost
-from mig.cell.groups import CellGroup
+from mig.kernel.cell_group import CellGroup
 from mig.kernel import cgroup, cgroup_limits, hierarchies
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.cgroup_limits import Limits

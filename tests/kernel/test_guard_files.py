@@ -15,8 +15,8 @@ import pytest
 
 from mig import wire
 from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.files.marks import BLANK
 from mig.guard.files import sending
-from mig.guard.files.marks import BLANK
 from mig.guard.files.store import Store
 from mig.homefs import using
 from tests.kernel.guard_trial import brought_home, copied, copies, differences, fetched, results

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
-from mig.guard.files.marks import BLANK
 from mig.guard.files.store import Store
 from mig.homefs.undo.generation import Generation
 from mig.homefs.undo.rights import User, acting_as

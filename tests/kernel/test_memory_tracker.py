@@ -395,7 +395,7 @@ def test_an_asker_killed_at_any_time_leaves_no_trace(guests: Guests, run: Callab
             p.kill()
             p.wait()
         until(lambda: procfs.descriptors(g.pid) == before and not procfs.status(g.pid).tracer, "as it was before")
-    assert not tracked(g.pid)
+    until(lambda: not tracked(g.pid), "the last injector has ended, and its userfaultfd with it")
     assert g.ask("all").endswith("wrong=0")
 
 

@@ -16,10 +16,11 @@ from mig.errors import MigError, MoveFailed
 from mig.inspect.facts import gather
 from mig.kernel import pidfd
 from mig.messages import home
+from mig.messages.file_server import ListFiles, TrackFiles
 
 
 class Guest:
-    """One whose keeper notes what it is told, and whose file server answers when :attr:`answers` is set."""
+    """One whose keeper notes what it is told, and whose file server confirms a mark when :attr:`answers` is set."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -29,7 +30,12 @@ class Guest:
         self.node: Any = None
         self.board: Any = SimpleNamespace(take=lambda *_: None, moves={1: "move"}, wait_for=lambda *_: asyncio.Event().wait())
         externals = SimpleNamespace(mark=lambda number: None)
-        self.belongings: Any = SimpleNamespace(files=SimpleNamespace(ask=lambda *_: self.answers.wait()), externals=externals)
+        self.belongings: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
+
+    async def _ask(self, question: Any, *_: Any, **__: Any) -> Any:
+        if not isinstance(question, TrackFiles | ListFiles):
+            await self.answers.wait()
+        return SimpleNamespace(files=[], unwritten=b"")
 
     def present(self) -> tuple[int, Any]:
         return 1, self
@@ -54,6 +60,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         async def begun(number: int) -> asyncio.Task[Any]:
             task = asyncio.create_task(checkpoints.take())
             while not guest.told:
+                assert not task.done(), task.exception()
                 await asyncio.sleep(0)
             assert guest.told.pop().number == number
             return task

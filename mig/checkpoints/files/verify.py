@@ -13,9 +13,9 @@ from mig.checkpoints.disk import Kept, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, WRITTEN, Entry
+from mig.checkpoints.files.marks import BLANK
 from mig.criu import images
 from mig.criu.opened import opened
-from mig.guard.files.marks import BLANK
 from mig.homefs import syscalls
 from mig.homefs.guest import CHANGES, WRITES
 from mig.homefs.undo.rights import User, acting_as, reading

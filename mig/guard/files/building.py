@@ -12,8 +12,8 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
+from mig.checkpoints.files.marks import BLANK, MADE, shown_as
 from mig.errors import MigError
-from mig.guard.files.marks import BLANK, MADE, shown_as
 from mig.guard.files.table import Entry, Key, Table
 
 

@@ -18,8 +18,8 @@ from collections.abc import Callable
 
 import msgpack
 
+from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files import own
-from mig.guard.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files.store import Store
 from mig.homefs import protocol as p
 from mig.homefs import syscalls

@@ -25,10 +25,10 @@ from pathlib import Path
 import msgpack
 
 from mig import wire
+from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.errors import MigError
 from mig.guard.files import building, contents, own
 from mig.guard.files.changes import Laid
-from mig.guard.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.guard.files.tree_then import SETTLE_NS
 from mig.homefs import syscalls

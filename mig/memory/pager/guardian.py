@@ -21,8 +21,8 @@ import time
 from pathlib import Path
 
 from mig import patience
-from mig.cell.groups import CellGroup
 from mig.kernel import libc
+from mig.kernel.cell_group import CellGroup
 from mig.kernel.ready import readable
 
 _NR_CLONE = 56  # x86-64
