@@ -39,6 +39,10 @@ BELL = RUN / "bell.sock"
 CONFIG = Path(os.environ.get("MIG_CONFIG", "/etc/mig/omdiscd.toml"))
 KEY = Path(os.environ.get("MIG_KEY", "/etc/mig/cluster.key"))
 
+SHM = "/dev/shm/"
+CELL_SHM = "/.cell/shm/"
+"""The tmpfs in which a cell on a host restores unlinked files of :data:`SHM` (see mig.criu.unlinked)."""
+
 CELL = "mig-cell"
 """Name of the first process of a cell, which its guest sees as process 1."""
 CELL_GROUP = f"{CELL}-"

@@ -21,8 +21,8 @@ from mig.deputy import own_flock
 from mig.deputy.lent import lent
 from mig.deputy.let_go import OwnLocks
 from mig.homefs import handover
-from mig.homefs import syscalls as sc
 from mig.kernel import filelocks, libc, procfs
+from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import pass_flock
 from mig.kernel.ptrace import Tracee, TraceeDied

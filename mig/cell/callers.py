@@ -8,10 +8,9 @@ import os
 from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
-from mig.homefs import syscalls
 from mig.homefs.callers import AT_OFFSET, AT_POSITION, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, WILL_LOCK
 from mig.inspect import commands
-from mig.kernel import libc, procfs
+from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
 from mig.messages.message import Message
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from mig.criu import images
 from mig.criu.images import FL_FLOCK, FL_OFD, FL_POSIX, Lock
-from mig.homefs import syscalls as sc
 from mig.homefs.lock_ranges import WHOSE
 from mig.kernel import libc, procfs
+from mig.kernel import syscalls as sc
 from mig.model import HeldLock
 
 FLAGS = {"flock": FL_FLOCK, "ofd": FL_OFD}

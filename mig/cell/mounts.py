@@ -9,10 +9,9 @@ import os
 import stat
 from pathlib import Path
 
+from mig import paths
 from mig.cell.spec import CellError, CellSpec
-from mig.criu import unlinked
-from mig.homefs import syscalls
-from mig.kernel import libc
+from mig.kernel import libc, syscalls
 
 KDAT = "/run/criu.kdat"
 """CRIU's cache of what the kernel can do: without it each restore looks again (22 ms)."""
@@ -55,7 +54,7 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
     _homes_boot_id(root + "/proc", spec)
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
     _devices(root + "/dev", root + TOOLBOX)
-    os.mkdir(root + unlinked.LOCAL, 0o700)
+    os.mkdir(root + paths.CELL_SHM, 0o700)
     if shm is not None:
         libc.mount(f"/proc/self/fd/{shm}", root + "/dev/shm", None, libc.MS_BIND)
         os.close(shm)

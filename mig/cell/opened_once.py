@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from mig.criu import images, layout
-from mig.homefs import syscalls
 from mig.homefs.protocol import ONLY_MAPPED
+from mig.kernel import syscalls
 
 FEW = 4
 """Processes: below it nothing is opened in the pause."""

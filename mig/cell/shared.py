@@ -12,9 +12,9 @@ import re
 import socket
 from collections.abc import Iterable, Mapping
 
-from mig import wire
+from mig import paths, wire
 from mig.criu import unlinked
-from mig.homefs import syscalls
+from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.messages.file_server import Original
 from mig.messages.moving import Ahead
@@ -38,8 +38,8 @@ class Shared:
 
     def _make(self, m: Ahead, root: str) -> int:
         if m.file:  # CRIU gives it a name
-            at_home = not os.path.isdir(root + unlinked.LOCAL)
-            return os.open(root + (unlinked.SHM if at_home else unlinked.LOCAL), os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
+            at_home = not os.path.isdir(root + paths.CELL_SHM)
+            return os.open(root + (paths.SHM if at_home else paths.CELL_SHM), os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
         return os.memfd_create(m.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
 
     async def take(self, sock: socket.socket, m: Ahead, root: str = "") -> None:

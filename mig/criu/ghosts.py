@@ -9,7 +9,8 @@ import struct
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from mig.criu import images, layout, unlinked
+from mig import paths
+from mig.criu import images, layout
 
 
 def add(img: Path, old: Mapping[str, str], uid: int, gid: int, writable: Callable[[str], bool]) -> None:
@@ -36,7 +37,7 @@ def add(img: Path, old: Mapping[str, str], uid: int, gid: int, writable: Callabl
     ghosts = {r.orig_id: r.remap_id for r in remaps if r.remap_type == remap.GHOST}
     for e in files:
         if e.id in ghosts and stat.S_ISREG(e.reg.mode) and not writable(os.path.dirname(name := images.name_of(e.reg.name))):
-            e.reg.name = unlinked.SHM + os.fsencode(os.path.basename(name)).decode(errors="replace")
+            e.reg.name = paths.SHM + os.fsencode(os.path.basename(name)).decode(errors="replace")
             _give(img / layout.DELETED.format(ghosts[e.id]), uid, gid)
     if ghosts:
         images.write_entries(file, head, remaps)

@@ -1,8 +1,8 @@
 """Unlinked files of ``/dev/shm``, which are shared memory that only their holders can reach.
 
 CRIU restores such a file by creating it under its old name and unlinking it again.  On a host ``/dev/shm`` is home's, so the contents would
-be written to home in the pause, and again whenever they are dirty.  A cell on a host therefore restores them in :data:`LOCAL`, a tmpfs of
-its own.  Images always travel with the names under ``/dev/shm``.
+be written to home in the pause, and again whenever they are dirty.  A cell on a host therefore restores them in :data:`CELL_SHM`, a tmpfs
+of its own.  Images always travel with the names under ``/dev/shm``.
 
 An unlinked file, of any directory, that a process at home holds too must not become a copy: a guest that comes home gets the original.
 """
@@ -18,21 +18,20 @@ from typing import Any
 from mig.criu import images, layout
 from mig.errors import MigError
 from mig.messages.file_server import Original
+from mig.paths import CELL_SHM, SHM
 
-SHM = "/dev/shm/"
-LOCAL = "/.cell/shm/"
 ORIGINAL = "original-"
 """Followed by the number of a ghost image: names the descriptor of its original in the order to restore."""
 
 
 def to_cell(img_dir: str | os.PathLike[str]) -> None:
     """Change the images for a restore on a host."""
-    _rename(Path(img_dir), SHM, LOCAL)
+    _rename(Path(img_dir), SHM, CELL_SHM)
 
 
 def from_cell(img_dir: str | os.PathLike[str]) -> None:
     """Change the images of a dump on a host back."""
-    _rename(Path(img_dir), LOCAL, SHM)
+    _rename(Path(img_dir), CELL_SHM, SHM)
 
 
 def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original]) -> dict[str, int]:

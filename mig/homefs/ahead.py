@@ -11,8 +11,7 @@ import itertools
 import os
 from collections.abc import Iterable
 
-from mig.homefs import syscalls
-from mig.kernel import pagemap, procfs
+from mig.kernel import pagemap, procfs, syscalls
 
 WINDOW = 128 << 10
 """Bytes that the kernel reads at a time; pieces that are nearer to each other are one."""

@@ -6,8 +6,8 @@ import ctypes
 import os
 import pwd
 
-from mig.homefs import syscalls
 from mig.homefs.guest import Guest
+from mig.kernel import syscalls
 
 Groups = dict[int, list[int]]
 """Supplementary groups by uid."""

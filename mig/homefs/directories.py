@@ -12,9 +12,9 @@ from collections.abc import Collection
 from struct import Struct
 
 from mig.homefs import protocol as p
-from mig.homefs import syscalls
 from mig.homefs.handles import Name, OpenDirectory
 from mig.homefs.nodes import NodeTable
+from mig.kernel import syscalls
 
 _ENTRY = Struct("=QqHB")  # linux_dirent64: ino, off, reclen, type; then the name, ended by a zero
 _BUFFER = 1 << 16

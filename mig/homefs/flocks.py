@@ -6,10 +6,10 @@ import os
 from collections.abc import Callable
 
 from mig.homefs import handover
-from mig.homefs import syscalls as sc
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks, Holder
 from mig.homefs.lock_ranges import WHOLE
+from mig.kernel import syscalls as sc
 
 
 class Flocks:

@@ -21,10 +21,10 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from mig import patience
-from mig.homefs import syscalls as sc
 from mig.homefs.guest import Key
 from mig.homefs.lock_ranges import WHOLE, without
 from mig.kernel import filelocks, libc
+from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import LAST, Lock
 
 FLOCK = {sc.F_RDLCK: fcntl.LOCK_SH, sc.F_WRLCK: fcntl.LOCK_EX, sc.F_UNLCK: fcntl.LOCK_UN}

@@ -11,7 +11,7 @@ import signal
 import threading
 from collections.abc import Callable
 
-from mig.homefs import syscalls as sc
+from mig.kernel import syscalls as sc
 
 WAKE = signal.SIGUSR1
 

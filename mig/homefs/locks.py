@@ -14,7 +14,6 @@ from functools import partial
 
 from mig import patience
 from mig.homefs import protocol as p
-from mig.homefs import syscalls as sc
 from mig.homefs.flocks import Flocks
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks, Holder, OldLocks, length
@@ -22,6 +21,7 @@ from mig.homefs.lock_ranges import WHOSE
 from mig.homefs.lock_wait import Waiter
 from mig.homefs.nodes import NodeTable
 from mig.homefs.records import Asked, Records
+from mig.kernel import syscalls as sc
 from mig.model import HeldLock
 
 CLOSING_S = 0.1

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from mig.homefs import directories, ioctls, syscalls
+from mig.homefs import directories, ioctls
 from mig.homefs import protocol as p
 from mig.homefs.databases import Databases
 from mig.homefs.guest import READS, WRITES, Key
@@ -27,7 +27,7 @@ from mig.homefs.offered import Offered
 from mig.homefs.sharing import REMOTE, Revoke, Sharing
 from mig.homefs.synthetic import Synthetic
 from mig.homefs.use import Standing
-from mig.kernel import openers
+from mig.kernel import openers, syscalls
 
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
 """Flags of open(2) that the host's kernel has dealt with, or that would change how the server itself reads and writes."""

@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from mig.homefs import handover
-from mig.homefs import syscalls as sc
 from mig.homefs.handles import HandleTable
 from mig.homefs.handover import GuestLocks, Holder
 from mig.homefs.lock_ranges import closes_circle, in_the_way, put, without
 from mig.homefs.lock_wait import Waiter
 from mig.homefs.nodes import NodeTable
+from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock, in_turn, may_read
 
 Who = tuple[int, int]

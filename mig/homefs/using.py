@@ -16,11 +16,10 @@ from pathlib import Path
 import msgpack
 
 from mig.homefs import protocol as p
-from mig.homefs import syscalls
 from mig.homefs.guest import Key
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Later, Request
-from mig.kernel import pidfd
+from mig.kernel import pidfd, syscalls
 from mig.kernel.fullio import write_all
 
 Do = Callable[[Request], bytes | int | Later]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 
-from mig.criu.unlinked import SHM
 from mig.kernel import procfs
+from mig.paths import SHM
 
 
 def name_in_use(pid: int, uid: int, since: float) -> str:

@@ -14,8 +14,8 @@ import os
 import socket
 from collections.abc import Iterable, Iterator
 
-from mig import wire
-from mig.criu import layout, unlinked
+from mig import paths, wire
+from mig.criu import layout
 from mig.kernel import libc, openers, procfs
 from mig.kernel.fullio import pread_all
 from mig.memory.frames import PAGE
@@ -34,7 +34,7 @@ MOST = 200
 _PART = 16 << 20
 """Bytes that one thread compares."""
 _ANONYMOUS, _MEMORY, _DELETED = "/dev/zero", "/memfd:", " (deleted)"
-_FILES = (unlinked.SHM, unlinked.LOCAL)
+_FILES = (paths.SHM, paths.CELL_SHM)
 _TMPFS = 0x01021994
 _POPULATE_READ = 22
 """MADV_POPULATE_READ"""

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mig import patience
-from mig.homefs import syscalls
-from mig.kernel import hierarchies, procfs
+from mig.kernel import hierarchies, procfs, syscalls
 from mig.kernel.cgroup import Cgroup
 
 Kind = tuple[int, int, int]

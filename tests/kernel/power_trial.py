@@ -17,10 +17,9 @@ import threading
 import time
 from collections.abc import Iterator
 
-from mig.homefs import syscalls
 from mig.homefs.undo import restore, safe
 from mig.homefs.undo.mend import mend
-from mig.kernel import libc
+from mig.kernel import libc, syscalls
 from tests.kernel.undo_picture import Picture, picture
 from tests.kernel.undo_trial import guest
 from tests.kernel.weak_disk import WeakDisk, mount

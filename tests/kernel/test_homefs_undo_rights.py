@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from mig.homefs import syscalls
 from mig.homefs.guest import Guest
 from mig.homefs.undo.rights import User, acting_as
+from mig.kernel import syscalls
 from tests.kernel.homefs_host import Home, Host, home
 from tests.kernel.squashed import private_mounts, squashed
 from tests.kernel.test_homefs_undo import log_directory

@@ -14,7 +14,7 @@ import pytest
 from mig import wire
 from mig.cell.shared import Shared
 from mig.criu import layout
-from mig.homefs import syscalls
+from mig.kernel import syscalls
 from mig.memory.frames import PAGE
 from mig.messages.message import read
 from mig.messages.moving import Ahead

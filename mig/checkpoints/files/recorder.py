@@ -16,11 +16,11 @@ from mig.checkpoints.files import ACCESSES, COPIES
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
-from mig.homefs import syscalls
 from mig.homefs.server import HomeServer, Layer, Mount
 from mig.homefs.undo.emptied import VOLATILE, is_volatile
 from mig.homefs.undo.rights import User, acting_as
 from mig.homefs.using import Table
+from mig.kernel import syscalls
 from mig.messages.file_server import TrackFiles
 from mig.unforeseen import shortage
 

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry, chunks
-from mig.homefs import syscalls
 from mig.homefs.undo.emptied import is_volatile
 from mig.homefs.undo.rights import User, acting_as
+from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
 from mig.unforeseen import shortage
 

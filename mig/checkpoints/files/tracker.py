@@ -12,10 +12,10 @@ from functools import partial
 from mig.checkpoints.files.accesses import Writer
 from mig.checkpoints.files.entry import SMALL, Entry, digest
 from mig.homefs import protocol as p
-from mig.homefs import syscalls
 from mig.homefs.operations import Later, Operations, Request
 from mig.homefs.undo.emptied import is_volatile
 from mig.homefs.using import Do, Table
+from mig.kernel import syscalls
 
 _SYSTEM = re.compile(
     rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/(usr/)?lib(64)?/.*\.so(\.|$)|/etc/alternatives/"

@@ -10,8 +10,8 @@ from typing import TypeVar
 from mig.checkpoints.disk import Kept
 from mig.checkpoints.home_files import user_of
 from mig.guard.files.table import Key
-from mig.homefs import syscalls
 from mig.homefs.undo.rights import acting_as
+from mig.kernel import syscalls
 
 T = TypeVar("T")
 

@@ -9,9 +9,8 @@ from collections.abc import Iterator
 
 import msgpack
 
-from mig.homefs import syscalls
 from mig.homefs.undo import files
-from mig.kernel import handles
+from mig.kernel import handles, syscalls
 from mig.kernel.fullio import pread_all, write_all
 
 _THERE, _CHANGING, _BY_PATH, _LEFT = 0, 1, 2, 3

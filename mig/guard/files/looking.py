@@ -14,9 +14,8 @@ from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, field
 
 from mig.guard.files.table import Key
-from mig.homefs import syscalls
 from mig.homefs.undo.rights import ROOT, User, acting_as
-from mig.kernel import openers
+from mig.kernel import openers, syscalls
 from mig.unforeseen import shortage
 
 PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")

@@ -12,7 +12,7 @@ import stat
 
 from mig.guard.files.contents import digest
 from mig.guard.files.table import BLOCK, Entry
-from mig.homefs import syscalls
+from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all
 
 

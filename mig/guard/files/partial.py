@@ -22,13 +22,13 @@ from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, List
 from mig.guard.files import own
 from mig.guard.files.store import Store
 from mig.homefs import protocol as p
-from mig.homefs import syscalls
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import Key
 from mig.homefs.node import Node
 from mig.homefs.operations import Later, Request
 from mig.homefs.server import HomeServer, Mount
 from mig.homefs.using import Do, Table
+from mig.kernel import syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
 """Tell somebody which path is lacking; the second argument is called, in any thread, when it is there (True) or the guest ends."""

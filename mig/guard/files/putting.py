@@ -17,8 +17,8 @@ from mig.guard.files import own, room
 from mig.guard.files.changes import Changes, Link, Thing
 from mig.guard.files.known import Known
 from mig.guard.files.table import BLOCK
-from mig.homefs import syscalls
 from mig.homefs.undo import rights, safe
+from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 
 _ASIDE = b".mig-back-"

@@ -15,8 +15,8 @@ from mig.guard.files.changes import Changes, changes
 from mig.guard.files.putting import Putting
 from mig.guard.files.store import Store
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
-from mig.homefs import syscalls
 from mig.homefs.undo import files
+from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all
 from mig.messages import copies
 from mig.messages.message import read

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from mig.errors import MigError
 from mig.guard.files.changes import Changes
-from mig.homefs import syscalls
+from mig.kernel import syscalls
 
 _PAGE = 4096
 

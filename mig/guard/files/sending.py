@@ -24,11 +24,11 @@ from mig.guard.files.as_user import as_user, readable
 from mig.guard.files.looking import Fact, Look, Seen, TooMany, look_at
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Content, Key, Table, blocks
 from mig.guard.files.tree_then import Log, tree_then
-from mig.homefs import syscalls, using
+from mig.homefs import using
 from mig.homefs.undo.past import Past
 from mig.homefs.undo.records import Found
 from mig.homefs.undo.rights import acting_as
-from mig.kernel import ready
+from mig.kernel import ready, syscalls
 from mig.messages import copies
 from mig.messages.message import M, read
 

@@ -31,8 +31,8 @@ from mig.guard.files import building, contents, own
 from mig.guard.files.changes import Laid
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.guard.files.tree_then import SETTLE_NS
-from mig.homefs import syscalls
 from mig.homefs.undo import files
+from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.messages import copies
 from mig.migration import workdir

@@ -8,7 +8,6 @@ import os
 import stat
 from collections.abc import Callable
 
-from mig.homefs import syscalls
 from mig.homefs.undo import checksum, emptied, files, rights
 from mig.homefs.undo import records as r
 from mig.homefs.undo.generation import kept_as
@@ -17,6 +16,7 @@ from mig.homefs.undo.places import Place
 from mig.homefs.undo.progress import Checked
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.tree import Tree
+from mig.kernel import syscalls
 
 CHANGED = "somebody else has changed it"
 _PERMISSIONS = "somebody else has changed its permissions or owner"

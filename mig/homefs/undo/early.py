@@ -12,9 +12,9 @@ import threading
 
 import xxhash
 
-from mig.homefs import syscalls
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
+from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 log = logging.getLogger(__name__)

@@ -10,9 +10,9 @@ import shutil
 import stat
 from collections.abc import Iterator
 
-from mig.homefs import syscalls
 from mig.homefs.undo import records as r
 from mig.homefs.undo import rights
+from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 S = 10**9

@@ -10,10 +10,10 @@ import time
 
 import xxhash
 
-from mig.homefs import syscalls
 from mig.homefs.undo import files, ordered
 from mig.homefs.undo import records as r
 from mig.homefs.undo.early import Early
+from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 SLOTS = 4096

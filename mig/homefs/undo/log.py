@@ -19,7 +19,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from mig.homefs import syscalls
 from mig.homefs.sharing import REMOTE
 from mig.homefs.undo import files, progress, safe, saving, stayed
 from mig.homefs.undo import records as r
@@ -30,7 +29,7 @@ from mig.homefs.undo.restore import Result, undo
 from mig.homefs.undo.rights import ROOT, User
 from mig.homefs.undo.touched import Checksum, File, state
 from mig.homefs.undo.writers import Writers
-from mig.kernel import openers
+from mig.kernel import openers, syscalls
 
 log = logging.getLogger(__name__)
 

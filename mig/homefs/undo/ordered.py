@@ -12,9 +12,8 @@ import os
 from pathlib import Path
 from struct import Struct
 
-from mig.homefs import syscalls
 from mig.homefs.undo import records as r
-from mig.kernel import openers
+from mig.kernel import openers, syscalls
 
 MOST = 20_000
 """Bytes of a record: it is quicker to wait for the disk with a longer one."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, TypeVar
 
-from mig.homefs import directories, syscalls
+from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import RENAME_EXCHANGE, Later, Operations, Request
@@ -24,6 +24,7 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.log import UndoLog
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.touched import PARTIAL, File, Unreadable
+from mig.kernel import syscalls
 
 _EVER = 1 << 62
 """No file is longer."""

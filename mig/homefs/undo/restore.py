@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mig.homefs import syscalls
 from mig.homefs.undo import progress, safe, stayed
 from mig.homefs.undo import records as r
 from mig.homefs.undo.conflicts import Check
@@ -29,6 +28,7 @@ from mig.homefs.undo.records import Key
 from mig.homefs.undo.rights import ROOT, User, acting_as
 from mig.homefs.undo.tree import Tree
 from mig.homefs.undo.undoing import Overtaken, Undoing
+from mig.kernel import syscalls
 
 log = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeVar
 
-from mig.homefs import syscalls
 from mig.homefs.credentials import Groups
 from mig.homefs.guest import Guest
+from mig.kernel import syscalls
 from mig.kernel.libc import oserror
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ import stat
 import threading
 from pathlib import Path
 
-from mig.homefs import syscalls
 from mig.homefs.undo import files
+from mig.kernel import syscalls
 from mig.kernel.mounts import unescape
 
 log = logging.getLogger(__name__)

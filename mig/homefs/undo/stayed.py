@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgpack
 
-from mig.homefs import syscalls
 from mig.homefs.undo import rights
 from mig.homefs.undo.records import Key
+from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
 
 SLOWER, MARGIN_S = 4, 60.0

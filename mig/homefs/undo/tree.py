@@ -11,11 +11,11 @@ import os
 import stat
 from collections.abc import Iterator
 
-from mig.homefs import syscalls
 from mig.homefs.undo import files, rights
 from mig.homefs.undo.history import NOTHING
 from mig.homefs.undo.places import Place
 from mig.homefs.undo.records import Key
+from mig.kernel import syscalls
 
 _OPEN = 500
 """Directories that are kept open."""

@@ -16,9 +16,8 @@ import select
 import threading
 from collections.abc import Callable
 
-from mig.homefs import syscalls
 from mig.homefs.undo.records import Key
-from mig.kernel import libc, openers
+from mig.kernel import libc, openers, syscalls
 
 log = logging.getLogger(__name__)
 

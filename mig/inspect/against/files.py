@@ -7,8 +7,7 @@ import re
 import stat
 from collections.abc import Iterator
 
-from mig import kernel_files
-from mig.criu import unlinked
+from mig import kernel_files, paths
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.scene import Member, OpenFile, Scene
 
@@ -80,7 +79,7 @@ KINDS = {
 
 def ghost_limit(path: str) -> int:
     """Bytes up to which the deleted file that had this path travels along."""
-    return SHM_GHOST_LIMIT if path.startswith((unlinked.SHM, unlinked.LOCAL)) else GHOST_LIMIT
+    return SHM_GHOST_LIMIT if path.startswith((paths.SHM, paths.CELL_SHM)) else GHOST_LIMIT
 
 
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
