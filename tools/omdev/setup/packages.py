@@ -36,7 +36,7 @@ GROUPS: dict[str, Signs] = {
     "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
     "soak": {
         "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
-        "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "",
+        "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",
     },
 }  # fmt: skip
 
