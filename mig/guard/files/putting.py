@@ -241,7 +241,13 @@ class Putting:
 
     def sync(self, root: str) -> None:
         """Returns when all is on home's own disks.  Other machines store names and attributes at once."""
-        devices = {os.fstat(fd).st_dev for fd in [*self._fds.values(), *self._apart_of.values()]}
+        devices = set()
+        for fd in [*self._fds.values(), *self._apart_of.values()]:
+            try:
+                devices.add(os.fstat(fd).st_dev)
+            except OSError as e:
+                if e.errno != errno.ESTALE:  # only a file of another machine is stale, such as one that was just deleted on NFS
+                    raise
         with syscalls.as_root():
             safe.write_out(safe.local(devices), root)
 
