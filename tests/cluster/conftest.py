@@ -337,8 +337,12 @@ AS_ROOT = {"test_bad_input", "test_docs_sessions", "test_moslab", "test_shared_f
 :func:`helpers.migrate` sets the admission that suits the owner of the process."""
 
 
+def _is_ordinary(request: pytest.FixtureRequest) -> bool:
+    return request.module.__name__.rpartition(".")[2] not in AS_ROOT
+
+
 def _admit(lab: LabUnderTest, request: pytest.FixtureRequest) -> None:
-    ordinary = request.module.__name__.rpartition(".")[2] not in AS_ROOT
+    ordinary = _is_ordinary(request)
     lab.admit_as_real(ordinary)
     lab.user = 1000 if ordinary else 0
 
@@ -378,7 +382,7 @@ def own_lab(request: pytest.FixtureRequest) -> Iterator[Callable[..., LabUnderTe
     def make(*up: str, nodes: int = 3) -> LabUnderTest:
         names.append(make_name())
         made.append(LabUnderTest(names[-1], *up, nodes=nodes))
-        if "--no-wait" not in up:
+        if "--no-wait" not in up and _is_ordinary(request):
             _admit(made[-1], request)
         return made[-1]
 
