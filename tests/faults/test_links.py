@@ -239,7 +239,8 @@ def test_outage_while_the_guest_prints(
     command = f"{programs.verify} -o 5 -p 1000 | cat > /tmp/printed"
     lab.path(HOME, "/tmp/printed").unlink(missing_ok=True)
     orders, to_guest = os.pipe()
-    running = enter.Running(lab.lab, lab.lab.node(HOME), ["bash", "-c", command], stdio=[orders, null(), null()])
+    os.fchown(orders, 1000, 1000)
+    running = enter.Running(lab.lab, lab.lab.node(HOME), ["bash", "-c", command], user="1000", stdio=[orders, null(), null()])
     os.close(orders)
     try:
         printed = lab.path(HOME, "/tmp/printed")
