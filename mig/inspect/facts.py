@@ -124,7 +124,7 @@ def _scene(
     outer: dict[int, procfs.Status] = {}
     diag = sockets.UnixDiag(pid)
     try:
-        for p in procfs.tree(pid):
+        for p in [pid] if pid == 1 else procfs.tree(pid):  # init never moves, and its tree is the whole machine
             try:
                 status = procfs.status(p)
                 m = look.member(p, status, guest=guest, diag=diag)

@@ -333,7 +333,9 @@ def test_a_named_pipe_shared_with_others(tmp_path: Path) -> None:
     os.mkfifo(fifo)
     code = f"f = os.open({str(fifo)!r}, os.O_RDWR)"
     with running(code) as p:
+        name_only = os.open(fifo, os.O_PATH)
         assert gather(p.pid).reasons == []
+        os.close(name_only)
         fd = os.open(fifo, os.O_RDWR)
         (reason,) = gather(p.pid).reasons
         os.close(fd)

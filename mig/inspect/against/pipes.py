@@ -38,7 +38,8 @@ def pipe(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 def fifo(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """A pipe with a name."""
     yield from _in_packets(m, f)
-    if others := scene.held.get(f.target):
+    # a file server has an O_PATH descriptor of each name that a host knows, which can neither read nor write
+    if others := [h for h in scene.held.get(f.target, ()) if h.access]:
         yield Obstacle("fifo", m, f.target, named(others), f.fd)
 
 
