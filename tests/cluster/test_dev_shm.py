@@ -66,6 +66,7 @@ def refusal(lab: Any, pid: int, to: str) -> str:
     return " ".join(refused.value.reasons)
 
 
+@pytest.mark.thorough
 def test_workers_of_multiprocessing_by_spawn_move(lab: Any, shm: str) -> None:
     """They wait on named semaphores during each move; their closed files stay, and nothing else is left in /dev/shm."""
     before = lab.run("n1", "ls -A /dev/shm").stdout.split()

@@ -22,6 +22,7 @@ def living(lab: Any, viewer: str, name: str) -> list[int]:
     return [n["id"] for n in lab.ask(viewer, "status")["nodes"] if (n["name"], n["state"]) == (name, "alive")]
 
 
+@pytest.mark.thorough
 def test_guests_leave_after_their_home_got_another_id(own_lab: Callable[..., Any]) -> None:
     lab = own_lab(nodes=2)
     reconfigure(lab, "n1", "id = 4242")

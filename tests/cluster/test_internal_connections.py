@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.cluster import round
 
 OBJECTS = ["network.full", "network.closed_with_data", "network.reset", "network.unread_of_both_families"]
 
 
+@pytest.mark.thorough
 def test_unread_and_unsent_data_survives_every_hop(lab: Any) -> None:
     round.install(lab.lab)
     round.go_round(lab.lab, round.chosen(OBJECTS), 1000)

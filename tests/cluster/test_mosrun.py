@@ -67,6 +67,7 @@ def test_one_that_was_moved_before_its_mosrun_asked_is_a_job_all_the_same(lab: A
     assert [r["locked"] for r in rows if r["pid"] == pid] == [True]
 
 
+@pytest.mark.thorough
 def test_in_a_job_that_was_moved(lab: Any) -> None:
     """A script may call it wherever it runs; what it starts is part of the job."""
     with servant(lab, 1000) as s:

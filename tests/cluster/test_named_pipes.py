@@ -44,6 +44,7 @@ def test_unread_data_goes_round(lab: Any, uid: int) -> None:
         assert s.ask("unread(q)") == b"new"
 
 
+@pytest.mark.thorough
 def test_what_others_write_at_home_waits_there(lab: Any) -> None:
     with servant(lab, 1000) as s:
         name = opened(s)

@@ -93,6 +93,7 @@ def others(lab: Any) -> int:
     return int(json.loads(lab.run("n1", "nft -j list counter inet own others", check=True).stdout)["nftables"][1]["counter"]["packets"])
 
 
+@pytest.mark.thorough
 def test_rules_by_user_and_group_hold_everywhere(lab: Any, outsider: Outsider, guest: Servant) -> None:
     lab.run("n1", ["nft", FIREWALL], check=True)
     guest.do("early = [socket.socket() for _ in range(3)]")  # a move makes them anew

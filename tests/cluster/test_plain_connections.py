@@ -91,6 +91,7 @@ def test_they_are_as_they_were(lab: Any, both: tuple[Servant, Servant], address:
     assert clients.ask("{s.recv(9) for s in its}") == {b""}
 
 
+@pytest.mark.thorough
 def test_more_than_select_can_count(lab: Any, both: tuple[Servant, Servant]) -> None:
     """Agent and keeper have a descriptor for each, and the deputy is told to close each."""
     server, clients = both

@@ -43,6 +43,7 @@ def database(lab: Any, code: str, *args: str) -> str:
 @pytest.mark.parametrize(
     ("journal", "how"), some(itertools.product(("delete", "wal"), ("keeps", "opens")), ("wal", "keeps"), others=pytest.mark.thorough)
 )
+@pytest.mark.thorough
 def test_no_row_of_a_database_is_lost(lab: Any, journal: str, how: str) -> None:
     """WAL needs shared memory, so that guest comes home; the other journal works from anywhere."""
     lab.run("n1", "rm -f /tmp/rows.db* /tmp/enough /tmp/*.written", check=True)

@@ -96,6 +96,7 @@ def test_what_is_written_while_it_goes_ahead(lab: Any) -> None:
             assert s.ask("(anonymous[:] == own, mapped[:] == own, os.pread(file, SIZE, 0) == own)") == (True, True, True), to
 
 
+@pytest.mark.thorough
 def test_who_shares_it_goes_on_sharing_it(lab: Any) -> None:
     """A child, and memory files of every kind."""
     with servant(lab) as s:

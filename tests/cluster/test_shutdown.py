@@ -48,6 +48,7 @@ def counted(lab: Any, pid: int) -> int:
     return numbers(lab.output("n2", pid).partition("\n")[2].rpartition("\n")[0] + "\n") if "\n1\n" in lab.output("n2", pid) else 0
 
 
+@pytest.mark.thorough
 def test_guests_leave_before_the_network_goes_but_not_when_only_omdiscd_restarts(own_lab: Callable[..., LabUnderTest]) -> None:
     lab, machine = booted(own_lab)
     pid = guest(lab, f"exec {COUNT} 0.05 7 /tmp/end", lambda pid: counted(lab, pid))

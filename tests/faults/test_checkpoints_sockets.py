@@ -43,6 +43,7 @@ class Talking(Surviving):
         self.lab.wait_for(lambda: not checkpoints(self.lab), "its checkpoints go")
 
 
+@pytest.mark.thorough
 def test_only_a_connection_to_the_outside_forbids_a_checkpoint(lab: LabUnderTest) -> None:
     """Its host dies while it has one: it resumes from before, and connects again."""
     job = Talking(lab, "talks", "-N", "n2")

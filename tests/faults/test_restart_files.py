@@ -70,6 +70,7 @@ class Script:
 INNER = STEP + "step a\n" + "#" * 20000 + "\necho script=300 $(cat <&3) > result; : > done\n"
 
 
+@pytest.mark.thorough
 def test_it_goes_on_with_the_old_script_input_and_program(lab: LabUnderTest) -> None:
     """The program lies where its user may not write, as the system's do."""
     lab.run(HOME, "mkdir /var/tmp/replaced-bin && cp /bin/bash /var/tmp/replaced-bin", check=True)
