@@ -22,13 +22,13 @@ from mig.adaptive.rules import Rejoin
 from mig.config_sources import Source
 from mig.economy import policies
 from mig.errors import BadInput
-from mig.records import dataclass
+from mig.records import record
 
 AUTO = ("mosrun", "all", "none")
 POLICIES = tuple(policies.BUILT_IN)
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Config:
     """All knobs of one node.  Seconds, bytes and bytes/s unless the comment says otherwise."""
 
@@ -297,7 +297,7 @@ _NOT_NEGATIVE = (
 )  # fmt: skip
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Loaded:
     """A configuration, and where it comes from."""
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from mig import config_sources, paths
 from mig.config import Config, Loaded, toml
-from mig.records import dataclass
+from mig.records import record
 
 _HEAD = """\
 # /etc/mig/omdiscd.toml: the configuration of omdiscd, with every key at its default.
@@ -20,7 +20,7 @@ _HEAD = """\
 """
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Knob:
     """One key: the section that it is in, its comment (empty: that of the key before), its default as TOML."""
 

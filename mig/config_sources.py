@@ -7,12 +7,12 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from mig import config_limits, names, saved_text
+from mig import config_limits, escaping, text_files
 from mig.errors import BadInput
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Source:
     """One file that was read."""
 
@@ -65,7 +65,7 @@ def _read(file: Path, budget: config_limits.Budget, *, named: bool) -> Source:
     except OSError as e:
         raise BadInput(f"cannot read {file}: {e.strerror}") from e
     budget.read(file, len(data))
-    text = saved_text.utf8(data, str(file))
+    text = text_files.utf8(data, str(file))
     budget.parse(file, text)
     try:
         return Source(file, text, tomllib.loads(text))
@@ -83,7 +83,7 @@ def _shown(text: str, why: str) -> str:
     m = re.search(r"\(at line (\d+), column \d+\)", why)
     lines = text.split("\n")
     line = lines[int(m[1]) - 1].strip("\r") if m and int(m[1]) <= len(lines) else ""
-    return f": {names.shown(line[:80])}" if line else ""
+    return f": {escaping.shown(line[:80])}" if line else ""
 
 
 def _missing(file: Path) -> bool:

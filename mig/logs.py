@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from dataclasses import field
 
-from mig import names
-from mig.records import dataclass
+from mig import escaping
+from mig.records import record
 
 MOST = 30
 """Lines of one kind (of one place in the source) in :data:`PERIOD`; more are counted only.  More: nothing is missed; cost: a peer or user
@@ -71,7 +71,7 @@ class LineFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """The line of a record, without its traceback."""
-        record.message = names.shown(record.message)
+        record.message = escaping.shown(record.message)
         return super().formatMessage(record)
 
 
@@ -84,7 +84,7 @@ class JournalFormatter(LineFormatter):
         return "\n".join(f"<{mark}>{line}" for line in super().format(record).split("\n"))
 
 
-@dataclass()
+@record()
 class Rates:
     """How many lines of each kind came lately.  No I/O, no clock."""
 

@@ -10,7 +10,7 @@ import dataclasses
 from dataclasses import field
 from typing import Any, NotRequired, Self, TypedDict
 
-from mig.records import dataclass
+from mig.records import record
 
 
 class Mapped:
@@ -29,7 +29,7 @@ class Mapped:
         return dataclasses.asdict(self)  # type: ignore[call-overload, no-any-return]
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class ProcessId(Mapped):
     """A process, not a number: the pid, its start time in clock ticks since boot, and the boot it belongs to."""
 
@@ -38,7 +38,7 @@ class ProcessId(Mapped):
     boot: str
 
 
-@dataclass()
+@record()
 class NodeInfo(Mapped):
     """What one node knows of another.  Memory in bytes, load in processes per standard CPU, speed relative to a standard CPU (1.0)."""
 
@@ -69,13 +69,13 @@ class NodeInfo(Mapped):
     psi_mem: float = -1.0
     mem_unused: int = -1  # what nothing uses, not even caches (mem_free counts what they would give up); -1: not told
     pool: str = ""  # adaptive pool: in | leaving | out; "" where it does not say
-    can: str = ""  # what its CPU can do for programs (mig.cpu.abilities); "": an older version does not tell
+    can: str = ""  # what its CPU can do for programs (mig.cpu.features); "": an older version does not tell
     steps: bool = False  # its incarnations are counted as in mig.pool.incarnations; older versions' are not
     everywhere: bool = False  # it listens on all its addresses, of which it tells one
-    patience: float = 1.0  # its factor for limits of time (mig.patience)
+    patience: float = 1.0  # its factor for limits of time (mig.timeouts)
 
 
-@dataclass()
+@record()
 class External(Mapped):
     """Something of the moving tree that is shared with the world at home and is therefore proxied: a pipe end, a terminal, or a connection
     to a service."""
@@ -92,14 +92,14 @@ class External(Mapped):
     winsize: bytes = b""  # tty: struct winsize
     type: int = 0  # socket: SOCK_STREAM, …
     ended: bool = False  # pipe, in a checkpoint: all that was ever written into it is saved
-    x11: bool = False  # socket: to an X server, made at home (mig.cell.mounts)
+    x11: bool = False  # socket: to an X server, made at home (mig.cell.namespaces.mounts)
 
 
 MADE_AWAY = 1 << 16
 """From here on: the ids of connections to services that a guest has made elsewhere."""
 
 
-@dataclass()
+@record()
 class SharedFile(Mapped):
     """A regular file whose open file description the tree shares with a process that stays (``{ job; echo; } > out``)."""
 
@@ -164,7 +164,7 @@ class HeldLock(TypedDict):
     at: NotRequired[list[int]]  # pid and descriptor of the description that has it at home; missing: an older home has let go of it
 
 
-@dataclass()
+@record()
 class Rights(Mapped):
     """What the processes of a tree have that an ordinary user could not have given them."""
 
@@ -174,7 +174,7 @@ class Rights(Mapped):
     policies: list[int] = field(default_factory=list)  # classes of real-time scheduling
 
 
-@dataclass()
+@record()
 class ProcessFacts(Mapped):
     """Everything a destination must know to prepare a cell, and everything that speaks against a move.
 
@@ -211,7 +211,7 @@ class ProcessFacts(Mapped):
     compares: list[str] = field(default_factory=list)  # reasons against a move that changes that number
     passing: bool = False  # the reasons, or some of them, are those of a moment: looking again may find none
     privileges: list[str] = field(default_factory=list)  # what a host refuses unless it takes root's processes
-    uses: str = ""  # what it may use of a CPU (mig.cpu.abilities); "": an older version does not tell
+    uses: str = ""  # what it may use of a CPU (mig.cpu.features); "": an older version does not tell
     terminals: int = -1  # pseudo-terminals that the tree has open or serves, hung up ones too; -1: an older version does not count them
 
     @classmethod
@@ -224,7 +224,7 @@ class ProcessFacts(Mapped):
         return f
 
 
-@dataclass()
+@record()
 class GuestState(Mapped):
     """A row of ``mosps``: one guest, seen from its home agent or from its keeper."""
 

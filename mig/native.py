@@ -11,7 +11,7 @@ import os
 from ctypes import c_char_p, c_double, c_int, c_long, c_size_t, c_uint16, c_uint32, c_uint64, c_void_p
 from functools import cache
 
-from mig import helpers, paths
+from mig import binaries, paths
 
 NAME = "pages.so"
 
@@ -40,7 +40,7 @@ _DECLARED = {
 @cache
 def problem() -> str:
     """Why it cannot be used; "" when it can."""
-    return helpers.problem(NAME)
+    return binaries.problem(NAME)
 
 
 @cache

@@ -1,4 +1,4 @@
-"""``dataclass`` as in :mod:`dataclasses`, for the many classes that are plain records: they share their methods.
+"""The decorator ``record``: a ``dataclass`` whose generated methods are shared by all classes.
 
 The original compiles new ones for each class.  That takes up to 1 ms of CPU time, and each of our processes imports some 250 of them.
 """
@@ -13,7 +13,7 @@ C = TypeVar("C", bound=type)
 
 
 @dataclass_transform(field_specifiers=(dataclasses.field,))
-def dataclass(*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
+def record(*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
     """As :func:`dataclasses.dataclass`, whose ``fields``, ``replace`` and ``asdict`` know the class; it has no ``__post_init__``."""
 
     def made(cls: C) -> C:

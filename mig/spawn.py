@@ -1,7 +1,7 @@
 """Helper processes: each is a module of ours with a ``main()``, run as ``python -m MODULE ARGUMENT …`` or forked from who has it imported.
 
 An interpreter that starts and imports takes 50 to 200 ms of a CPU, a fork 2 ms; a first move has ten helpers.  So omdiscd keeps a process
-that has imported everything (:mod:`omdiscd.guests.nursery`); what is forked from it, agents and keepers, forks its own helpers in turn
+that has imported everything (:mod:`omdiscd.guests.forkserver`); what is forked from it, agents and keepers, forks its own helpers in turn
 (:data:`prepared`).  Anybody else, and omdiscd when that process is not there, executes the interpreter; the helper cannot tell.
 """
 
@@ -49,7 +49,7 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
     ``own_group``: in a process group of its own.
     """
     fds = tuple(fds)
-    if not prepared:
+    if not prepared or module not in sys.modules:  # after an upgrade an import would mix two versions
         command = [sys.executable, "-m", module, *args]
         return subprocess.Popen(command, pass_fds=fds, stdin=subprocess.DEVNULL, process_group=0 if own_group else None)
     for stream in (sys.stdout, sys.stderr):

@@ -6,7 +6,7 @@ import logging
 import subprocess
 from pathlib import Path
 
-from mig import patience
+from mig import timeouts
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ def stopping() -> bool:
     if not booted():
         return False
     try:
-        r = subprocess.run(["systemctl", "is-system-running"], capture_output=True, text=True, timeout=patience.LOCAL())
+        r = subprocess.run(["systemctl", "is-system-running"], capture_output=True, text=True, timeout=timeouts.LOCAL())
     except (OSError, subprocess.TimeoutExpired) as e:
         log.warning("systemd does not tell whether this machine is shutting down: %s", e)
         return False

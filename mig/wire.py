@@ -1,6 +1,6 @@
 """Messages between our processes: msgpack maps in length-prefixed frames, over TCP or unix sockets, with limits on all that is read.
 
-A frame is ``u32 length`` (little endian) + msgpack, whose strings may be any bytes, as names are (:mod:`mig.names`).  Reads take exactly
+A frame is ``u32 length`` (little endian) + msgpack, whose strings may be any bytes, as names are (:mod:`mig.escaping`).  Reads take exactly
 one frame and nothing of what follows, so that a socket can be handed to another process, or turned into a raw stream, between two frames.
 
 Connections between nodes are made and accepted by :mod:`mig.trust.links`.

@@ -15,8 +15,8 @@ from hypothesis import HealthCheck, settings
 from omdev.setup import clone
 from omtools import doctor
 
-from tests import outcome, sharing
-from tests.leftovers import MARK, Snapshot, leftovers
+from tests.support import outcome, sharing
+from tests.support.leftovers import MARK, Snapshot, leftovers
 
 sys.dont_write_bytecode = False  # whatever the environment says: pytest takes three times as long to compile the tests as to load them
 _LOCK = Path("/run/lock/mig-tests") if Path("/run/lock").is_dir() else Path("/tmp/mig-tests.lock")

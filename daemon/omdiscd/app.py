@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import mig
-from mig import paths, patience
-from mig.agent.sweep import litter, sweep
+from mig import paths, timeouts
+from mig.agent.cleanup import litter, sweep
 from mig.config import Config
 from mig.deputy import orphan
 from mig.errors import MigError
@@ -31,6 +31,9 @@ from mig.trust import keys, links, listening, store
 from omdiscd.balance.balancer import Balancer
 from omdiscd.balance.switches import Switches
 from omdiscd.events import Events
+from omdiscd.failover import restart
+from omdiscd.failover.guards import Guards
+from omdiscd.failover.results import ComingHome
 from omdiscd.gossip import addresses, node_id
 from omdiscd.gossip.discovery import Discovery, clock
 from omdiscd.gossip.netwatch import NetWatch
@@ -43,28 +46,25 @@ from omdiscd.guests.verdicts import Verdicts
 from omdiscd.load import resources
 from omdiscd.load.node_facts import Facts
 from omdiscd.load.sampler import Sampler
-from omdiscd.moves import reviver
-from omdiscd.moves.coming_home import ComingHome
 from omdiscd.moves.evict import ADMINISTRATOR, Evictor
-from omdiscd.moves.guards import Guards
 from omdiscd.moves.home_orders import HomeOrders
 from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
-from omdiscd.moves.shelf import Shelf
+from omdiscd.moves.stored import Shelf
 from omdiscd.moves.targets import Targets
-from omdiscd.owner import by_hand, shutdown
-from omdiscd.owner.by_hand import ByHand
-from omdiscd.owner.doors import Doors
+from omdiscd.owner import admin_orders, shutdown
+from omdiscd.owner.admin_orders import ByHand
+from omdiscd.owner.blocks import Doors
 from omdiscd.owner.owner import Owner
 from omdiscd.reload import Reloader
 from omdiscd.requests import ops
+from omdiscd.requests.checkpoints import SavedJobs
 from omdiscd.requests.control import Control
 from omdiscd.requests.invitations import Invitations
 from omdiscd.requests.owner_ops import OwnerOperations
 from omdiscd.requests.peers import PeerServer
-from omdiscd.requests.saved import SavedJobs
-from omdiscd.requests.steered import Steered
-from omdiscd.requests.steering import Steering
+from omdiscd.requests.remote_admin import Steered
+from omdiscd.requests.settings import Steering
 from omdiscd.service import notify, ready, reloading, starting_anew, watchdog
 
 log = logging.getLogger("omdiscd")
@@ -159,9 +159,9 @@ class Daemon:
         await _only_one()
         priority.high()  # it uses 1 % of a CPU
         listening.decide(me.everywhere)
-        me.patience = patience.sane(self.config.patience or resources.patience())
-        patience.use(me.patience)
-        patience.use_grace(self.config.orphan_grace)
+        me.patience = timeouts.sane(self.config.patience or resources.patience())
+        timeouts.use(me.patience)
+        timeouts.use_grace(self.config.orphan_grace)
         try:
             await self.discovery.start()
             self.peers.start(me.addr, me.port)
@@ -194,7 +194,7 @@ class Daemon:
         waiting = asyncio.ensure_future(stop.wait())
         ready()
         loop.call_later(_NURSERY_S, self.spawner.nursery.begin)
-        revived = asyncio.ensure_future(reviver.revive(self.events))
+        revived = asyncio.ensure_future(restart.revive(self.events))
         try:
             done, _ = await asyncio.wait([*tasks, waiting], return_when=asyncio.FIRST_COMPLETED)
             for t in done - {waiting}:
@@ -247,7 +247,7 @@ class Daemon:
         nodes = [*sorted(self.discovery.records(), key=lambda n: n.incarnation), self.me()]
         self.known.write((n.id, n.name, n.fingerprint) for n in nodes)
         links.addresses().write((n.id, n.addr) for n in nodes)
-        patience.tell_commands(max(n.patience for n in nodes))
+        timeouts.tell_commands(max(n.patience for n in nodes))
 
     # -- what parts tell each other -----------------------------------------------------------------------------------------------
 
@@ -286,7 +286,7 @@ class Daemon:
         why = "its home agent was killed, and the guest ends with it"
         log.error("guest %d (%s) is lost: %s", who.pid, comm, why)
         self.events.add("lost", pid=who.pid, comm=comm, home=self.me().name, outcome="lost", reason=why, **{"from": where})
-        self._begin(reviver.go_on(who, self.events))
+        self._begin(restart.go_on(who, self.events))
 
     def _node_changed(self, c: Changed) -> None:
         n = c.node
@@ -320,7 +320,7 @@ def _identity(config: Config, interfaces: list[str], key: bool) -> tuple[NodeInf
         chosen = [name]
     group = (config.multicast6 if ":" in addr else config.multicast) if key else ""
     wires = all_wires(config, addresses.cards()) if everywhere else [Wire(addr, group, chosen)]
-    blocked = by_hand.remembered(config)
+    blocked = admin_orders.remembered(config)
     info = NodeInfo(
         id=node_id.choose(config.id, addr), name=config.name or platform.node() or addr, addr=addr, port=config.port,
         incarnation=node_id.incarnation(), boot=node_id.boot(),

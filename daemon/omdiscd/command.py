@@ -88,7 +88,7 @@ def _run(args: argparse.Namespace) -> int:
     from mig import logs
     from mig.config import load
     from omdiscd.app import Daemon
-    from omdiscd.guests import nursery
+    from omdiscd.guests import forkserver
 
     logs.to_stderr(logging.DEBUG if args.debug else logging.INFO)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
@@ -97,7 +97,7 @@ def _run(args: argparse.Namespace) -> int:
         raise MigError("omdiscd must run as root: it freezes, dumps and restores processes of all users")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # helpers have a descriptor for each connection of a guest
-    nursery.conceive()
+    forkserver.conceive()
     daemon = Daemon(config, args.interfaces, args.config)
     asyncio.run(daemon.run())
     if daemon.anew:  # in the same process: whoever watches it sees no end, guests and their helpers see nothing at all

@@ -9,7 +9,7 @@ from collections import deque
 from typing import Any
 
 from mig.model import EventMap
-from omdiscd.event_words import level, line
+from omdiscd.event_text import level, line
 
 log = logging.getLogger("omdiscd")
 

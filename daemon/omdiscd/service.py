@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 
-from mig import patience
+from mig import timeouts
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ def starting_anew() -> None:
     """Tell that this process begins from the beginning; no sign of life comes until a whole start later."""
     reloading()
     if watchdog_interval():
-        notify(f"WATCHDOG_USEC={patience.STARTED() * 1e6:.0f}")
+        notify(f"WATCHDOG_USEC={timeouts.STARTED() * 1e6:.0f}")
 
 
 def ready() -> None:
@@ -97,7 +97,7 @@ def ready() -> None:
 
 def draining(guests: int) -> None:
     """Tell that the stop takes longer, because guests are being sent away."""
-    notify(f"STOPPING=1\nSTATUS=sending guests away, {guests} left\nEXTEND_TIMEOUT_USEC={60 * patience.factor() * 1e6:.0f}")
+    notify(f"STOPPING=1\nSTATUS=sending guests away, {guests} left\nEXTEND_TIMEOUT_USEC={60 * timeouts.factor() * 1e6:.0f}")
 
 
 def watchdog_interval() -> float:

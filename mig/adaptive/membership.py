@@ -15,7 +15,7 @@ from enum import StrEnum
 
 from mig.adaptive.rules import Rules
 from mig.adaptive.sessions import Session
-from mig.records import dataclass
+from mig.records import record
 
 FRESH = 15.0
 """Seconds for which a touch of a key counts as somebody being there now.  The kernel notes a terminal's input only every 8 s."""
@@ -33,7 +33,7 @@ class State(StrEnum):
     OUT = "out"
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Facts:
     """What is seen at ``now``.
 
@@ -53,31 +53,31 @@ class Facts:
 # -- instructions -----------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Shut:
     """No new guests; ``why`` goes to the pool and names nobody."""
 
     why: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Vacate:
     """Send all guests away, and those that come late."""
 
     why: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Lower:
     """Guests run only when nobody else wants the CPU."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Admit:
     """Guests are welcome: end sending them away, let frozen ones go on, give them their usual priority."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Changed:
     """For the log and ``mosctl events``; ``why`` names people of this machine."""
 
@@ -89,7 +89,7 @@ class Changed:
 Instruction = Shut | Vacate | Lower | Admit | Changed
 
 
-@dataclass()
+@record()
 class Membership:
     """One node's; ``step`` takes the facts and returns what is to be done.  The first step always says which of the two it is."""
 

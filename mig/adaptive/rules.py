@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-from mig.records import dataclass
+from mig.records import record
 
 LeaveOn = Literal["login", "console-login", "active-user", "never"]
 
@@ -14,7 +14,7 @@ LEAST_IDLE = 10.0
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Rejoin:
     """Back in the pool ``seconds`` after the last reason to be out; with ``idle`` it is enough that nobody has touched the machine."""
 
@@ -33,7 +33,7 @@ class Rejoin:
         return cls(seconds, bool(m[3]))
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Rules:
     """The owner's part of :class:`mig.config.Config`; see there."""
 

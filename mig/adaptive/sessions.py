@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable
 from dataclasses import replace
 
-from mig.records import dataclass
+from mig.records import record
 
 _UTMP = struct.Struct("<hxxi32s4s32s256shhiii16s20x")
 """``struct utmp`` of glibc on x86-64: type, pid, line, id, user, host, exit, session, seconds, microseconds, address.  384 bytes."""
@@ -23,7 +23,7 @@ _GREETERS = frozenset({"gdm-launch-environment", "gdm-welcome", "lightdm-greeter
 _TEXT = 200
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Session:
     """One session.  ``pid``: the process that stands for it; ``start``: its start in clock ticks, 0: unknown; ``since``: boot time, s."""
 

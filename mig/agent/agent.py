@@ -17,41 +17,42 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from mig import paths, patience, wire
-from mig.agent import address, keeper_link, unit, unneeded
-from mig.agent.belongings import Belongings
+from mig import paths, timeouts, wire
+from mig.agent import cgroups, idle_exit, keeper_link
 from mig.agent.clocks import caught_up
-from mig.agent.ending import Ending
-from mig.agent.externals import Externals
-from mig.agent.home_source import PLAN, Home, HomeSource
-from mig.agent.hop import Hop
+from mig.agent.deputy_handle import StandIn
+from mig.agent.exit_report import Ending
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.move_order import MoveOrder
-from mig.agent.services import Services
-from mig.agent.stand_in import StandIn
-from mig.agent.standing import Cause, Standing
-from mig.agent.survival import Survival
-from mig.agent.switchboard import Switchboard
-from mig.agent.together import Together
-from mig.agent.watchers import Reply, Watchers
+from mig.agent.listener import Switchboard
+from mig.agent.move.home_source import PLAN, Home, HomeSource
+from mig.agent.move.hop_watch import Hop
+from mig.agent.move.order import MoveOrder
+from mig.agent.recovery.supervisor import Survival
+from mig.agent.resources import address_change
+from mig.agent.resources.externals import Externals
+from mig.agent.resources.mmap_conflict import Together
+from mig.agent.resources.resources import Belongings
+from mig.agent.resources.services import Services
+from mig.agent.stall_reason import Cause, Standing
+from mig.control_socket import Reply, Watchers
 from mig.criu.log import CriuKilled
 from mig.deputy import link
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
 from mig.inspect.facts import gather
 from mig.kernel import clocks, pidfd, procfs, reserve
-from mig.messages import home, orders, watching
+from mig.messages import home, orders, watch
 from mig.messages.message import Message, read
-from mig.messages.moving import HomesNetwork, HomesPart
+from mig.messages.migration import HomesNetwork, HomesPart
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.migration.source import Changed
 from mig.model import GuestState, MoveResult, NodeInfo, ProcessFacts
-from mig.network import taken
+from mig.network import home_names
 from mig.network.home import HomeNetwork
 from mig.network.ports import Question
+from mig.os_errors import failure
 from mig.tasks import Tasks, lasting
-from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -107,10 +108,10 @@ class Agent:
         """Serve until the guest has ended, or the process turned out to stay at home."""
         self.board.listen(self.node.addr)
         self.watchers.start()
-        self.tasks.spawn(address.follow(self.node, self.board, self.belongings))
+        self.tasks.spawn(address_change.follow(self.node, self.board, self.belongings))
         self.tasks.spawn(lasting(self._watch_deputy, 1.0))
-        self.tasks.spawn(lasting(partial(unit.follow, self.pid, lambda: self.epoch, self._tell_keeper), 1.0))
-        self.tasks.spawn(unneeded.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
+        self.tasks.spawn(lasting(partial(cgroups.follow, self.pid, lambda: self.epoch, self._tell_keeper), 1.0))
+        self.tasks.spawn(idle_exit.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
         await self.ended.wait()
         self.tasks.cancel()
         with self._reported():
@@ -146,12 +147,12 @@ class Agent:
             case orders.Alone():
                 self.survival.alone()
                 await reply(orders.Locked())
-            case watching.Look():
+            case watch.Look():
                 self.tasks.spawn(keeper_link.look(self.links.get(self.epoch), reply))
             case orders.Node(name=name, state=state, boot=boot):
                 self._node_news(name, state, boot)
             case _:
-                await reply(watching.Failed(error=BadInput(f"unknown order {m.get('op')!r}").to_wire()))
+                await reply(watch.Failed(error=BadInput(f"unknown order {m.get('op')!r}").to_wire()))
 
     def _node_news(self, name: str, state: str, boot: str) -> None:
         """The daemon's view of a node changed.
@@ -190,7 +191,7 @@ class Agent:
             self._order = order
             try:
                 if wanted.kind != "store" and self.node.name in (self.row.where, order.to.name):
-                    unit.check_thawed(self.pid, f"{self.facts.comm} ({self.pid}) cannot be moved")
+                    cgroups.check_thawed(self.pid, f"{self.facts.comm} ({self.pid}) cannot be moved")
                 result = await (self._move_on(order) if self.epoch else self._leave_home(order))
             except MigError as e:
                 error = e
@@ -296,7 +297,7 @@ class Agent:
 
     async def _doubt(self, order: MoveOrder) -> None:
         await self.watchers.changed()
-        await asyncio.sleep(patience.DOUBT())
+        await asyncio.sleep(timeouts.DOUBT())
         if self.row.state == "in-doubt":
             await order.answer_unknown()
 
@@ -344,7 +345,7 @@ class Agent:
             network=network, keeps_sockets=True,
             taken=self.belongings.in_use() if network or kind == "remote" else None,
             deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
-            limits=unit.state(self.pid).limits,
+            limits=cgroups.state(self.pid).limits,
         ).to_map()  # fmt: skip
 
     def _network_for(self, kind: str, *, saves: bool) -> HomesNetwork | None:
@@ -538,7 +539,7 @@ class Agent:
                 if why := runs.no_network and (self.belongings.network.why_not or runs.no_network):
                     self.network_failed(f"on {self.row.where} it has the host's network and localhost, not home's: {why}")
                 if runs.offers:
-                    self.tasks.spawn(taken.follow(self.belongings.in_use, self._tell_keeper, lambda: self.present()[1] is k))
+                    self.tasks.spawn(home_names.follow(self.belongings.in_use, self._tell_keeper, lambda: self.present()[1] is k))
                 await self.survival.arrived(bool(runs.saves))
             case home.Mark(number=number):
                 self.tasks.spawn(self.survival.checkpoints.mark(k, number))
@@ -600,7 +601,7 @@ class Agent:
 
     async def _keeper_gone(self, k: KeeperLink) -> None:
         while not self._over and k.epoch == self.epoch and self.moving.locked() and k.epoch + 1 in self.links:
-            if self.links[k.epoch + 1].silent_s > patience.SILENCE() and self.survival.checkpoints.there:
+            if self.links[k.epoch + 1].silent_s > timeouts.SILENCE() and self.survival.checkpoints.there:
                 break
             await asyncio.sleep(0.02)  # the next cell may run already: its keeper says so, or ends
         if self._over:
@@ -667,7 +668,7 @@ class Agent:
         with self._reported():
             await self._end_deputy(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # who has ordered a move that was under way hears what became of it
-            async with asyncio.timeout(patience.OUTPUT()), self.moving:
+            async with asyncio.timeout(timeouts.OUTPUT()), self.moving:
                 pass
         self.finish()
 

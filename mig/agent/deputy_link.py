@@ -10,7 +10,7 @@ import socket
 from collections import deque
 from collections.abc import Callable
 
-from mig import patience
+from mig import timeouts
 from mig.deputy import link
 from mig.deputy.convert import Deputy
 
@@ -118,13 +118,13 @@ class DeputyLink:
         self._reached[number] = answer
         try:
             while not self._all_sent.is_set():
-                await asyncio.wait_for(self._all_sent.wait(), patience.DEPUTY_REACHES())
+                await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY_REACHES())
             if isinstance(to, bytes):
                 self._sock.send(link.abstract_packet(kind, number, to))
             else:
                 self._sock.send(link.connect_packet(kind, number))
                 socket.send_fds(self._sock, [b"U"], [to])
-            return await asyncio.wait_for(answer, patience.DEPUTY_REACHES())
+            return await asyncio.wait_for(answer, timeouts.DEPUTY_REACHES())
         finally:
             del self._reached[number]
 

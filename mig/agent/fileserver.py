@@ -2,7 +2,7 @@
 
 The token is read from ``--token-fd``.  ``--control-fd`` is a connected unix stream socket for the agent's orders
 (:mod:`mig.messages.file_server`); we end with ``quit`` or when the agent closes it.  ``--ask-fd`` is another one, for questions of ours
-(:mod:`mig.agent.questions`).
+(:mod:`mig.agent.resources.fileserver_queries`).
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from mig import logs, patience, wire
-from mig.agent.questions import Questions
+from mig import logs, timeouts, wire
+from mig.agent.resources.fileserver_queries import Questions
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
 from mig.homefs.callers import nobody_knows
-from mig.homefs.dying import never_dying
+from mig.homefs.coherence.mappings import nobody_asks
 from mig.homefs.guest import Guest
-from mig.homefs.lock_wait import allow_interrupts
-from mig.homefs.mapped import nobody_asks
-from mig.homefs.offered import nobody_offers
+from mig.homefs.locks.killed_cell import never_dying
+from mig.homefs.locks.wait import allow_interrupts
 from mig.homefs.protocol import TOKEN_SIZE
 from mig.homefs.reopen import refused
 from mig.homefs.server import HomeServer
+from mig.homefs.special.service_sockets import nobody_offers
 from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
+from mig.os_errors import failure, in_words, shortage
 from mig.trust import links, listening
-from mig.unforeseen import failure, in_words, shortage
 
 
 class Doors:
@@ -195,7 +195,7 @@ def main() -> None:
     openers.block_signals()
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
-    secure = None if args.bare else lambda s: links.answer(s, dead_after=patience.grace())[0]
+    secure = None if args.bare else lambda s: links.answer(s, dead_after=timeouts.grace())[0]
     ask, offer, dying, parts, questions = nobody_asks, nobody_offers, never_dying, None, None
     if args.ask_fd is not None:
         questions = Questions(socket.socket(fileno=args.ask_fd))

@@ -8,11 +8,11 @@ import socket
 import time
 from typing import Any
 
-from mig import patience, wire
-from mig.agent.watchers import Reply
+from mig import timeouts, wire
+from mig.control_socket import Reply
 from mig.messages import home
 from mig.messages.message import Message
-from mig.messages.watching import Looked
+from mig.messages.watch import Looked
 
 
 class KeeperLink:
@@ -60,7 +60,7 @@ class KeeperLink:
             self._looked = asyncio.get_running_loop().create_future()
             await self.send(home.Look())
         try:
-            return home.Looked.from_map(await asyncio.wait_for(asyncio.shield(self._looked), patience.FACTS())).facts
+            return home.Looked.from_map(await asyncio.wait_for(asyncio.shield(self._looked), timeouts.FACTS())).facts
         except TimeoutError:
             return {}
 

@@ -32,13 +32,13 @@ def main() -> int:
         priority.ordinary()
     paths.make_run_dirs()
     try:
-        from mig.agent.recover import recover
+        from mig.agent.move.crash_recovery import recover
 
         if a.recover:
             return LOST_STATUS if asyncio.run(recover(a.recover)) == "ended" else 0
         else:
             from mig.agent.agent import Agent
-            from mig.agent.recover import left_by_others
+            from mig.agent.move.crash_recovery import left_by_others
 
             for move in left_by_others(a.pid):
                 asyncio.run(recover(move))  # an agent before us died in the middle of it

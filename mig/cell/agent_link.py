@@ -9,12 +9,12 @@ import socket
 import time
 from typing import Any, TypeVar
 
-from mig import patience, wire
-from mig.criu.opened import opened, sockets
+from mig import timeouts, wire
+from mig.criu.opened_paths import opened, sockets
 from mig.kernel import clocks
 from mig.messages.home import AskClocks, AskRefused, Clocks, Hello, Refused
 from mig.messages.message import Message
-from mig.messages.moving import HomesPart
+from mig.messages.migration import HomesPart
 from mig.model import NodeInfo
 from mig.trust import links
 
@@ -28,7 +28,7 @@ _LOOKS, _MOST_LOOKS, _QUICK_NS = 5, 30, 2_000_000
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
     """A connection to the agent that ``request`` (a prepare message) names; ``kind``, ``about``: see :class:`mig.messages.home.Hello`."""
-    s = await links.connect(home.id, *request.agent, dead_after=patience.grace(), lasting=True)
+    s = await links.connect(home.id, *request.agent, dead_after=timeouts.grace(), lasting=True)
     await wire.asend(s, **Hello(token=request.token, epoch=request.epoch, kind=kind, mid=request.mid, **about).to_map())
     return s
 
@@ -55,14 +55,14 @@ class AgentLink:
         self._answers[answer.op] = f
         await self.tell(question)
         try:
-            return answer.from_map(await asyncio.wait_for(f, patience.AGENT()))
+            return answer.from_map(await asyncio.wait_for(f, timeouts.AGENT()))
         finally:
             self._answers.pop(answer.op, None)
 
     async def talk(self, question: Message, answer: type[M]) -> M:
         """The same while nobody reads: the next message is the answer."""
         await wire.asend(self.sock, **question.to_map())
-        return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), patience.AGENT()))
+        return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), timeouts.AGENT()))
 
     async def refused(self, img_dir: str | os.PathLike[str], *, stores: bool = False) -> list[str]:
         """What these images would have CRIU open at home, and the guest may not have; while nobody reads.

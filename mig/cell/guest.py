@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 
-from mig.cell.cell import Cell
+from mig.cell.namespaces.cell import Cell
 from mig.kernel import procfs
 from mig.kernel.page_out import page_out
 

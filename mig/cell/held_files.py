@@ -8,11 +8,11 @@ import stat
 from pathlib import Path
 
 from mig.criu import ghosts, images
-from mig.criu.opened import opened
+from mig.criu.opened_paths import opened
 from mig.criu.options import GHOST_LIMIT
 from mig.errors import MoveFailed
 from mig.homefs.guest import CHANGES
-from mig.homefs.undo.rights import User, acting_as
+from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.model import ProcessFacts
 
 

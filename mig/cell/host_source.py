@@ -15,39 +15,39 @@ import random
 from collections.abc import Iterable
 from typing import Any, Protocol, TypeVar
 
-from mig import logs, patience
-from mig.cell import locks
+from mig import logs, timeouts
+from mig.cell.criu_crash import Harm
 from mig.cell.guest import Guest
-from mig.cell.harm import Harm
-from mig.cell.house import House
-from mig.cell.network import CellNetwork
-from mig.cell.positions import Positions
-from mig.cell.proxies import Proxies
-from mig.cell.services import Services
+from mig.cell.prepared_cell import House
+from mig.cell.resources.network import CellNetwork
+from mig.cell.resources.proxies import Proxies
+from mig.cell.resources.services import Services
+from mig.cell.restore import locks
+from mig.cell.restore.file_offsets import Positions
 from mig.cell.write_back import write_back
-from mig.cpu.abilities import Abilities
+from mig.cpu.features import Abilities
 from mig.criu import images, pipe_data
 from mig.criu.credentials import Withheld
-from mig.criu.settings import Settings
-from mig.deputy import let_go, mend
+from mig.criu.process_attrs import Settings
+from mig.deputy import release_locks, restart_syscalls
 from mig.errors import CannotMove, MoveFailed
-from mig.homefs import ahead
+from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.facts import gather
 from mig.kernel import filelocks, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
-from mig.memory.ladder import LEAVING
+from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
 from mig.messages.message import Message
-from mig.messages.moving import HomesPart
+from mig.messages.migration import HomesPart
 from mig.migration import home_locks, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
-from mig.network import internal, settling
+from mig.network import internal, transient_states
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
@@ -218,7 +218,7 @@ class HostSource(SourceBase):
     async def _replaced(self) -> set[str]:
         """Names by which the copy has opened other files than the guest had.  The move needs no home that is silent."""
         try:
-            return set((await asyncio.wait_for(self.keeper.ask_agent(home.AskReplaced(), home.Replaced), patience.NAMES())).names)
+            return set((await asyncio.wait_for(self.keeper.ask_agent(home.AskReplaced(), home.Replaced), timeouts.NAMES())).names)
         except TimeoutError:
             log.warning("home is silent: if it has just given the name of an open file to another one, the guest has that now")
             return set()
@@ -272,7 +272,7 @@ class HostSource(SourceBase):
 
     # -- steps -----------------------------------------------------------------------------------------------------------------
 
-    def _not_now(self, waiting: list[mend.Call], diag: sockets.UnixDiag) -> str:
+    def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """As :meth:`SourceBase._not_now`."""
         known = {e.id for e in self.facts.externals}
         new = self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
@@ -295,7 +295,7 @@ class HostSource(SourceBase):
     def _external(self) -> set[str]:
         its = inet.of_tree(self.group.procs()).values()
         try:
-            settling.pull(its)
+            transient_states.pull(its)
             return internal.external(its)
         finally:
             inet.close(its)  # or what the guest closes would stay open
@@ -316,7 +316,7 @@ class HostSource(SourceBase):
         await self.choose_carrier(self.keeper.node, self.guest.numbers, record_locks=await self._record_locks())
         me = pidfd.identity(os.getpid())
         self.journal.write(BEGIN, pid=self.pid, keeper=me.pid, keeper_start=me.start, to=dataclasses.asdict(self.dest.node))
-        used = await asyncio.to_thread(ahead.used, self.guest.pids())  # see look()
+        used = await asyncio.to_thread(prefetch.used, self.guest.pids())  # see look()
         await self.prepare(self.request, used, self.house.cell.init_pid)
 
     def uses(self) -> dict[int, Abilities]:
@@ -331,7 +331,7 @@ class HostSource(SourceBase):
         return any(lock["kind"] != "flock" for lock in await self._held())
 
     def _refuse_copies(self, originals: list[Original]) -> None:
-        """See :mod:`mig.homefs.unlinked`."""
+        """See :mod:`mig.homefs.special.unlinked`."""
         if originals and (self.store or self.request.get("saves") or self.dest.node.id != self.keeper.home.id):
             remedy = "bring it home, or wait until the other has let go of it"
             reasons = [f"it shares the deleted file {o.path} with {o.holder} at home: {remedy}" for o in originals]
@@ -380,7 +380,7 @@ class HostSource(SourceBase):
         if outcome is Outcome.ARRIVED:
             await robust_locks.disown(self.group.procs(), self.carrier)
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
-            await let_go.let_go(self.group.procs(), self._held)
+            await release_locks.let_go(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:
             for s in self.inet.values():
                 s.silence()  # the end of the frozen copy must not be heard by those with whom the guest goes on talking

@@ -1,6 +1,6 @@
 """``python -m mig.cell.keeper --conn N --request M``: the keeper of one cell, started by the destination's omdiscd for one move.
 
-It takes the guest in (:mod:`mig.cell.taking_in`), and then stands between it and its home agent.  When the guest moves on, the keeper is
+It takes the guest in (:mod:`mig.cell.destination`), and then stands between it and its home agent.  When the guest moves on, the keeper is
 the source of that move (:mod:`mig.cell.host_source`).
 """
 
@@ -18,36 +18,37 @@ import sys
 import threading
 import time
 
-from mig import faults, logs, paths, patience, wire
-from mig.agent.lease import SILENT_S
-from mig.agent.unit import FROZEN
-from mig.agent.watchers import Reply
-from mig.cell import callers, lease, snapshot, standstill
-from mig.cell.cell import Exited, Stopped
-from mig.cell.harm import Harm
+from mig import faults, logs, paths, timeouts, wire
+from mig.agent.cgroups import FROZEN
+from mig.cell import checkpoint, lease
+from mig.cell.criu_crash import Harm
+from mig.cell.destination import TakingIn
 from mig.cell.host_source import HostSource, look
+from mig.cell.namespaces.cell import Exited, Stopped
+from mig.cell.resources import callers, mmap_conflict
 from mig.cell.stored import Stored
-from mig.cell.taking_in import TakingIn
 from mig.checkpoints import CUT_OFF
-from mig.deputy import writes
+from mig.checkpoints.lease import SILENT_S
+from mig.control_socket import Reply
+from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.homefs import mount
+from mig.homefs.client import mount
 from mig.kernel import clocks, priority
 from mig.kernel.cgroup import leave_unit
 from mig.messages import home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
-from mig.messages.moving import Failed, KeepersRequest
+from mig.messages.migration import Failed, KeepersRequest
 from mig.messages.units import Unit
-from mig.messages.watching import Costs, Look, Looked
+from mig.messages.watch import Costs, Look, Looked
 from mig.migration.journal import ABORTED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
+from mig.os_errors import failure
 from mig.tasks import lasting
 from mig.trust import links
-from mig.unforeseen import failure
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,7 @@ class Keeper(TakingIn):
         if self._pong is None or self.holding:
             return ""
         heard, pong = self._pong
-        if time.monotonic() - heard > SILENT_S * patience.factor():
+        if time.monotonic() - heard > SILENT_S * timeouts.factor():
             return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
         if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
             return f"it waits for input: {CUT_OFF}"
@@ -241,7 +242,7 @@ class Keeper(TakingIn):
             case home.Offer() as offer:
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
-                self._tasks.spawn(standstill.answer(self.guest, question, self.tell_agent, stands=self.held))
+                self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
             case home.Caller() as caller:
                 self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent))
             case home.Dying(id=number):
@@ -289,7 +290,7 @@ class Keeper(TakingIn):
             return
         group = self.house.cell.guest_cgroup
         if on:
-            await writes.freeze(group)
+            await short_writes.freeze(group)
             self._before = self.row.state
         else:
             group.thaw()
@@ -311,9 +312,9 @@ class Keeper(TakingIn):
 
     async def _save(self, order: home.Save) -> None:
         """The agent wants a checkpoint: the images hold all memory, so it has to be here."""
-        if await self.memory.wait(patience.SAVED() / 2):
+        if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
-            await self.tell_agent(await snapshot.take(self, order))
+            await self.tell_agent(await checkpoint.take(self, order))
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
             await self.tell_agent(home.Saved(number=order.number, error=MoveFailed(why).to_wire()))
@@ -321,7 +322,7 @@ class Keeper(TakingIn):
     async def _move(self, order: home.Move) -> None:
         """The agent wants the guest elsewhere: be the source of that move."""
         to, timeout = order.to, order.timeout
-        patience.meet(to.patience)
+        timeouts.meet(to.patience)
         what = f"{self.facts.comm} ({self.facts.pid}) could not be moved to {to.name}"
         if self._moving is not None:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
@@ -348,7 +349,7 @@ class Keeper(TakingIn):
             await source.close()
             self.row.state = "running"
             if self._shelved:  # the roll-back may have thawed it
-                await writes.freeze(source.group)
+                await short_writes.freeze(source.group)
                 await self._tell_shelved()
             await self.watchers.changed()
             await self._not_moved(as_error(result, what, self.node.name))
@@ -396,7 +397,7 @@ def main() -> int:
         request = KeepersRequest.from_map(wire.loads(f.read()))
     logs.to_stderr(who=f"keeper {request.facts.pid}")
     logs.about(request.mid)
-    patience.meet(request.patience)
+    timeouts.meet(request.patience)
     conn = socket.socket(fileno=a.conn)
     os.set_inheritable(a.conn, False)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)

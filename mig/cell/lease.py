@@ -14,8 +14,8 @@ import logging
 import time
 from collections.abc import Callable
 
-from mig.agent.lease import may_run
 from mig.cell.agent_link import AgentLink
+from mig.checkpoints.lease import may_run
 from mig.errors import MigError
 from mig.kernel.cgroup import Cgroup
 from mig.messages.home import AskMayRun, MayRun

@@ -15,7 +15,7 @@ import subprocess
 import time
 from collections.abc import Callable
 
-from mig import paths, patience
+from mig import paths, timeouts
 from mig.deputy import link
 from mig.kernel import procfs
 from mig.kernel.ready import readable
@@ -47,7 +47,7 @@ class Sentinel:
                 pass_fds=[theirs.fileno()], user=uid, group=gid, extra_groups=[], cwd="/", start_new_session=True,
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             )  # fmt: skip
-        self._link.settimeout(patience.LOCAL())
+        self._link.settimeout(timeouts.LOCAL())
         self._link.recv(link.MAX_PACKET)  # its hello
         self._link.setblocking(False)
         return self._process.pid
@@ -68,7 +68,7 @@ class Sentinel:
             deliver()
         elif time.monotonic() - self._seen.pop((sig, sender), -math.inf) >= _REMEMBERED_S:
             self._held.append(held := ((sig, sender), deliver))
-            asyncio.get_running_loop().call_later(WINDOW_S * patience.factor(), self._due, held)
+            asyncio.get_running_loop().call_later(WINDOW_S * timeouts.factor(), self._due, held)
 
     def _due(self, held: tuple[tuple[int, int], Callable[[], None]]) -> None:
         if self._process is None or self._link is None or held not in self._held:

@@ -21,15 +21,15 @@ from mig import wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.held_files import HeldFiles
-from mig.cell.keeping import KeeperBase
-from mig.cpu.abilities import Abilities
+from mig.cell.keeper_base import KeeperBase
+from mig.cpu.features import Abilities
 from mig.cpu.programs import together
-from mig.criu import images, opened, rings
+from mig.criu import images, io_uring, opened_paths
 from mig.errors import CannotMove, MigError
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs
 from mig.messages import home
-from mig.messages.moving import Go, HomesPart, Images, KeepersRequest, Prepared, Ready, SourcesPart
+from mig.messages.migration import Go, HomesPart, Images, KeepersRequest, Prepared, Ready, SourcesPart
 from mig.migration import workdir
 from mig.migration.journal import ARRIVED, BEGIN, COMMIT, ROLLED_BACK, RUNNING, Journal
 from mig.migration.machine import Outcome, Step
@@ -74,7 +74,7 @@ class Stored(KeeperBase):
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
         except (OSError, EOFError, TimeoutError) as e:
             raise MigError(f"{self.node.name} cannot reach the home agent: {describe(e)}") from e
-        await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="", pins=True, rings=rings.STORES))
+        await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="", pins=True, rings=io_uring.STORES))
         head = self._due(await wire.arecv(self.conn), Images)
         await receive_images(self.conn, head.files, self.img)
         if reasons := await self.agent.refused(self.img, stores=True):
@@ -94,8 +94,8 @@ class Stored(KeeperBase):
     async def _keep(self) -> None:
         self.row.state, self.row.since = "stored", time.time()
         each = {p: a for p, text in self.uses.items() if (a := Abilities.from_text(text)) is not None}
-        uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened.sockets(self.img)}
-        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=opened.bound(self.img), addresses=sorted(addresses))
+        uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened_paths.sockets(self.img)}
+        stored = home.Stored(uses=uses, connected=self.facts.connected, bound=opened_paths.bound(self.img), addresses=sorted(addresses))
         await self.tell_agent(stored)
         self.watchers.start()
         self._tasks.spawn(self._read_agent())
@@ -170,7 +170,7 @@ class StoredSource:
                     raise CannotMove(f"on {self.dest.node.name} its files cannot have the same device number", reasons=facts.compares)
                 for s in self.stored.settings or ():
                     if s.get("rings"):
-                        rings.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
+                        io_uring.must_suit(self.dest.rings, s["ring_places"], self.dest.node.name)
             case Step.SHIP:
                 if self.stored.held is not None:
                     await asyncio.to_thread(self.stored.held.keep_old)

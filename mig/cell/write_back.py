@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable
 
 from mig.errors import MoveFailed
-from mig.homefs import ahead
+from mig.homefs.client import prefetch
 from mig.homefs.protocol import ONLY_FLUSHED
 from mig.kernel import procfs
 
@@ -29,6 +29,6 @@ def _mapped(pids: Iterable[int]) -> dict[tuple[str, int], tuple[str, str]]:
     for pid in pids:
         for m in procfs.shared_maps(pid):
             link = f"/proc/{pid}/map_files/{m.start:x}-{m.end:x}"
-            if (m.dev, m.ino) not in found and ahead.is_homes(m.path) and os.lstat(link).st_mode & 0o200:
+            if (m.dev, m.ino) not in found and prefetch.is_homes(m.path) and os.lstat(link).st_mode & 0o200:
                 found[m.dev, m.ino] = link, m.path
     return found

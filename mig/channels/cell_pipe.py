@@ -10,10 +10,10 @@ import socket
 from collections.abc import Callable, Iterable
 
 from mig.channels import demand
+from mig.channels.base import WINDOW, Allowance, HangupWatch, Link, Sink, Source
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
 from mig.channels.preview import EAGER, PATIENCE, SIZE, CellPreview, empty_pipe
-from mig.channels.relay import WINDOW, Allowance, HangupWatch, Link, Sink, Source
 from mig.channels.tty_modes import unread
 
 

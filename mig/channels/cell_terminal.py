@@ -10,11 +10,11 @@ import socket
 import termios
 from collections.abc import Callable, Iterable
 
-from mig import patience
+from mig import timeouts
 from mig.channels import demand
+from mig.channels.base import Link, Sink, Source
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
-from mig.channels.relay import Link, Sink, Source
 from mig.channels.tty_modes import (
     PKT_DATA,
     PKT_FLUSHREAD,
@@ -106,7 +106,7 @@ class CellTerminal:
         self._source.pause()
         self._sink = Sink(os.dup(master), _nothing, _nothing)
         device = os.fstat(self._slave).st_rdev
-        self._gate = Gate(pids, demand.tty(device), self._empty, self._grant, patience.POLLING(), self._peek)
+        self._gate = Gate(pids, demand.tty(device), self._empty, self._grant, timeouts.POLLING(), self._peek)
         self._prefix = prefix
         self._modes = get_modes(master)
         self._late_modes: Modes | None = None

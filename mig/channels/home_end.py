@@ -11,8 +11,8 @@ import os
 import socket
 from collections.abc import Callable
 
+from mig.channels.base import Link
 from mig.channels.frames import Kind
-from mig.channels.relay import Link
 
 
 def nothing(*_: object) -> None:

@@ -6,11 +6,11 @@ import os
 import socket
 from collections.abc import Callable
 
+from mig.channels.base import DemandedSource, Link, Source, reopen
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind
-from mig.channels.given import Given
 from mig.channels.home_end import HomePipe, stand_in
+from mig.channels.input_replay import Given
 from mig.channels.preview import HomePreview
-from mig.channels.relay import DemandedSource, Link, Source, reopen
 
 
 class HomeInput(HomePipe):

@@ -7,11 +7,11 @@ import os
 import socket
 from collections.abc import Callable
 
-from mig.channels.delivered import Delivered
+from mig.channels.base import WINDOW, HangupWatch, Link, Sink, reopen
+from mig.channels.flow_control import Room
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_end import HomePipe, stand_in
-from mig.channels.relay import WINDOW, HangupWatch, Link, Sink, reopen
-from mig.channels.room import Room
+from mig.channels.output_dedup import Delivered
 
 
 class HomeOutput(HomePipe):

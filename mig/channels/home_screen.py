@@ -9,7 +9,7 @@ import os
 import termios
 from collections.abc import Callable, Iterator
 
-from mig.channels.relay import Sink
+from mig.channels.base import Sink
 from mig.channels.terminal_readers import is_hung_up
 from mig.channels.tty_modes import (
     TCFLSH,

@@ -17,11 +17,11 @@ import socket
 from collections.abc import Callable
 
 from mig.channels import terminal_readers as readers
+from mig.channels.base import DemandedSource, Link
+from mig.channels.flow_control import Room
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_screen import Screen
-from mig.channels.relay import DemandedSource, Link
-from mig.channels.room import Room
-from mig.channels.terminal_past import TerminalPast, Typed
+from mig.channels.terminal_replay import TerminalPast, Typed
 from mig.channels.tty_modes import (
     Modes,
 )

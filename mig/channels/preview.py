@@ -17,7 +17,7 @@ import os
 import select
 from collections.abc import Callable
 
-from mig.channels.relay import reopen
+from mig.channels.base import reopen
 from mig.channels.tty_modes import unread
 from mig.kernel import libc
 

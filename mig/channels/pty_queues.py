@@ -15,7 +15,7 @@ import termios
 from collections.abc import Iterator
 from typing import Any
 
-from mig import patience
+from mig import timeouts
 from mig.channels.tty_modes import TIOCPKT, all_unread, open_slave
 
 TIOCGPKT, TIOCGPTLCK = 0x80045438, 0x80045439
@@ -147,7 +147,7 @@ def _fill_slave(master: int, data: bytes, modes: list[Any]) -> None:
         so_far = data[: at + len(piece)]
         due = keys.taken(so_far) if by_lines else len(so_far)
         while echoed < due:
-            if not _ready(master, int(patience.TERMINAL_QUEUE() * 1000)):
+            if not _ready(master, int(timeouts.TERMINAL_QUEUE() * 1000)):
                 _refuse()
             echoed += len(os.read(master, due - echoed))
 

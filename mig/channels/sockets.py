@@ -18,8 +18,8 @@ import termios
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from mig.channels.base import WINDOW, Allowance, HangupWatch, Link
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
-from mig.channels.relay import WINDOW, Allowance, HangupWatch, Link
 from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)

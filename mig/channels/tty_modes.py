@@ -9,8 +9,8 @@ import struct
 import termios
 from dataclasses import dataclass, replace
 
+from mig.channels.base import reopen
 from mig.channels.frames import Frame, FrameError, Kind
-from mig.channels.relay import reopen
 from mig.kernel.tty_devices import DEV_TTY, device_of, pts_index
 
 TCGETS, TCSETS, TCFLSH = 0x5401, 0x5402, 0x540B

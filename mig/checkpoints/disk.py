@@ -10,7 +10,7 @@
         accesses/, copies/   what else it needs of home's files (:mod:`mig.checkpoints.files`)
         7/              a whole checkpoint: one that is being written has ``.new`` behind its number
             img/        CRIU's images
-            memory/     memory that is not among them (:mod:`mig.memory.kept`); missing: they hold all of it
+            memory/     memory that is not among them (:mod:`mig.memory.checkpoint_pages`); missing: they hold all of it
             state       :class:`State`
             sums        size and BLAKE2 of each of these files, but for the pages in memory/, and how many bytes these are
 
@@ -32,14 +32,15 @@ from typing import Any
 
 from mig import paths, wire
 from mig.errors import BadInput
-from mig.homefs.undo import files, safe
-from mig.homefs.undo.generation import remove_generation
+from mig.homefs.undo import files
+from mig.homefs.undo.writer import durable
+from mig.homefs.undo.writer.generation import remove_generation
 from mig.kernel import pidfd
-from mig.memory.kept import THERE, Memory
-from mig.memory.kept import Damaged as Damaged
+from mig.memory.checkpoint_pages import THERE, Memory
+from mig.memory.checkpoint_pages import Damaged as Damaged
 from mig.migration import workdir
 from mig.model import Mapped, ProcessFacts, ProcessId
-from mig.unforeseen import shortage
+from mig.os_errors import shortage
 
 DIRECTORY = paths.STATE / "checkpoints"
 UNFINISHED, _GONE = ".new", ".gone"
@@ -69,7 +70,7 @@ class About(Mapped):
     every: float = 0.0
     """Seconds from one checkpoint to the next; 0: only by hand."""
     guarded: dict[str, Any] = field(default_factory=dict)
-    """As :class:`mig.guard.notes.Guarded`, if it has a guard."""
+    """As :class:`mig.guard.state.Guarded`, if it has a guard."""
     root: str = ""
     """The tree of its files, where this is not its home, but was its guard."""
     keep: int = 0
@@ -81,12 +82,12 @@ class About(Mapped):
     failed: bool = False
     """Whether the job has ended, and not well: it goes on only by hand."""
     placement: dict[str, Any] = field(default_factory=dict)
-    """As :class:`mig.agent.unit.Placement`; version 0.1 does not note it."""
+    """As :class:`mig.agent.cgroups.Placement`; version 0.1 does not note it."""
 
 
 @dataclass
 class State(Mapped):
-    """What belongs to the images.  ``rest`` and what follows it: as in :class:`mig.messages.moving.Images`."""
+    """What belongs to the images.  ``rest`` and what follows it: as in :class:`mig.messages.migration.Images`."""
 
     facts: ProcessFacts
     taken: float
@@ -106,7 +107,7 @@ class State(Mapped):
     files: list[Any] | None = None
     """The manifest (:mod:`mig.checkpoints.files`); version 0.1 has none."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
-    """As in :class:`mig.messages.moving.Images`; a checkpoint of version 0.1 has no network sockets."""
+    """As in :class:`mig.messages.migration.Images`; a checkpoint of version 0.1 has no network sockets."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:
@@ -177,7 +178,7 @@ class Kept:
         if (mark := old.undo / str(number)).exists():
             remove_generation(str(old.undo), number + 1)
             mark.rename(old.undo / str(number + 1))
-        safe.note(str(old.undo), number + 1)
+        durable.note(str(old.undo), number + 1)
         old.directory.rename(self.directory)
         return number + 1
 
@@ -187,7 +188,7 @@ class Kept:
 
     def trusted(self, number: int) -> bool:
         """Whether home's files can be as they were at this checkpoint: all that the guest had changed before is on the disk."""
-        return not self.lost_power() or number <= safe.noted(str(self.undo))
+        return not self.lost_power() or number <= durable.noted(str(self.undo))
 
     def best(self) -> int:
         """The last one that is trusted, else the last one; there is one."""
@@ -215,7 +216,7 @@ class Kept:
 
     def needed(self, count: int) -> int:
         """The oldest one that may be wanted here: of the last ``count``, or what there is for a power failure; there is one."""
-        numbers, last_safe = self.numbers(), safe.noted(str(self.undo))
+        numbers, last_safe = self.numbers(), durable.noted(str(self.undo))
         return min([numbers[-count:][0], *[n for n in numbers if n <= last_safe][-1:]])
 
     def leave(self, number: int = 0) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 
 from mig.checkpoints.disk import Kept
-from mig.homefs.undo.mend import mend
-from mig.homefs.undo.restore import Result, undo
-from mig.homefs.undo.rights import User
+from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.restore import Result, undo
+from mig.homefs.undo.rollback.rights import User
 from mig.kernel import pidfd, procfs
 
 

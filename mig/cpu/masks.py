@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from mig.cpu.abilities import BITS, SAVED, Abilities, in_common
+from mig.cpu.features import BITS, SAVED, Abilities, in_common
 from mig.cpu.programs import TOLD
 
 TUNABLES, HWCAPS = "GLIBC_TUNABLES", "glibc.cpu.hwcaps"

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from mig.cpu.abilities import NOTHING, Abilities
+from mig.cpu.features import NOTHING, Abilities
 from mig.kernel import procfs
 
 TOLD = "MOSRUN_CPU"

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import wire
-from mig.criu import hide, images, layout, options, rehearsal
+from mig.criu import hide_memory, images, layout, options, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_ttys import Terminals
 from mig.criu.links import Links
@@ -54,7 +54,7 @@ class _Hider:
 
     def __init__(self, img_fd: int, *, reads: bool) -> None:
         self.img_fd, self.reads = img_fd, reads
-        self.before: dict[int, list[hide.Area]] = {}
+        self.before: dict[int, list[hide_memory.Area]] = {}
         self.pids: list[int] = []
         self.code: dict[int, set[int]] = {}
         """Memory that CRIU takes for data, by process: where it begins."""
@@ -81,7 +81,7 @@ class _Hider:
                 self._maps(p)
         for p in pids:
             try:
-                self.before[p] = hide.read_areas(p)
+                self.before[p] = hide_memory.read_areas(p)
             except ProcessLookupError:
                 continue  # it has ended meanwhile
         return sum(a.size for areas in self.before.values() for a in areas if a.hidden)
@@ -97,9 +97,9 @@ class _Hider:
         out = []
         for p in pids:
             maps, _ = self._maps(p)
-            areas = hide.refresh(self.before.get(p, []), maps) or hide.read_areas(p)
-            out.append((p, hide.write_fakes(p, areas, self.img_fd, reads=self.reads)))
-            self.code[p] = hide.first_code(a.mapping for a in areas)
+            areas = hide_memory.refresh(self.before.get(p, []), maps) or hide_memory.read_areas(p)
+            out.append((p, hide_memory.write_fakes(p, areas, self.img_fd, reads=self.reads)))
+            self.code[p] = hide_memory.first_code(a.mapping for a in areas)
         return out
 
     def disguise(self, tree: list[int]) -> None:
@@ -107,14 +107,14 @@ class _Hider:
         for p in set(tree) - set(self.pids):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 _, maps = self._maps(p)
-                self.code[p] = hide.first_code(maps)
+                self.code[p] = hide_memory.first_code(maps)
                 if self.code[p] or any(m.path == uring.RING for m in maps):
                     self.pids.append(p)
-                    hide.write_smaps(p, hide.read_areas(p), self.img_fd)
+                    hide_memory.write_smaps(p, hide_memory.read_areas(p), self.img_fd)
 
     def clean(self) -> None:
         """CRIU has seen enough."""
-        hide.remove_fakes(self.pids, self.img_fd)
+        hide_memory.remove_fakes(self.pids, self.img_fd)
 
 
 def _look(m: Look, img_fd: int, hider: _Hider, beside: ThreadPoolExecutor) -> Looked:
@@ -122,7 +122,7 @@ def _look(m: Look, img_fd: int, hider: _Hider, beside: ThreadPoolExecutor) -> Lo
     tree = []
     with contextlib.suppress(ProcessLookupError):  # the dump will tell
         tree = procfs.tree(m.root)
-    with contextlib.suppress(OSError), rehearsal.images(f"/proc/self/fd/{img_fd}") as img:  # and that there is no room
+    with contextlib.suppress(OSError), warmup.images(f"/proc/self/fd/{img_fd}") as img:  # and that there is no room
         options.dump(m.root, img_fd, "").SerializeToString()
         images.for_every_criu(img)
         beside.submit(_starts, [m.root]).result()
@@ -148,7 +148,7 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
             os.close(os.open(CONNECTED, os.O_CREAT | os.O_WRONLY, 0o600, dir_fd=img_fd))
         for name, left_out in ((SHARED, m.shared), (PLAIN, plain)):
             if left_out:
-                hide.write_left_out(left_out, name, img_fd)
+                hide_memory.write_left_out(left_out, name, img_fd)
         starts = beside.submit(_starts, tree)  # while we wait for CRIU
         worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
         links.make()
@@ -186,7 +186,7 @@ def _say(sock: socket.socket, m: Message) -> None:
 def _serve(task: Begin, sock: socket.socket) -> None:
     base = task.base
     layout.rpc()  # inside the cell, imports would come from another machine's files
-    rehearsal.made()
+    warmup.made()
     layout.image("tty")
     if task.cell_init is not None:
         _enter(task.cell_init)

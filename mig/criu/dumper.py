@@ -14,7 +14,7 @@ import socket
 from collections.abc import Awaitable, Collection
 from typing import Self
 
-from mig import patience, spawn, wire
+from mig import spawn, timeouts, wire
 from mig.criu.log import CriuError, CriuKilled
 from mig.messages.dump_helper import Begin, Dump, Dumped, Failed, Forget, Forgotten, Look, Looked, Memory, Plain, Started
 from mig.messages.message import M, read
@@ -120,7 +120,7 @@ class Dumper:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._end, ended.set)
         try:
-            async with asyncio.timeout(patience.HELPER()):
+            async with asyncio.timeout(timeouts.HELPER()):
                 await ended.wait()
         except TimeoutError:
             log.error("CRIU does not end")

@@ -11,12 +11,12 @@ import time
 from pathlib import Path
 
 from mig import paths
-from mig.criu import layout, needs
+from mig.criu import layout, requirements
 from mig.criu.log import CriuError, errors
 from mig.criu.session import Worker
 from mig.kernel import libc, pidfd
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 KDAT = Path("/run/criu.kdat")
 """CRIU's own cache of what it found out about the kernel; saves 22-50 ms at each start.  Only kept where /run is a tmpfs."""
@@ -25,7 +25,7 @@ CACHE = "criu-features.json"
 _KDAT_TMP = Path("/run/criu.kdat.tmp")
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Features(Mapped):
     """What a node can do with CRIU; plain values, so that it can be gossiped."""
 
@@ -93,7 +93,7 @@ def _find_out() -> Features:
         version, have = _ask()
     except (CriuError, ImportError) as e:
         return Features(problem=problem or str(e), shim=layout.needs_shim(), uffd=userfaultfd())
-    problem = problem or needs.problem()
+    problem = problem or requirements.problem()
     return Features(
         version=version,
         check=not problem,

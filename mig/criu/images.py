@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from mig.criu import layout
 from mig.kernel.procfs import read
-from mig.records import dataclass
+from mig.records import record
 
 _MAGIC_BYTES = 8
 _LENGTH = struct.Struct("<I")
@@ -35,7 +35,7 @@ COUNT_BEFORE_4_2 = 2
 
 
 class InterruptedCall(Protocol):
-    """What is needed of a call that a thread was in when it was frozen (see ``mig.deputy.mend``)."""
+    """What is needed of a call that a thread was in when it was frozen (see ``mig.deputy.restart_syscalls``)."""
 
     @property
     def tid(self) -> int: ...
@@ -43,7 +43,7 @@ class InterruptedCall(Protocol):
     def nr(self) -> int: ...
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Lock:
     """One lock of ``filelocks.img``; ``flag`` is FL_*, ``type`` F_RDLCK/F_WRLCK; ``length`` 0 means to the end of the file."""
 
@@ -55,7 +55,7 @@ class Lock:
     length: int = 0
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class ImageFile:
     """An open regular file: CRIU's id of the open description, path, open flags, position, size at the dump."""
 

@@ -8,10 +8,10 @@
  *    where the kernel has no PAGEMAP_SCAN) and that directory has sm.PID (pm.PID), it gets that file.  Where it asks by PAGEMAP_SCAN what
  *    to dump, the ranges in hd.PID hold nothing; guard pages, which are a matter of mappings, it finds there too.
  *
- * 3. For a restore with terminals that the cell has made (mig.cell.ptys).  MIG_LEADERS names a file of lines "SID N": who makes itself the
+ * 3. For a restore with terminals that the cell has made (mig.cell.namespaces.ptys).  MIG_LEADERS names a file of lines "SID N": who makes itself the
  *    leader of session SID takes /dev/pts/N for its controlling terminal at once, because only children born afterwards have it too.  Where
  *    CRIU opens "/.cell/master/PID/FD", it gets that descriptor of that process: a master cannot be opened a second time.  No image that
- *    another node sends can have such a name (mig.criu.agreed).
+ *    another node sends can have such a name (mig.criu.validate).
  *
  * 4. For a dump of a program that was started with somebody else's epoll descriptor open (mig.criu.dump_epolls).  CRIU gives up where it
  *    finds none of the watched files.  The file "ep" in the directory MIG_FAKE lists such descriptors as lines "PID FD"; where CRIU asks
@@ -27,9 +27,9 @@
  * 7. Shared memory that travels beside the images.  At a dump the file "sh" in the directory MIG_FAKE lists such areas by device and inode:
  *    CRIU, which asks by lseek where there is something, is told of nothing.  Of a file without a name "left-N" tells that, by the number of
  *    its image.  At a restore CRIU makes a memory file, and then opens the image that names its pages; or it opens the image of a file, and
- *    then makes that.  Where IMAGE.ours is there instead (mig.cell.shared), the file that it tells of takes the place of CRIU's.
+ *    then makes that.  Where IMAGE.ours is there instead (mig.cell.restore.shared_memory), the file that it tells of takes the place of CRIU's.
  *
- * 8. For a dump of a program with an io_uring (mig.criu.rings): CRIU does not find such descriptors, which the kernel does not let it have.
+ * 8. For a dump of a program with an io_uring (mig.criu.io_uring): CRIU does not find such descriptors, which the kernel does not let it have.
  *
  * 9. Connections that travel beside the images (mig.network.plain).  The file "pl" in the directory MIG_FAKE lists them by device and inode,
  *    in ascending order: CRIU finds neither their descriptors nor that an epoll descriptor watches them.

@@ -2,7 +2,7 @@
 
 CRIU makes the pseudo-terminals of its images itself, as far as the kernel has the wanted numbers free, and knows one terminal whose master
 is elsewhere, its own standard input.  That fails for two of them, for one that was hung up, for high numbers, and for a process group
-whose leader has ended.  So the cell makes all of them (:mod:`mig.cell.ptys`), and :func:`lay_out` tells CRIU that each is a
+whose leader has ended.  So the cell makes all of them (:mod:`mig.cell.namespaces.ptys`), and :func:`lay_out` tells CRIU that each is a
 console: a device that is opened by its path, once for every open description, with the flags that it had.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 
 from mig.criu import images, layout
 from mig.kernel.tty_devices import DEV_CONSOLE, DEV_PTMX, DEV_TTY, pts_index
-from mig.records import dataclass
+from mig.records import record
 
 PLAIN = termios.B38400 | termios.CS8 | termios.CREAD
 TERMIOS_NCC = 19
@@ -29,7 +29,7 @@ def warm_up() -> None:
         layout.image(name)
 
 
-@dataclass()
+@record()
 class Pair:
     """A pseudo-terminal with both ends in the tree.
 
@@ -45,7 +45,7 @@ class Pair:
     to_master: bytes = b""
 
 
-@dataclass()
+@record()
 class Found:
     """The terminals of some images.
 

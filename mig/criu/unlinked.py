@@ -61,7 +61,7 @@ def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list
         if reg.flags & os.O_ACCMODE and not os.lstat(f"/proc/self/fd/{fd}").st_mode & 0o200:
             raise MigError(f"{images.name_of(reg.name)} is to be opened for writing, and the guest could only read it")
         opened.append(os.open(f"/proc/self/fd/{fd}", reg.flags & ~(os.O_TMPFILE | os.O_NOFOLLOW) | os.O_CLOEXEC))
-        reg.name = f"/.cell/master/{os.getpid()}/{opened[-1]}"  # see mig.cell.ptys
+        reg.name = f"/.cell/master/{os.getpid()}/{opened[-1]}"  # see mig.cell.namespaces.ptys
     images.write_entries(img / "files.img", magic, files)
     magic, remaps = _remaps(img)
     images.write_entries(img / "remap-fpath.img", magic, [e for e in remaps if e.orig_id not in ids])

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from mig import paths, patience
+from mig import paths, timeouts
 from mig.deputy import link
 from mig.errors import MigError
 from mig.kernel import libc, procfs
@@ -244,7 +244,7 @@ class Conversion:
         p = self.leader
         # under a tracer a group stop holds nobody: so a stopped process's deputy gets ready first, and stands still again when we let go
         (p.cont if self.stopped else p.detach)()
-        self.sock.settimeout(patience.DEPUTY())
+        self.sock.settimeout(timeouts.DEPUTY())
         try:
             link.unpack(self.sock.recv(link.MAX_PACKET))
             if self.stopped:

@@ -10,8 +10,8 @@ import os
 import struct
 import time
 
-from mig import patience
-from mig.deputy.lent import MAP_PRIVATE_ANONYMOUS, PAGE, PROT_READ
+from mig import timeouts
+from mig.deputy.remote_syscalls import MAP_PRIVATE_ANONYMOUS, PAGE, PROT_READ
 from mig.kernel import procfs
 from mig.kernel.flock_passing import held_off
 from mig.kernel.fullio import pwrite_all
@@ -50,7 +50,7 @@ def exclusive(thread: Tracee, fd: int, ours: int) -> None:
         thread.setregs(registers)
         with held_off(ours):
             thread.cont()
-            deadline = time.monotonic() + patience.BETWEEN()
+            deadline = time.monotonic() + timeouts.BETWEEN()
             while procfs.state(thread.tid) in ("R", "D") and time.monotonic() < deadline:
                 time.sleep(_POLL_S)
             thread.stop()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mig import paths, patience
+from mig import paths, timeouts
 from mig.deputy.convert import MARK, Conversion, Deputy, DeputyError, nothing, retake_link
 from mig.kernel import procfs
 from mig.kernel.ptrace import NR, Tracee, TraceeDied, user_regs_struct
@@ -102,7 +102,7 @@ def is_deputy(pid: int) -> bool:
 
 def _end_of_exec(pid: int) -> None:
     """Wait until the leader is parked or a deputy: its exec may be under way, and go on without a tracer."""
-    end = time.monotonic() + patience.CONVERSION_EXEC()
+    end = time.monotonic() + timeouts.CONVERSION_EXEC()
     while not is_deputy(pid) and ((call := procfs.syscall(pid, pid)) is None or call.nr != NR["pause"]):
         if time.monotonic() > end:
             raise DeputyError(f"process {pid} is neither parked nor a deputy", rolled_back=False)

@@ -8,13 +8,13 @@ policy for a multicomputer*, Software: Practice and Experience 15(9), 1985; the 
 
 from __future__ import annotations
 
-from mig.records import dataclass
+from mig.records import record
 
 ARRIVAL = 1.30
 """MOSIX's stability factor: what a process that just arrived counts.  It brings work that the samples do not show yet."""
 
 
-@dataclass()
+@record()
 class TwoLoads:
     """Runnable threads of one node, smoothed both ways.
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from mig.homefs import protocol as p
+from mig.homefs.access_log import Table
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Later, Operations, Request
-from mig.homefs.using import Table
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ COMES_HOME = {
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",
     LOCKED_DIRECTORY: "it has locked a directory, and the lock has not excluded processes on other nodes until now",
 }
-"""After a yes to these the guest is frozen and brought home (:mod:`mig.homefs.home_only`), with this reason."""
+"""After a yes to these the guest is frozen and brought home (:mod:`mig.homefs.special.home_only`), with this reason."""
 
 
 class AskCaller(Protocol):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from mig import patience
+from mig import timeouts
 from mig.inspect import rights
 from mig.kernel import pidfd, procfs
 from mig.model import ProcessFacts, ProcessId
@@ -121,7 +121,7 @@ class Held:
                 done.set()
 
             self._jobs.put(look)
-            done.wait(patience.HOLDINGS())
+            done.wait(timeouts.HOLDINGS())
         return self._holdings or Holdings()
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ class OpenFile:
     key: Key
     close: Callable[[int, bool], None] = close
     duplicated: bool = False
-    salt: int = 0  # changes the owners of its record locks: mig.homefs.databases
+    salt: int = 0  # changes the owners of its record locks: mig.homefs.special.databases
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
 
     def duplicate(self) -> int:

@@ -10,14 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from mig.homefs.away import Away, Gone
-from mig.homefs.changes import Changes
-from mig.homefs.granted import ARRIVED_S, Granted, Name
+from mig.homefs.coherence.cached_entries import ARRIVED_S, Granted, Name
+from mig.homefs.coherence.dir_watch import Changes
+from mig.homefs.coherence.file_state import Standing
+from mig.homefs.coherence.invalidate import stale_file
+from mig.homefs.coherence.stale_entries import Away, Gone
+from mig.homefs.inode_numbers import Numbers
 from mig.homefs.node import SETTLE_NS, Node, S, Validity, passable, settled, version
-from mig.homefs.notices import stale_file
-from mig.homefs.numbers import Numbers
-from mig.homefs.synthetic import Synthetic
-from mig.homefs.use import Standing
+from mig.homefs.special.synthetic import Synthetic
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -70,7 +70,8 @@ class NodeTable:
         self._prune_kept_at = 4096
         self._changes = changes
         self.own_pipes: set[tuple[int, int]] = set()
-        """Named pipes that the guest has made or brought along; the names of others are not cached (:mod:`mig.homefs.home_only`)."""
+        """Named pipes that the guest has made or brought along; the names of others are not cached
+        (:mod:`mig.homefs.special.home_only`)."""
 
     def get(self, node_id: int) -> Node:
         """The node, its descriptor open."""
@@ -178,7 +179,7 @@ class NodeTable:
             node.used = self._tick
             keep = self._grant_attributes(node, st, self._standing_of(node), until)
             self._keeps_name((parent, name), node.id)
-            # a socket's name is asked for each time: mig.homefs.offered
+            # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             keep_name = known and not asked and self._granted.grant((parent, name), node.id, until)
         return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
@@ -313,7 +314,7 @@ class NodeTable:
 
     def _stale_way(self, directory: Node) -> list[bytes]:
         """The attributes of a directory have changed.  If others may go through it now, each way through it is looked up anew: the host's
-        kernel, which knows the names, may have left the question to us (:class:`mig.homefs.mount.FuseMount`)."""
+        kernel, which knows the names, may have left the question to us (:class:`mig.homefs.client.mount.FuseMount`)."""
         now = passable(os.stat(directory.fd))
         if now == directory.passable:
             return []

@@ -16,17 +16,17 @@ from functools import partial
 
 from mig.homefs import directories, ioctls
 from mig.homefs import protocol as p
-from mig.homefs.databases import Databases
+from mig.homefs.coherence.contents import REMOTE, Revoke, Sharing
+from mig.homefs.coherence.file_state import Standing
+from mig.homefs.coherence.mappings import Mapped
 from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
-from mig.homefs.locks import LockTable
-from mig.homefs.mapped import Mapped
+from mig.homefs.locks.table import LockTable
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
-from mig.homefs.offered import Offered
-from mig.homefs.sharing import REMOTE, Revoke, Sharing
-from mig.homefs.synthetic import Synthetic
-from mig.homefs.use import Standing
+from mig.homefs.special.databases import Databases
+from mig.homefs.special.service_sockets import Offered
+from mig.homefs.special.synthetic import Synthetic
 from mig.kernel import openers, syscalls
 
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
@@ -58,7 +58,7 @@ class Request:
     pid: int = 0
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
     buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(p.OUT_HEADER.size + p.MAX_WRITE)))
-    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.positions
+    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.special.file_offsets
 
     @property
     def data(self) -> memoryview:

@@ -22,42 +22,43 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Protocol
 
-from mig import patience, wire
+from mig import timeouts, wire
 from mig.errors import MigError
-from mig.homefs import notices, unlinked
 from mig.homefs import protocol as p
+from mig.homefs.access_log import Noticed, Table, Using
 from mig.homefs.callers import AskCaller, Borders, nobody_knows
-from mig.homefs.changes import Changes
 from mig.homefs.channel import Channel
+from mig.homefs.coherence import invalidate
+from mig.homefs.coherence.contents import Sharing
+from mig.homefs.coherence.dir_watch import Changes
+from mig.homefs.coherence.invalidate import Notices
+from mig.homefs.coherence.mappings import Ask, Listener, Mapped, NobodyListens, nobody_asks
+from mig.homefs.coherence.writeback_errors import Unwritten
 from mig.homefs.credentials import Groups
-from mig.homefs.dying import AskDying, is_dying, never_dying
 from mig.homefs.guest import Guest, Held, Key
 from mig.homefs.handles import HandleTable
-from mig.homefs.handover import GuestLocks
-from mig.homefs.home_only import HomeOnly
-from mig.homefs.locks import LockTable
-from mig.homefs.mapped import Ask, Listener, Mapped, NobodyListens, nobody_asks
-from mig.homefs.names import GuestNames
+from mig.homefs.locks.handover import GuestLocks
+from mig.homefs.locks.killed_cell import AskDying, is_dying, never_dying
+from mig.homefs.locks.table import LockTable
 from mig.homefs.node import Validity
 from mig.homefs.nodes import NodeTable
-from mig.homefs.notices import Notices
-from mig.homefs.offered import Files, Offer, Offered, nobody_offers
 from mig.homefs.operations import Operations
-from mig.homefs.positions import Descriptions, SharedPositions
-from mig.homefs.sharing import Sharing
-from mig.homefs.synthetic import Synthetic
-from mig.homefs.undo import rights
-from mig.homefs.undo.log import UndoLog
-from mig.homefs.undo.requests import Noted
-from mig.homefs.undo.restore import Result
-from mig.homefs.unwritten import Unwritten
-from mig.homefs.using import Noticed, Table, Using
+from mig.homefs.special import unlinked
+from mig.homefs.special.file_offsets import Descriptions, SharedPositions
+from mig.homefs.special.home_only import HomeOnly
+from mig.homefs.special.service_sockets import Files, Offer, Offered, nobody_offers
+from mig.homefs.special.socket_names import GuestNames
+from mig.homefs.special.synthetic import Synthetic
+from mig.homefs.undo.rollback import rights
+from mig.homefs.undo.rollback.restore import Result
+from mig.homefs.undo.writer.log import UndoLog
+from mig.homefs.undo.writer.requests import Noted
 from mig.messages.file_server import Original
 from mig.model import HeldLock
+from mig.os_errors import failure, shortage
 from mig.trust import listening
 from mig.trust.links import Resumed
-from mig.trust.strangers import Strangers
-from mig.unforeseen import failure, shortage
+from mig.trust.rejected_peers import Strangers
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +119,7 @@ class Mount:
             self._noticed.note(node)
 
     def note_use(self) -> None:
-        """What the guest uses is noted from now on; see :class:`mig.homefs.using.Using`."""
+        """What the guest uses is noted from now on; see :class:`mig.homefs.access_log.Using`."""
         self.switch(notes=self.noted.on)
         self._noticed.note_known()
 
@@ -165,7 +166,7 @@ class Mount:
         self.notices.tell(messages)
         gone = self.nodes.gone(new=True)
         if gone and self.operations.expires_only:
-            names = [notices.stale_name(parent, name) for g in gone for parent, name in g.names]
+            names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]
             self.notices.tell(names, in_order=False)  # settled when a way that had begun before has come to its end: begin_anew()
 
     def expire(self, *, heard: bool = True) -> bool:
@@ -175,15 +176,15 @@ class Mount:
         Where the host's kernel cannot do so (before 6.2) this waits until the last name has expired by itself.
         """
         same, changed = self.operations.opened_ahead()
-        if changed and not self._done([notices.stale_file(node) for node in changed]):
+        if changed and not self._done([invalidate.stale_file(node) for node in changed]):
             return False
         names, nodes, last = self.nodes.trusted(heard=heard)
         nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
             time.sleep(max(0.0, last - time.monotonic()))
             return True
-        messages = [notices.stale_name(parent, name) for parent, name in names]
-        done = self._done(messages + [notices.stale_file(node, attributes_only=True) for node in nodes])
+        messages = [invalidate.stale_name(parent, name) for parent, name in names]
+        done = self._done(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
         if done:
             self.nodes.expired(nodes)
         return done
@@ -193,7 +194,7 @@ class Mount:
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self.notices.tell(messages, answers.put, in_order=False)
         try:
-            return answers.get(timeout=patience.BARRIER())
+            return answers.get(timeout=timeouts.BARRIER())
         except queue.Empty:
             log.warning("mount %s did not confirm in time that its names are expired", self.name)
             return False
@@ -203,7 +204,7 @@ class Mount:
         names = self.nodes.misnamed(ever=tell)
         if names and tell:
             if self.operations.expires_only:
-                self._done([notices.stale_name(parent, name) for parent, name in names])
+                self._done([invalidate.stale_name(parent, name) for parent, name in names])
             else:
                 time.sleep(validity.entry_s)
         return list(names.values())
@@ -314,7 +315,7 @@ class HomeServer:
             try:
                 if self._secure is not None:
                     s = held.enter_context(self._secure(s))
-                s.settimeout(patience.GREETING())
+                s.settimeout(timeouts.GREETING())
                 token, kind, mount_id = p.GREETING.unpack(wire.recv_exact(s, p.GREETING.size))
             except Resumed:
                 log.info("%s goes on with a connection that it had", source)
@@ -398,7 +399,7 @@ class HomeServer:
         return [path for m in self.mounts() for path in m.nodes.misnamed(ever=True, lost=False).values()]
 
     def originals(self) -> list[Original]:
-        """See :mod:`mig.homefs.unlinked`."""
+        """See :mod:`mig.homefs.special.unlinked`."""
         self._drop_dumped()
         return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
 
@@ -423,13 +424,13 @@ class HomeServer:
                 then()
 
         for mount, node in told:
-            mount.notices.tell([notices.stale_file(node)], dropped)
+            mount.notices.tell([invalidate.stale_file(node)], dropped)
 
     def let_go(self, key: Key) -> bool:
         """The guest stands still for what it had mapped of this file: no host has a page of it any more when this returns True."""
         done = threading.Event()
         self.drop(key, done.set)
-        if not done.wait(patience.BARRIER()):
+        if not done.wait(timeouts.BARRIER()):
             return False
         for m in self.mounts():
             m.mapped.dropped(key)
@@ -512,7 +513,7 @@ class HomeServer:
             for m in self._served:
                 m.over = True
                 m.shut_down()
-            if not self._ended.wait_for(lambda: not self._served, patience.DROPPED()):
+            if not self._ended.wait_for(lambda: not self._served, timeouts.DROPPED()):
                 raise MigError("a request of the guest's host is still being done at home")
 
     def note(self, host: str, what: str) -> None:

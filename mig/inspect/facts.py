@@ -12,14 +12,14 @@ from collections.abc import Collection
 from pathlib import Path
 
 from mig.channels.desktop import X11
-from mig.cpu import abilities, programs
-from mig.inspect import comparing, look, own_sockets, rights, sockets, sysv
+from mig.cpu import features, programs
+from mig.inspect import device_users, own_sockets, process, rights, sockets, sysv
 from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
-from mig.inspect.around import Around, used_in_turns
 from mig.inspect.outer_terminals import count, outer_terminals
+from mig.inspect.outside_holders import Around, used_in_turns
 from mig.inspect.reasons import cannot_move
-from mig.inspect.scene import Scene, Socket
+from mig.inspect.snapshot import Scene, Socket
 from mig.kernel import mounts, pidfd, procfs
 from mig.model import MADE_AWAY, External, ProcessFacts, SharedFile
 
@@ -103,11 +103,11 @@ def _look(
         shared_files=_shared_files(scene),
         privileges=[f"{m.comm} ({m.pid}): {what}" for m, r in zip(scene.members, each, strict=True) for what in rights.words(r)],
         terminals=count(scene),
-        uses="" if guest or (cpu := abilities.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
+        uses="" if guest or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=cannot_move(scene),
-        compares=comparing.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
+        compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
         # a child that was born in between passes for a stranger, and one that has not called exec yet has its parent's memory
         passing=any(m.borrows_memory_of for m in scene.members)
         or _half_seen(scene)
@@ -127,7 +127,7 @@ def _scene(
         for p in [pid] if pid == 1 else procfs.tree(pid):  # init never moves, and its tree is the whole machine
             try:
                 status = procfs.status(p)
-                m = look.member(p, status, guest=guest, diag=diag)
+                m = process.member(p, status, guest=guest, diag=diag)
             except ProcessLookupError:
                 if p == pid:
                     raise  # a child may end while we look, the root may not

@@ -10,7 +10,7 @@ import socket
 import struct
 import time
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import netlink
 from mig.network.sockets import CLOSE_WAIT, ESTABLISHED, Diagnosed, Memory, unaccepted
 
@@ -64,7 +64,7 @@ def is_stalled(s: socket.socket, pid: int) -> bool:
         oldest = oldest or max(waiting, key=waiting.__getitem__)
         if oldest not in waiting:
             break
-        if waiting[oldest] >= patience.BETWEEN():
+        if waiting[oldest] >= timeouts.BETWEEN():
             return True
         time.sleep(_POLL_S)
     return False

@@ -8,7 +8,7 @@ import termios
 from collections.abc import Iterator, Sequence
 
 from mig.inspect.against.terminals import served_inside
-from mig.inspect.scene import Scene
+from mig.inspect.snapshot import Scene
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 from mig.model import External
 

@@ -1,4 +1,4 @@
-"""Why a process cannot move: decided from a :class:`~mig.inspect.scene.Scene` alone, each reason a sentence with its remedy.
+"""Why a process cannot move: decided from a :class:`~mig.inspect.snapshot.Scene` alone, each reason a sentence with its remedy.
 
 What is known of each subject stands in a file of its own in :mod:`mig.inspect.against`.  ``docs/cannot-move.md`` is made from their kinds
 (``python -m omdev.manual``); a test compares them.
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sockets, terminals
 from mig.inspect.against.obstacle import Kind, Obstacle, who
-from mig.inspect.scene import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, Scene
 
 SUBJECTS: dict[str, dict[str, Kind]] = {
     "Processes": processes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS, "Device numbers": devices.KINDS,

@@ -23,7 +23,7 @@ import sys
 import time
 from pathlib import Path
 
-from mig import patience, spawn
+from mig import spawn, timeouts
 from mig.kernel import cgroup, libc, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
@@ -49,7 +49,7 @@ def shut_in(pid: int, status: procfs.Status) -> str:
         return BY[FILTER]
     p = spawn.start("mig.inspect.sandbox", str(pid), own_group=True)
     _asking[:] = [a for a in _asking if a.poll() is None] + [p]
-    until = time.monotonic() + patience.HELPER()
+    until = time.monotonic() + timeouts.HELPER()
     while time.monotonic() < until and not _frozen(pid):
         with contextlib.suppress(subprocess.TimeoutExpired):
             return BY.get(p.wait(_LOOK), "")

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterator
 
 from mig.inspect import inet
-from mig.inspect.scene import Socket
+from mig.inspect.snapshot import Socket
 from mig.kernel import libc, netlink
 
 SOCK_DIAG_BY_FAMILY = 20

@@ -17,7 +17,8 @@ def used(pids: Sequence[int]) -> dict[int, list[str]]:
     """What the processes of a tree (root first) have made or used: by pid, such as ``semaphores 3``.
 
     Of semaphores and queues that nobody has used yet the kernel knows only the user who made them, and when: one that the root's user made
-    in its lifetime counts as the root's.  What was only looked up tells nothing (see :mod:`mig.cell.ipc`).  In a namespace of its own, as a
+    in its lifetime counts as the root's.  What was only looked up tells nothing (see :mod:`mig.cell.namespaces.ipc`).  In a namespace of
+    its own, as a
     cell has one, everything is the tree's.
     """
     try:

@@ -8,14 +8,14 @@ from pathlib import Path
 from mig.kernel import cgroup, hierarchies
 from mig.kernel.hierarchies import Membership
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 _V1_UNLIMITED = 1 << 62
 """v1 shows no memory limit as a number just below 2**63."""
 _PERIOD_US, _LEAST_QUOTA_US = 100_000, 1000
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Limits(Mapped):
     """The strictest limits of a group and its ancestors; 0: none."""
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from mig import paths
 from mig.kernel import cgroup, mounts
-from mig.records import dataclass
+from mig.records import record
 
 _OURS_V2 = re.compile(rf"{paths.CAPTURED_GROUP}\d+(-lent)?")
 _OURS_V1 = re.compile(rf"{paths.AGE_GROUP}\d+")
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Membership:
     """``path``: the directory of a group; ``mount``: the mount point of its hierarchy; ``controllers``: of v1, empty for v2."""
 

@@ -9,7 +9,7 @@ import termios
 from struct import Struct
 
 from mig.kernel.libc import oserror
-from mig.records import dataclass
+from mig.records import record
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
 IN_Q_OVERFLOW, IN_IGNORED = 0x4000, 0x8000
@@ -20,7 +20,7 @@ _EVENT = Struct("=iIII")  # wd, mask, cookie, len
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Event:
     """Something in a watched directory; ``watch`` -1 when events were lost, ``name`` empty for the directory itself."""
 

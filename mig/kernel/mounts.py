@@ -6,10 +6,10 @@ import os
 import re
 from pathlib import Path
 
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Mount:
     """One line."""
 

@@ -22,7 +22,7 @@ from struct import Struct
 
 from mig.kernel import libc, procfs
 from mig.kernel.libc import oserror
-from mig.records import dataclass
+from mig.records import record
 
 FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT, FAN_UNLIMITED_QUEUE, FAN_UNLIMITED_MARKS = 0x1, 0x2, 0x4, 0x10, 0x20
 FAN_MARK_ADD, FAN_MARK_REMOVE = 0x1, 0x2
@@ -124,7 +124,7 @@ def is_only_one(fd: int) -> bool:
     return True
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Event:
     """Somebody opens a file (``asks``: until :meth:`Openers.allow`), or has closed it.  ``fd`` is the file, ours to close; -1: events were
     lost."""

@@ -1,6 +1,7 @@
 """What /proc tells of a process, parsed once and typed.
 
-Names are bytes (:mod:`mig.names`): they are cut at the characters that the kernel means, never where Unicode has a blank or a line's end.
+Names are bytes (:mod:`mig.escaping`): they are cut at the characters that the kernel means, never where Unicode has a blank or a line's
+end.
 A process that is gone is ``ProcessLookupError`` everywhere (reading /proc gives ``ENOENT`` or ``ESRCH``, by chance of timing).
 """
 

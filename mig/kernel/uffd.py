@@ -8,7 +8,7 @@ import os
 import struct
 
 from mig.kernel import libc
-from mig.records import dataclass
+from mig.records import record
 
 PAGE = 4096
 UFFD_API = 0xAA
@@ -50,7 +50,7 @@ _libc.ioctl.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p]
 _Pair = ctypes.c_uint64 * 2
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Event:
     """One message: PAGEFAULT (``a`` the address), REMOVE and UNMAP (``[a, b)``), REMAP (``a`` to ``b``, ``n`` bytes), FORK (``a``: fd)."""
 

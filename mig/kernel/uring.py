@@ -1,4 +1,4 @@
-"""The rings of io_uring that a process has, as /proc tells of them; :mod:`mig.criu.rings` takes them along."""
+"""The rings of io_uring that a process has, as /proc tells of them; :mod:`mig.criu.io_uring` takes them along."""
 
 from __future__ import annotations
 

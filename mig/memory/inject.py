@@ -18,12 +18,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from mig import patience, spawn, wire
-from mig.deputy import writes
+from mig import spawn, timeouts, wire
+from mig.deputy import short_writes
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.memory.ranges import PageMap, join
-from mig.memory.source.written import FLAGS, enable, register
+from mig.memory.source.dirty_pages import FLAGS, enable, register
 from mig.messages.injector import Process, Track, Tracked
 
 TRIES = 5
@@ -50,7 +50,7 @@ def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
             # not to be ended by what ends us: a group of its own, and no PDEATHSIG
             p = spawn.start("mig.memory.inject", str(theirs.fileno()), fds=[theirs.fileno()], own_group=True)
         try:
-            ours.settimeout(patience.TRACKED())
+            ours.settimeout(timeouts.TRACKED())
             processes = [vars(Process(pid=pid, ranges=ranges)) for pid, ranges in wanted.items()]
             wire.send(ours, **Track(processes=processes).to_map())
             for pid in wanted:
@@ -88,7 +88,7 @@ def _patience(seconds: float) -> Iterator[None]:
 def _stop_all(pid: int, threads: dict[int, Tracee], seconds: float | None = None) -> None:
     """Bring every thread to a stop, those born meanwhile too.  Raises ``TimeoutError``, ``OSError``."""
     over: set[int] = set()
-    with _patience(seconds or patience.STOPPED()):
+    with _patience(seconds or timeouts.STOPPED()):
         # until a list shows nobody new: who ended since the list before may have started another at its end
         while new := [t for t in procfs.threads(pid) if t not in threads and t not in over]:
             for tid in new:
@@ -128,7 +128,7 @@ def begin(pid: int, wanted: Ranges) -> tuple[int, Ranges]:
             os.close(fd)
             raise
     finally:
-        writes.let_go(threads.values())
+        short_writes.let_go(threads.values())
 
 
 def _make(pid: int, t: Tracee) -> int:

@@ -18,13 +18,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from mig import faults, logs, patience, wire
+from mig import faults, logs, timeouts, wire
 from mig.faults import Fault, InjectedFault
 from mig.kernel import libc, uffd
-from mig.memory.pager import guardian
+from mig.memory.pager import fd_holder
 from mig.memory.pager.eventlog import EventLog
 from mig.memory.pager.pager import Pager
-from mig.memory.pager.turns import Turns
+from mig.memory.pager.time_slices import Turns
 from mig.messages import pager as messages
 from mig.messages.message import Message, read
 from mig.messages.pages import Greeting
@@ -45,7 +45,7 @@ LATE = 60.0
 def _connect(node: int, addr: str, port: int, token: bytes) -> tuple[Direct, Direct]:
     pair = []
     for role in ("demand", "push"):
-        s = direct.dial(node, addr, port, timeout=patience.PAGER_CONNECTS(), dead_after=patience.SILENCE())
+        s = direct.dial(node, addr, port, timeout=timeouts.PAGER_CONNECTS(), dead_after=timeouts.SILENCE())
         wire.send(s, **Greeting(token=token, role=role, marks=uffd.poisons()).to_map())
         pair.append(s)
     return pair[0], pair[1]
@@ -85,7 +85,7 @@ class Process:
                 pager.guest.layout(_layout(adopt.processes))
                 old = EventLog(libc.pidfd_getfd(adopt.guardian, adopt.log))
                 pager.take_over(adopt.guardian, old, whole=adopt.whole)
-            while len(self.guards) < guardian.COUNT:
+            while len(self.guards) < fd_holder.COUNT:
                 self._guard()
         except (OSError, EOFError, KeyError) as e:
             self.say(messages.Failed(error=str(e) or type(e).__name__))
@@ -110,7 +110,7 @@ class Process:
 
     def _guard(self) -> int:
         """Have another guardian; its pidfd."""
-        pid = guardian.start(self.start.keeper, self.cell)
+        pid = fd_holder.start(self.start.keeper, self.cell)
         fd = os.pidfd_open(pid)
         self.guards[fd] = pid
         return fd
@@ -145,7 +145,7 @@ class Process:
         while not (pager.finished() and self._released(pager)):
             fds = pager.ready(1.0 if pager.idle else turns.rest() if pager.pushing else 0)
             if self.control.fileno() in fds and not self._obey(pager):
-                guardian.end(self.cell)  # the keeper died: nothing may run any more when the userfaultfds are closed
+                fd_holder.end(self.cell)  # the keeper died: nothing may run any more when the userfaultfds are closed
                 return
             for fd in [fd for fd in fds if fd in self.guards]:
                 self._guard_again(pager, fd)

@@ -20,20 +20,20 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from mig import faults, logs, patience, wire
+from mig import faults, logs, timeouts, wire
 from mig.faults import Fault
 from mig.kernel import libc
 from mig.memory import frames
 from mig.memory.frames import CHUNK, PAGE, Kind, Range
 from mig.memory.ranges import subtract
 from mig.memory.source import on_disk, precopy, tracking
-from mig.memory.source.copied import Copied, Room, copy, copy_ahead
+from mig.memory.source.final_copy import Copied, Room, copy, copy_ahead
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.push_order import WIDEST
 from mig.memory.source.pusher import Memory, MemoryLost, Pusher, Served
+from mig.memory.source.send_queue import Todo, hot_last
 from mig.memory.source.sender import Sender
 from mig.memory.source.store import Store
-from mig.memory.source.todo import Todo, hot_last
 from mig.messages import pages
 from mig.messages.message import Message, read
 from mig.messages.page_source import ORDERS, All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
@@ -122,7 +122,7 @@ class PageServer:
     def _rounds(self, m: Rounds) -> None:
         processes = [precopy.Process(int(i), int(p), [(int(a), int(b)) for a, b in r]) for i, p, r in m.processes]
         try:
-            if not self.connected.wait(m.wait_s or patience.PAGER()):
+            if not self.connected.wait(m.wait_s or timeouts.PAGER()):
                 raise OSError("the destination's pager has not connected")
             if (sender := self.sender) is None:
                 raise OSError("the connection to the destination's pager is lost")
@@ -255,7 +255,7 @@ class PageServer:
     def _answer(self, conn: socket.socket) -> None:
         try:
             conn.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, EARLY_BUFFER)
-            s, _ = direct.accept(conn, dead_after=patience.SILENCE())
+            s, _ = direct.accept(conn, dead_after=timeouts.SILENCE())
         except OSError as e:
             log.info("no connection of the pager's: %s", e)
             return
@@ -265,7 +265,7 @@ class PageServer:
 
     def _serve(self, s: Connection) -> None:
         try:
-            s.settimeout(patience.GREETING())
+            s.settimeout(timeouts.GREETING())
             hello = pages.Greeting.from_map(wire.recv(s))
             if not hmac.compare_digest(hello.token, self.token):
                 raise wire.WireError("wrong token")

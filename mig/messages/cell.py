@@ -10,12 +10,12 @@ from dataclasses import field
 from typing import Any
 
 from mig.messages.message import Message
-from mig.records import dataclass
+from mig.records import record
 
 # -- making the cell ------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the cell"):
     """A step failed, and the cell is of no use any more; but for one about the terminal."""
 
@@ -27,7 +27,7 @@ class Failed(Message, op="failed", by="the cell"):
     hint: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Init(Message, op="init", by="the cell"):
     """There is a process 1."""
 
@@ -35,7 +35,7 @@ class Init(Message, op="init", by="the cell"):
     """As the keeper sees it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Terminal(Message, op="tty", by="the cell"):
     """A terminal of the guest's is made.  Its master comes along."""
 
@@ -43,7 +43,7 @@ class Terminal(Message, op="tty", by="the cell"):
     """Which of those that are proxied."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Worker(Message, op="worker", by="the cell"):
     """CRIU stands ready."""
 
@@ -51,7 +51,7 @@ class Worker(Message, op="worker", by="the cell"):
     """In the cell."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Pivoted(Message, op="pivoted", by="the cell"):
     """The cell sees the guest's files."""
 
@@ -59,24 +59,24 @@ class Pivoted(Message, op="pivoted", by="the cell"):
 # -- the restore ----------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Opened(Message, op="opened", by="the cell"):
     """They are open, as far as they can be."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Open(Message, op="open", by="the keeper", answered=(Opened, Failed)):
     """The guest will be frozen next, and has these files of home's mapped."""
 
     names: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Connected(Message, op="connected", by="the cell"):
     """They are made."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Connect(Message, op="connect", by="the keeper", answered=(Connected, Failed)):
     """Make these connections of the guest anew."""
 
@@ -84,12 +84,12 @@ class Connect(Message, op="connect", by="the keeper", answered=(Connected, Faile
     """``mig.network.plain.Saved``"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Barrier(Message, op="barrier", by="the cell"):
     """The guest stands still, complete; so does CRIU."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Share(Message, op="share", by="the keeper"):
     """At home, before ``restore``: open file descriptions that the guest shares with processes here.  They come along, in this order."""
 
@@ -97,7 +97,7 @@ class Share(Message, op="share", by="the keeper"):
     """By index in the guest's facts."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)):
     """Restore the guest from the images."""
 
@@ -111,7 +111,7 @@ class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)
     """Whether the files of ``open`` may be used."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Restored(Message, op="restored", by="the cell"):
     """It runs, and CRIU has left."""
 
@@ -119,7 +119,7 @@ class Restored(Message, op="restored", by="the cell"):
     """In the cell."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Go(Message, op="go", by="the keeper", answered=(Restored, Failed)):
     """Let it run."""
 
@@ -127,7 +127,7 @@ class Go(Message, op="go", by="the keeper", answered=(Restored, Failed)):
 # -- the guest's life -----------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Exited(Message, op="exited", by="the cell"):
     """The guest has ended."""
 
@@ -139,14 +139,14 @@ class Exited(Message, op="exited", by="the cell"):
     """The same in the kernel."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Stopped(Message, op="stopped", by="the cell"):
     """A signal has stopped it."""
 
     sig: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Continued(Message, op="continued", by="the cell"):
     """It goes on."""
 
@@ -154,12 +154,12 @@ class Continued(Message, op="continued", by="the cell"):
 # -- the terminal ---------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the cell"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Foreground(Message, by="the keeper", answered=(Done, Failed)):
     """Who is in the foreground of the guest's terminal?  It has no ``op``, and one of these."""
 

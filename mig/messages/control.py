@@ -13,7 +13,7 @@ from typing import Any, NotRequired, TypedDict
 from mig.messages.message import Message
 from mig.messages.rows import Asked, Check, Frozen, InvitationRow, Login, Price
 from mig.model import EventMap, MoveResult, SaveResult
-from mig.records import dataclass
+from mig.records import record
 
 # Answers are typed maps: tools, which must start quickly, name them without an import of this module, which takes longer than they do.
 
@@ -37,7 +37,7 @@ class Nodes(TypedDict):
     """Those of this node that are on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Status(Message, op="status", by="a tool", answered=(Nodes,)):
     """How is the pool?"""
 
@@ -52,7 +52,7 @@ class Node(TypedDict):
     """``NodeInfo``."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Whois(Message, op="whois", by="a tool", answered=(Node,)):
     """Which node is that?"""
 
@@ -67,7 +67,7 @@ class Guests(TypedDict):
     """``GuestState`` of each."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskGuests(Message, op="guests", by="a tool", answered=(Guests,)):
     """Which guests and jobs belong here, or run here?"""
 
@@ -95,7 +95,7 @@ class Explained(TypedDict):
     """Rules that keep it from moving by itself."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Why(Message, op="why", by="a tool", answered=(Explained,)):
     """Why does this process stay, or go?"""
 
@@ -110,7 +110,7 @@ class Events(TypedDict):
     """With ``pool``: nodes that did not answer."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskEvents(Message, op="events", by="a tool", answered=(Events,)):
     """What happened?"""
 
@@ -128,7 +128,7 @@ class Checks(TypedDict):
     checks: list[Check]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Doctor(Message, op="doctor", by="a tool", answered=(Checks,)):
     """Is anything wrong with you?"""
 
@@ -168,7 +168,7 @@ class InPool(TypedDict):
     pool: PoolReport
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Pool(Message, op="pool", by="a tool", answered=(InPool,)):
     """Is this node in the pool?  Only root hears who is logged in."""
 
@@ -201,7 +201,7 @@ class Moved(TypedDict):
     result: MoveResult | Plan
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Migrate(Message, op="migrate", by="a tool", answered=(Step, Moved)):
     """Move a process."""
 
@@ -228,7 +228,7 @@ class Saved(TypedDict):
     result: SaveResult
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Save(Message, op="save", by="a tool", answered=(Saved,)):
     """Take a checkpoint of this process now."""
 
@@ -242,7 +242,7 @@ class Checkpoints(TypedDict):
     """As ``mosctl checkpoints --json`` prints them."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskCheckpoints(Message, op="checkpoints", by="a tool", answered=(Checkpoints,)):
     """Which checkpoints lie on this node's disk?  Those of who asks; root hears of all."""
 
@@ -261,7 +261,7 @@ class Recovered(TypedDict):
     """It goes on as that process, which had only stood still."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Recover(Message, op="recover", by="a tool", answered=(Recovered,)):
     """Start the job of a checkpoint again whose process is gone."""
 
@@ -280,14 +280,14 @@ class Dropped(TypedDict):
     dropped: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Drop(Message, op="drop checkpoint", by="a tool", answered=(Dropped,)):
     """Remove all checkpoints of a job that does not run any more."""
 
     checkpoint: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Flags(Message, by="mosrun"):
     """Its options, as part of ``job``."""
 
@@ -324,7 +324,7 @@ class Placed(TypedDict):
     """With ``save_s``: what stands in the way of checkpoints on this node."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Job(Message, op="job", by="mosrun", answered=(Placed,)):
     """This process is about to become a job."""
 
@@ -341,14 +341,14 @@ class Locked(TypedDict):
     locked: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Lock(Message, op="lock", by="a tool", answered=(Locked,)):
     """The balancer leaves this process alone."""
 
     pid: int = 0
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unlock(Message, op="unlock", by="a tool", answered=(Locked,)):
     """It may move it again."""
 
@@ -363,7 +363,7 @@ class Masked(TypedDict):
     """Their names."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Mask(Message, op="mask", by="a tool", answered=(Masked,)):
     """This process may run on these nodes only, and at home."""
 
@@ -379,7 +379,7 @@ class Blocked(TypedDict):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Block(Message, op="block", by="a tool", answered=(Blocked,)):
     """No new guests from now on."""
 
@@ -396,7 +396,7 @@ class Opened(TypedDict):
     """What its owner has against it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Noblock(Message, op="noblock", by="a tool", answered=(Opened,)):
     """The administrator has nothing against guests any more."""
 
@@ -441,7 +441,7 @@ class Left(TypedDict):
     """How many guests have gone, or come."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Expel(Message, op="expel", by="a tool", answered=(Gone, Left)):
     """Block the node, and send all guests away."""
 
@@ -451,7 +451,7 @@ class Expel(Message, op="expel", by="a tool", answered=(Gone, Left)):
     """All home at once."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Bring(Message, op="bring", by="a tool", answered=(CameHome, Left)):
     """Bring all guests home that belong here."""
 
@@ -462,7 +462,7 @@ class Speed(TypedDict):
     speed: float
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class SetSpeed(Message, op="setspeed", by="a tool", answered=(Speed,)):
     """This is the speed of the node until the next boot."""
 
@@ -477,7 +477,7 @@ class Switched(TypedDict):
     """Those that are on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Switch(Message, op="switch", by="a tool", answered=(Switched,)):
     """Turn one of openMosix's switches of this node."""
 
@@ -493,7 +493,7 @@ class Reloaded(TypedDict):
     """What has changed, and what waits for a restart."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Reload(Message, op="reload", by="a tool", answered=(Reloaded,)):
     """Read the configuration and the keys again."""
 
@@ -514,7 +514,7 @@ class Invited(TypedDict):
     port: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Invite(Message, op="invite", by="a tool", answered=(Invited,)):
     """Invite machines into the pool."""
 
@@ -530,7 +530,7 @@ class Invitations(TypedDict):
     invitations: list[InvitationRow]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskInvitations(Message, op="invitations", by="a tool", answered=(Invitations,)):
     """Which are there?"""
 
@@ -542,7 +542,7 @@ class Withdrawn(TypedDict):
     """The names of those that were good until now."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Withdraw(Message, op="withdraw", by="a tool", answered=(Withdrawn,)):
     """End invitations."""
 

@@ -7,10 +7,10 @@ answer.  Both are JSON.
 from __future__ import annotations
 
 from mig.messages.message import Message
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Converted(Message, by="the converter"):
     """The process is a deputy, whose socket comes along.  It has no ``op``."""
 
@@ -21,7 +21,7 @@ class Converted(Message, by="the converter"):
     """The process that keeps the old memory."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, by="the converter"):
     """It is none.  It has no ``op``, and no socket comes along."""
 
@@ -31,7 +31,7 @@ class Failed(Message, by="the converter"):
     hint: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Convert(Message, op="convert", by="the agent", answered=(Converted, Failed)):
     """Make this process a deputy."""
 
@@ -44,7 +44,7 @@ class Convert(Message, op="convert", by="the agent", answered=(Converted, Failed
     """Whether its old memory is kept."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Repair(Message, op="repair", by="the agent", answered=(Converted, Failed)):
     """A converter has died with this process in its hands: finish what it began, or undo it."""
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from mig.messages.message import Message
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Memory(Mapped):
     """What the images are to hold of memory."""
 
@@ -23,12 +23,12 @@ class Memory(Mapped):
     """Of these, numbered as CRIU sees them."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Started(Message, op="started", by="the helper"):
     """CRIU runs, everything is imported."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the helper"):
     """It is not done, and the helper ends."""
 
@@ -41,7 +41,7 @@ class Failed(Message, op="failed", by="the helper"):
     """Whether CRIU died in the middle of the dump."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Begin(Message, by="the source", answered=(Started, Failed)):
     """The helper's argument, as JSON.  It has no ``op``."""
 
@@ -59,7 +59,7 @@ class Begin(Message, by="the source", answered=(Started, Failed)):
     """Where CRIU is."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Looked(Message, op="looked", by="the helper"):
     """It has looked."""
 
@@ -69,7 +69,7 @@ class Looked(Message, op="looked", by="the helper"):
     """The names of the files that the tree has mapped, and whether only privately."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Look(Message, op="look", by="the source", answered=(Looked, Failed)):
     """The tree will be frozen next: read now what need not be read then."""
 
@@ -78,7 +78,7 @@ class Look(Message, op="look", by="the source", answered=(Looked, Failed)):
     root: int = 0
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Dumped(Message, op="dumped", by="the helper"):
     """The images are there."""
 
@@ -96,7 +96,7 @@ class Dumped(Message, op="dumped", by="the helper"):
     """Whether the names of what was mapped at ``look`` stand for the same files, as far as they are mapped still."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
     """Dump this tree, which stands frozen."""
 
@@ -114,7 +114,7 @@ class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
     """Whether ``plain`` follows."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Plain(Message, op="plain", by="the source"):
     """The connections that the images are to lack.  They are chosen while the helper gets ready."""
 
@@ -122,11 +122,11 @@ class Plain(Message, op="plain", by="the source"):
     """Device and inode, in ascending order."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Forgotten(Message, op="forgotten", by="the helper"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Forget(Message, op="forget", by="the source", answered=(Forgotten,)):
     """There will be no restore: remove the names that were made for it."""

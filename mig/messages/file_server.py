@@ -10,10 +10,10 @@ from typing import Any
 from mig.errors import ErrorMap
 from mig.messages.message import Message
 from mig.model import HeldLock, Mapped
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Identity(Mapped):
     """Who the guest is at home."""
 
@@ -27,7 +27,7 @@ class Identity(Mapped):
     """Whether it may become anybody."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Listening(Message, op="listening", by="the file server"):
     """The first message: the guest's host can connect."""
 
@@ -35,19 +35,19 @@ class Listening(Message, op="listening", by="the file server"):
     """The same for life."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, op="error", by="the file server"):
     """The answer to any order that was not understood, or failed."""
 
     error: ErrorMap
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class GroupsKnown(Message, op="groups", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Groups(Message, op="groups", by="the agent", answered=(GroupsKnown,)):
     """These users have these supplementary groups from now on."""
 
@@ -55,24 +55,24 @@ class Groups(Message, op="groups", by="the agent", answered=(GroupsKnown,)):
     """By user id."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class GuestKnown(Message, op="guest", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Serve(Message, op="guest", by="the agent", answered=(GuestKnown,)):
     """In whose name its host asks: before it is mounted there."""
 
     guest: Identity
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Shared(Message, op="shared", by="the file server"):
     """It has duplicates."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """The open files whose position the guest shares with processes at home: before it is mounted anywhere."""
 
@@ -82,7 +82,7 @@ class Share(Message, op="share", by="the agent", answered=(Shared,)):
     """Its descriptor for each, by index in the guest's facts."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Expired(Message, op="expired", by="the file server"):
     """Hosts look up every name again."""
 
@@ -92,7 +92,7 @@ class Expired(Message, op="expired", by="the file server"):
     """Paths by which they know open files though home has given them away."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Expire(Message, op="expire", by="the agent", answered=(Expired,)):
     """The guest's next host may know names that it has looked up before the freeze."""
 
@@ -100,24 +100,24 @@ class Expire(Message, op="expire", by="the agent", answered=(Expired,)):
     """Also those of which it would be told if they changed."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Misnamed(Message, op="misnamed", by="the file server"):
     """As in ``expired``; hosts look these up again."""
 
     misnamed: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskMisnamed(Message, op="misnamed", by="the agent", answered=(Misnamed,)):
     """Which open files of the guest were renamed or replaced at home?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskReplaced(Message, op="replaced", by="the agent", answered=(Misnamed,)):
     """Of which are the names those of other files now?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Kept(Message, op="kept", by="the file server"):
     """It remembers them."""
 
@@ -125,19 +125,19 @@ class Kept(Message, op="kept", by="the file server"):
     """How many of them it can put back."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Keep(Message, op="keep", by="the agent", answered=(Kept,)):
     """Remember to what these names of the guest's sockets lead, before the copy's restore takes them away."""
 
     names: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NamesSettled(Message, op="names", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Names(Message, op="names", by="the agent", answered=(NamesSettled,)):
     """What becomes of the names that it has kept."""
 
@@ -147,36 +147,36 @@ class Names(Message, op="names", by="the agent", answered=(NamesSettled,)):
     """The move is over: they are forgotten."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Locks(Message, op="locks", by="the file server"):
     """All of them."""
 
     locks: list[HeldLock]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskLocks(Message, op="locks", by="the agent", answered=(Locks,)):
     """Which locks has the guest?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Mounts(Message, op="mounts", by="the file server"):
     """Their ids."""
 
     mounts: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskMounts(Message, op="mounts", by="the agent", answered=(Mounts,)):
     """Which mounts of hosts are connected?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Inherited(Message, op="inherit", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Inherit(Message, op="inherit", by="the agent", answered=(Inherited,)):
     """What these frozen processes at home have open and locked is the copy's when it asks for it."""
 
@@ -185,27 +185,27 @@ class Inherit(Message, op="inherit", by="the agent", answered=(Inherited,)):
     """Whether they hold any lock: to look at what each of them has open takes a while."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class HandedOver(Message, op="handed over", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class HandOver(Message, op="hand over", by="the agent", answered=(HandedOver,)):
     """The guest stands frozen on its host, and its copy elsewhere will ask for the same locks."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class ArrivalKnown(Message, op="arrived", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Arrived(Message, op="arrived", by="the agent", answered=(ArrivalKnown,)):
     """The copy is the guest, and the locks are its own."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class LocksBack(Message, op="given up", by="the file server"):
     """The guest has its locks as before."""
 
@@ -213,19 +213,19 @@ class LocksBack(Message, op="given up", by="the file server"):
     """But for so many, which others have taken."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class GivenUp(Message, op="given up", by="the agent", answered=(LocksBack,)):
     """The copy will not run."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the file server"):
     """Those that it may not."""
 
     files: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskRefused(Message, op="refused", by="the agent", answered=(Refused,)):
     """May the guest open these files at home?"""
 
@@ -233,14 +233,14 @@ class AskRefused(Message, op="refused", by="the agent", answered=(Refused,)):
     """Path and kind of access of each."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Gone(Message, op="let go", by="the file server"):
     """Whether all hosts have confirmed it."""
 
     done: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class LetGo(Message, op="let go", by="the agent", answered=(Gone,)):
     """The guest stands still and has this file mapped, which home uses too: no host is to have a page of it."""
 
@@ -248,19 +248,19 @@ class LetGo(Message, op="let go", by="the agent", answered=(Gone,)):
     """Device and inode."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Moved(Message, op="listen", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Listen(Message, op="listen", by="the agent", answered=(Moved, Failed)):
     """Home has another address: listen there, on the same port."""
 
     addr: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class ServiceFile(Message, op="service", by="the file server"):
     """The file server's descriptor of it."""
 
@@ -268,19 +268,19 @@ class ServiceFile(Message, op="service", by="the file server"):
     """-1: it is not offered any more."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Service(Message, op="service", by="the agent", answered=(ServiceFile,)):
     """Where is the unix socket that a host was offered under this number?"""
 
     number: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Marked(Message, op="marked", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Mark(Message, op="mark", by="the agent", answered=(Marked, Failed)):
     """The guest stands still at a checkpoint, and all that it wrote has arrived: what it changes from now on can be undone."""
 
@@ -290,7 +290,7 @@ class Mark(Message, op="mark", by="the agent", answered=(Marked, Failed)):
     """Of root's, on home's disk, where the undo log lies: the same for all marks."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Tracking(Message, op="tracking", by="the file server"):
     """It is done."""
 
@@ -298,7 +298,7 @@ class Tracking(Message, op="tracking", by="the file server"):
     """Records of what the guest has read for which the disk had no room."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, Failed)):
     """The guest has checkpoints: track what it uses in /tmp, and what it reads (:mod:`mig.checkpoints.files`).  May be repeated."""
 
@@ -314,7 +314,7 @@ class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, 
     """Whether it has run before it was tracked."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Listed(Message, op="listed", by="the file server"):
     """The manifest of a checkpoint."""
 
@@ -322,7 +322,7 @@ class Listed(Message, op="listed", by="the file server"):
     """Each as :class:`mig.checkpoints.files.entry.Entry`."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class ListFiles(Message, op="list files", by="the agent", answered=(Listed, Failed)):
     """List and copy what the guest has open, and what it keeps in /tmp."""
 
@@ -330,12 +330,12 @@ class ListFiles(Message, op="list files", by="the agent", answered=(Listed, Fail
     """Of its checkpoints."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class UseNoted(Message, op="use noted", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NoteUse(Message, op="note use", by="the agent", answered=(UseNoted, Failed)):
     """The job has a guard, who needs copies of the files and directories that it uses: note which those are."""
 
@@ -343,12 +343,12 @@ class NoteUse(Message, op="note use", by="the agent", answered=(UseNoted, Failed
     """Where: it is made, or goes on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class MarksForgotten(Message, op="marks forgotten", by="the file server"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class ForgetMarks(Message, op="forget marks", by="the agent", answered=(MarksForgotten,)):
     """Checkpoints are not needed any more."""
 
@@ -356,7 +356,7 @@ class ForgetMarks(Message, op="forget marks", by="the agent", answered=(MarksFor
     """Those with a lower number; -1: all, and nothing is noted from now on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Undone(Message, op="undone", by="the file server"):
     """Home's files are as they were; or, with conflicts, as the guest has left them."""
 
@@ -368,7 +368,7 @@ class Undone(Message, op="undone", by="the file server"):
     """Of contents written back."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Undo(Message, op="undo", by="the agent", answered=(Undone, Failed)):
     """The guest's host is dead or cut off: none of its mounts can come back, and all that the guest has changed since a mark is undone."""
 
@@ -378,17 +378,17 @@ class Undo(Message, op="undo", by="the agent", answered=(Undone, Failed)):
     """Where the changes were noted, if not by this file server but by one that was killed."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Bye(Message, op="bye", by="the file server"):
     """It ends."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Quit(Message, op="quit", by="the agent", answered=(Bye,)):
     """End."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Original(Mapped):
     """An unlinked file that the guest shares with a process at home."""
 
@@ -404,14 +404,14 @@ class Original(Mapped):
     """Name and pid of that process."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Originals(Message, op="originals", by="the file server"):
     """These."""
 
     files: list[Original]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals,)):
     """The guest is frozen: which unlinked files does it share with processes at home?"""
 

@@ -12,20 +12,20 @@ from typing import Any
 from mig.errors import ErrorMap
 from mig.messages.file_server import Original
 from mig.messages.message import Message
-from mig.messages.moving import HomesNetwork, Taken
+from mig.messages.migration import HomesNetwork, Taken
 from mig.messages.units import Cgroups, Unit
 from mig.model import HeldLock, MoveResult, NodeInfo, Rights
-from mig.records import dataclass
+from mig.records import record
 
 TUNNEL = -2
 """The number of the channel by which packets go."""
 IMAGES = -3
-"""The number of the channel by which a checkpoint comes (:class:`mig.messages.moving.Images`)."""
+"""The number of the channel by which a checkpoint comes (:class:`mig.messages.migration.Images`)."""
 
 # -- what becomes of the guest --------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Reached(Message, op="reached", by="the agent"):
     """The service has the connection."""
 
@@ -33,7 +33,7 @@ class Reached(Message, op="reached", by="the agent"):
     """By which it is named from now on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Hello(Message, by="the keeper", answered=(Reached,)):
     """The first message of each connection.  It has no ``op``."""
 
@@ -61,12 +61,12 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     """Of the keeper's node, which may have been restarted since the move was ordered."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Accepted(Message, op="accepted", by="the keeper"):
     """GO was heard, and the guest is about to run here."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Running(Message, op="running", by="the keeper"):
     """The guest runs here now."""
 
@@ -84,7 +84,7 @@ class Running(Message, op="running", by="the keeper"):
     """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Stored(Message, op="stored", by="the keeper"):
     """The guest's images lie on home's disk: it runs nowhere."""
 
@@ -98,7 +98,7 @@ class Stored(Message, op="stored", by="the keeper"):
     """The local addresses of all its sockets."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Stats(Message, op="stats", by="the keeper"):
     """Each second: what the guest uses."""
 
@@ -117,7 +117,7 @@ class Stats(Message, op="stats", by="the keeper"):
     """Why it stands still."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Pong(Message, op="pong", by="the agent"):
     """Home is there."""
 
@@ -125,7 +125,7 @@ class Pong(Message, op="pong", by="the agent"):
     """Input pipes whose writer was lost when home restarted, by their ids."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Ping(Message, op="ping", by="the keeper", answered=(Pong,)):
     """Each second, and before the guest moves on: the clocks on the host, in nanoseconds."""
 
@@ -135,19 +135,19 @@ class Ping(Message, op="ping", by="the keeper", answered=(Pong,)):
     """The guest's CLOCK_MONOTONIC and CLOCK_BOOTTIME."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Stopped(Message, op="stopped", by="the keeper"):
     """A signal has stopped the guest."""
 
     sig: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Continued(Message, op="continued", by="the keeper"):
     """It goes on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Shelved(Message, op="shelved", by="the keeper"):
     """The guest stands frozen because its host has left the pool and no node took it; or it goes on."""
 
@@ -156,7 +156,7 @@ class Shelved(Message, op="shelved", by="the keeper"):
     """As ``mosps`` shows it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Exit(Message, op="exit", by="the keeper"):
     """The guest has ended."""
 
@@ -166,21 +166,21 @@ class Exit(Message, op="exit", by="the keeper"):
     """In files that it shared with processes at home, by the number of the file."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Duplicated(Message, op="duplicated", by="the keeper"):
     """The guest has made an IPC object under a key or name that one at home has too."""
 
     what: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Lost(Message, op="lost", by="the keeper"):
     """The guest is lost."""
 
     why: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Memory(Message, op="memory", by="the keeper"):
     """All memory has arrived; from the host that the guest has left: nothing is held there any more."""
 
@@ -201,21 +201,21 @@ class Memory(Message, op="memory", by="the keeper"):
 # -- the keeper as the source of the next move ----------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Progress(Message, op="progress", by="the keeper"):
     """The move has come to this step."""
 
     step: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Doubt(Message, op="doubt", by="the keeper"):
     """The move is committed, and its destination does not answer."""
 
     error: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Moved(Message, op="moved", by="the keeper"):
     """The move is over."""
 
@@ -224,7 +224,7 @@ class Moved(Message, op="moved", by="the keeper"):
     error: ErrorMap | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Move(Message, op="move", by="the agent", answered=(Progress, Doubt, Moved)):
     """Be the source of the guest's move to another node."""
 
@@ -239,19 +239,19 @@ class Move(Message, op="move", by="the agent", answered=(Progress, Doubt, Moved)
     """How memory travels, and the limit in bits a second."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Marked(Message, op="marked", by="the agent"):
     """It is noted."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Mark(Message, op="mark", by="the keeper", answered=(Marked,)):
     """The guest stands still, dumped, and all that it has written is at home: what it does from now on comes after this checkpoint."""
 
     number: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the keeper"):
     """The guest runs on, and the agent has its checkpoint; or there is none."""
 
@@ -262,7 +262,7 @@ class Saved(Message, op="saved", by="the keeper"):
     error: ErrorMap | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Save(Message, op="save", by="the agent", answered=(Saved,)):
     """Take a checkpoint of the guest, and send it by a channel."""
 
@@ -273,7 +273,7 @@ class Save(Message, op="save", by="the agent", answered=(Saved,)):
     """Whether memory may come ahead of the images."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Held(Message, op="held", by="the agent"):
     """Nothing is on its way from home any more."""
 
@@ -281,7 +281,7 @@ class Held(Message, op="held", by="the agent"):
     """Open files of the guest that were renamed or replaced at home."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Hold(Message, op="hold", by="the keeper", answered=(Held,)):
     """Send no more input: the guest is about to be frozen."""
 
@@ -291,12 +291,12 @@ class Hold(Message, op="hold", by="the keeper", answered=(Held,)):
     """Whether it has no network sockets: nothing of home's network need reach its cell any more."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NetworkHeld(Message, op="network held", by="the agent"):
     """It is so."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class HoldNetwork(Message, op="hold network", by="the keeper", answered=(NetworkHeld,)):
     """The guest stands still: what is for its sockets is to wait at home."""
 
@@ -306,7 +306,7 @@ class HoldNetwork(Message, op="hold network", by="the keeper", answered=(Network
     """At home only: its processes, which have the sockets."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class LetFinish(Message, op="let finish", by="the keeper", answered=(NetworkHeld,)):
     """After ``hold network``: connections that the guest has closed, and whose last words this host still sends when it has moved on."""
 
@@ -314,12 +314,12 @@ class LetFinish(Message, op="let finish", by="the keeper", answered=(NetworkHeld
     """As in ``hold network``."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unhold(Message, op="unhold", by="the keeper"):
     """Input flows again: the move was given up."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Expired(Message, op="expired", by="the agent"):
     """It is done."""
 
@@ -333,7 +333,7 @@ class Expired(Message, op="expired", by="the agent"):
     """Unlinked files that the guest shares with processes at home."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Expire(Message, op="expire", by="the keeper", answered=(Expired,)):
     """Names of files that the destination may know from before the freeze are to be looked up again."""
 
@@ -345,75 +345,75 @@ class Expire(Message, op="expire", by="the keeper", answered=(Expired,)):
     """Also those of which it would be told if they changed."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Replaced(Message, op="replaced", by="the agent"):
     """These."""
 
     names: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskReplaced(Message, op="replaced", by="the keeper", answered=(Replaced,)):
     """The copy has opened its files by their names: which of them are those of other files now?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NamesKept(Message, op="names kept", by="the agent"):
     """It is done."""
 
     count: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class KeepNames(Message, op="keep names", by="the keeper", answered=(NamesKept,)):
     """Remember to what these names of the guest's sockets lead, before the copy binds them anew."""
 
     names: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NamesAreBack(Message, op="names are back", by="the agent"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class NamesBack(Message, op="names back", by="the keeper", answered=(NamesAreBack,)):
     """The copy is given up: the names lead to the guest's sockets again."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Locks(Message, op="locks", by="the agent"):
     """As home's file server tells them."""
 
     locks: list[HeldLock] = field(default_factory=list)
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskLocks(Message, op="locks", by="the keeper", answered=(Locks,)):
     """Which file locks has the guest?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unlocked(Message, op="unlocked", by="the agent"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unlock(Message, op="unlock", by="the keeper", answered=(Unlocked,)):
     """The copy is about to ask for the guest's locks: it may have them."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Relocked(Message, op="relocked", by="the agent"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Relock(Message, op="relock", by="the keeper", answered=(Relocked,)):
     """The copy is given up: the locks are the guest's again."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Inherited(Message, op="inherited", by="the agent"):
     """It is done."""
 
@@ -421,19 +421,19 @@ class Inherited(Message, op="inherited", by="the agent"):
     """Whether the copy gets locks of each kind in this way, not only record locks."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Inherit(Message, op="inherit", by="the keeper", answered=(Inherited,)):
     """At home only: the copy may have the locks of these frozen processes; none: it is given up."""
 
     pids: list[int]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Leave(Message, op="leave", by="the agent"):
     """It is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Leaves(Message, op="leaves", by="the keeper", answered=(Leave,)):
     """At home only: these processes are the guest that leaves, and home's file server is to serve it as who they are by now."""
 
@@ -443,7 +443,7 @@ class Leaves(Message, op="leaves", by="the keeper", answered=(Leave,)):
 # -- questions before the guest runs --------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Clocks(Message, op="clocks", by="the agent"):
     """What the guest's clocks are to show now, in nanoseconds."""
 
@@ -453,12 +453,12 @@ class Clocks(Message, op="clocks", by="the agent"):
     """By how much these are ahead of home's own."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskClocks(Message, op="clocks?", by="the keeper", answered=(Clocks,)):
     """What time is it at home?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Ends(Message, op="ends", by="the agent"):
     """Home's ends of what was proxied, and who the process was when it left."""
 
@@ -474,12 +474,12 @@ class Ends(Message, op="ends", by="the agent"):
     """Its descriptor for each open file whose position the guest shares with processes at home."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskEnds(Message, op="ends?", by="the keeper", answered=(Ends,)):
     """At home only: which pipes and terminal does the guest get, and what may it be?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the agent"):
     """Those that it may not."""
 
@@ -487,12 +487,12 @@ class Refused(Message, op="refused", by="the agent"):
     sockets: list[str] = field(default_factory=list)
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Elsewhere(Message, op="elsewhere", by="the agent"):
     """The copy is about to run: the guest does not go on here, even if the copy's node knows nothing of it later."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskRefused(Message, op="refused?", by="the keeper", answered=(Refused,)):
     """At home only: may the guest open these files, as its images would have it?"""
 
@@ -502,7 +502,7 @@ class AskRefused(Message, op="refused?", by="the keeper", answered=(Refused,)):
     """And have these sockets?  As in ``hold network``; port 0: it is not connected."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Busy(Message, op="busy", by="the agent"):
     """Those of them for which the agent still holds bytes that a reader has not taken."""
 
@@ -511,7 +511,7 @@ class Busy(Message, op="busy", by="the agent"):
     """As in ``expired``: the guest is to get these, not copies."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskBusy(Message, op="busy?", by="the keeper", answered=(Busy,)):
     """At home only: which outputs does the guest not write to itself yet?"""
 
@@ -522,7 +522,7 @@ class AskBusy(Message, op="busy?", by="the keeper", answered=(Busy,)):
 # -- from home ------------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Signal(Message, op="signal", by="the agent"):
     """The deputy got this signal, which is the guest's."""
 
@@ -533,12 +533,12 @@ class Signal(Message, op="signal", by="the agent"):
     """The pid at home of who sent it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Kill(Message, op="kill", by="the agent"):
     """End the guest."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class MayRun(Message, op="may run", by="the agent"):
     """Only with checkpoints: the guest may run for so long; afterwards home may have started it again elsewhere."""
 
@@ -548,7 +548,7 @@ class MayRun(Message, op="may run", by="the agent"):
     """By the keeper's own clock: ``sent`` of its last :class:`Ping`, plus a duration."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskMayRun(Message, op="ask may run", by="the keeper", answered=(MayRun,)):
     """Only where ``prepare`` said ``leased``: ``go`` has come, may the copy begin?"""
 
@@ -556,14 +556,14 @@ class AskMayRun(Message, op="ask may run", by="the keeper", answered=(MayRun,)):
     """As in :class:`Ping`."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Foreground(Message, op="foreground", by="the agent"):
     """Whether the guest is in the foreground of its terminal."""
 
     on: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Looked(Message, op="looked", by="the keeper"):
     """The guest as its host sees it."""
 
@@ -571,12 +571,12 @@ class Looked(Message, op="looked", by="the keeper"):
     """``mig.model.ProcessFacts`` with the reasons."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Look(Message, op="look", by="the agent", answered=(Looked,)):
     """What speaks against a move of the guest from where it is?"""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Answer(Message, op="answer", by="the keeper"):
     """The answer to what has a number."""
 
@@ -585,7 +585,7 @@ class Answer(Message, op="answer", by="the keeper"):
     """Yes, or it is done."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Mapped(Message, op="mapped?", by="the agent", answered=(Answer,)):
     """Has the guest this file mapped, and shares it?"""
 
@@ -596,14 +596,14 @@ class Mapped(Message, op="mapped?", by="the agent", answered=(Answer,)):
     """Only if a thread sleeps on a futex in it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Dying(Message, op="dying?", by="the agent", answered=(Answer,)):
     """Is the cell being killed?"""
 
     id: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     """About a thread of the guest that waits for the file server."""
 
@@ -618,7 +618,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     """Of the file or directory, as its host shows it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
     """No thread of the guest gets back to its program, because home uses memory of a file that the guest has mapped; or it goes on."""
 
@@ -626,17 +626,17 @@ class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
     on: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Joined(Message, op="joined", by="the agent"):
     """Packets go and come."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Speaks(Message, op="speaks", by="the keeper", answered=(Joined,)):
     """The guest uses its network for the first time in this cell.  A channel for packets is there."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Bound(Message, op="bound", by="the keeper"):
     """Who has that port: the address to which the guest has bound it; empty: nobody."""
 
@@ -645,7 +645,7 @@ class Bound(Message, op="bound", by="the keeper"):
     address: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskBound(Message, op="bound?", by="the agent", answered=(Bound,)):
     """Somebody wants to reach a port that nobody has at home: is the guest there?"""
 
@@ -655,14 +655,14 @@ class AskBound(Message, op="bound?", by="the agent", answered=(Bound,)):
     """The address and port that are wanted."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Network(Message, op="network", by="the agent"):
     """Home has other addresses or routes, or other ports for the guest."""
 
     network: HomesNetwork
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class PortsWanted(Message, op="ports wanted", by="the keeper", answered=(Network,)):
     """The guest is running out of ephemeral ports."""
 
@@ -670,7 +670,7 @@ class PortsWanted(Message, op="ports wanted", by="the keeper", answered=(Network
     """How many it needs in all."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class PortsUsed(Message, op="ports used", by="the keeper"):
     """The guest uses other ports than before, or the cell has another pool."""
 
@@ -688,7 +688,7 @@ class PortsUsed(Message, op="ports used", by="the keeper"):
     """The multicast groups that it has joined."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Datagram(Message, op="datagram", by="the agent"):
     """A datagram for the guest that is too large for a netfilter queue."""
 
@@ -696,14 +696,14 @@ class Datagram(Message, op="datagram", by="the agent"):
     """With its IP header."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class InUse(Message, op="in use", by="the agent"):
     """Programs at home have these names and ports now."""
 
     taken: Taken
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Offer(Message, op="offer", by="the agent", answered=(Answer,)):
     """Have a unix socket in the place of one of home's, for the guest to connect to."""
 

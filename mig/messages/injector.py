@@ -9,10 +9,10 @@ from typing import Any
 
 from mig.messages.message import Message
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Tracked(Message, by="the injector"):
     """One for each process, in their order.  It has no ``op``, and one of these."""
 
@@ -22,7 +22,7 @@ class Tracked(Message, by="the injector"):
     """Why it cannot be tracked."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Process(Mapped):
     """A process that is to be tracked."""
 
@@ -31,7 +31,7 @@ class Process(Mapped):
     """What may be tracked; areas that touch it are, as a whole."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Track(Message, by="the page source", answered=(Tracked,)):
     """The only message.  It has no ``op``."""
 

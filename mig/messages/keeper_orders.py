@@ -6,11 +6,11 @@ This node has left the pool, and nobody takes the guest.
 from __future__ import annotations
 
 from mig.messages.message import Message
-from mig.messages.watching import Look
-from mig.records import dataclass
+from mig.messages.watch import Look
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Shelved(Message, op="shelved", by="the keeper"):
     """How it is now."""
 
@@ -18,17 +18,17 @@ class Shelved(Message, op="shelved", by="the keeper"):
     """Whether it stands frozen."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Shelve(Message, op="shelve", by="omdiscd", answered=(Shelved,)):
     """Freeze the guest where it is, but not in the middle of a move."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unshelve(Message, op="unshelve", by="omdiscd", answered=(Shelved,)):
     """Let it go on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class End(Message, op="end", by="omdiscd"):
     """End the guest.  No answer."""
 

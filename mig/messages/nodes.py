@@ -13,10 +13,10 @@ from mig.errors import ErrorMap
 from mig.messages.message import Message
 from mig.messages.orders import Moved, Progress
 from mig.model import EventMap, NodeInfo, ProcessFacts
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Info(Message, op="info", by="the node that is asked"):
     """Its state as of now."""
 
@@ -31,7 +31,7 @@ class Info(Message, op="info", by="the node that is asked"):
     """Seconds since it has heard the asking node by UDP."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskInfo(Message, op="info", by="any node", answered=(Info,)):
     """How are you?"""
 
@@ -39,14 +39,14 @@ class AskInfo(Message, op="info", by="any node", answered=(Info,)):
     """The process (``HOME-PID``) for which a place may be reserved already, which does not count then."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Considered(Message, op="considered", by="the node that is asked"):
     """Everything that speaks against it."""
 
     reasons: list[str] = field(default_factory=list)
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Consider(Message, op="consider", by="a process's node", answered=(Considered,)):
     """Would you take this process?  Nothing is reserved or prepared."""
 
@@ -54,7 +54,7 @@ class Consider(Message, op="consider", by="a process's node", answered=(Consider
     home: NodeInfo
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Reserved(Message, op="reserved", by="the node that is asked"):
     """Whether the place is kept, for ten seconds."""
 
@@ -65,7 +65,7 @@ class Reserved(Message, op="reserved", by="the node that is asked"):
     """Whether there is a place in a moment."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Reserve(Message, op="reserve", by="a balancer", answered=(Reserved,)):
     """Keep a place for a process that is about to come."""
 
@@ -79,7 +79,7 @@ class Reserve(Message, op="reserve", by="a balancer", answered=(Reserved,)):
     """Whether it is a job that has not begun, which is hardly anything to send."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Verdict(Message, op="answer", by="the destination's omdiscd"):
     """What became of the copy."""
 
@@ -88,42 +88,42 @@ class Verdict(Message, op="answer", by="the destination's omdiscd"):
     """``running``, ``aborted``, or ``pending`` while its keeper has not decided."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskVerdict(Message, op="ask", by="the source of a move", answered=(Verdict,)):
     """The answer to ``go`` was lost: does the copy run?"""
 
     mid: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Forgotten(Message, op="forgotten", by="the destination's omdiscd"):
     """It is done."""
 
     mid: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Known(Message, op="known", by="the source of a move", answered=(Forgotten,)):
     """The verdict has arrived: nobody will ask about this move any more."""
 
     mid: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Settled(Message, op="settled", by="the source's omdiscd"):
     """Those of them about which nobody there will ask any more."""
 
     mids: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskSettled(Message, op="settled", by="the destination's omdiscd", answered=(Settled,)):
     """``known`` has not come for these moves: may their verdicts be forgotten?"""
 
     mids: list[str]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Events(Message, op="events", by="the node that is asked"):
     """All that is asked for, at most 500."""
 
@@ -132,7 +132,7 @@ class Events(Message, op="events", by="the node that is asked"):
     """Its clock, in which their times are."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskEvents(Message, op="events", by="a node on which somebody looks", answered=(Events,)):
     """What happened there?"""
 
@@ -142,7 +142,7 @@ class AskEvents(Message, op="events", by="a node on which somebody looks", answe
     """Where there was none: seconds back from now."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Order(Message, op="order", by="a guest's host", answered=(Progress, Moved)):
     """An order for a guest of yours that runs here, for its home agent."""
 
@@ -154,14 +154,14 @@ class Order(Message, op="order", by="a guest's host", answered=(Progress, Moved)
     """``move`` or ``lock``, as omdiscd gives them to a home agent."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Item(Message, op="item", by="the node that is steered"):
     """News of what is being done, as ``mosctl`` shows it."""
 
     item: dict[str, Any]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the node that is steered"):
     """The end of it."""
 
@@ -170,7 +170,7 @@ class Done(Message, op="done", by="the node that is steered"):
     error: ErrorMap | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Steer(Message, op="steer", by="a node whose root orders it", answered=(Item, Done)):
     """Leave the pool to your own processes, or open yourself to it."""
 
@@ -180,7 +180,7 @@ class Steer(Message, op="steer", by="a node whose root orders it", answered=(Ite
     """With ``expel``: as its option."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class WouldGuard(Message, op="would guard", by="a job's home", answered=(Considered,)):
     """Would you be the guard of this job?"""
 
@@ -189,17 +189,17 @@ class WouldGuard(Message, op="would guard", by="a job's home", answered=(Conside
     gid: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Guard(Message, op="guard", by="a home agent"):
-    """A checkpoint for the guard comes, see :mod:`mig.messages.guarding`."""
+    """A checkpoint for the guard comes, see :mod:`mig.messages.guard`."""
 
     about: dict[str, Any]
     """As :class:`mig.checkpoints.disk.About`."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Fetch(Message, op="fetch", by="a job's home"):
-    """The job that you have taken over has ended: give me its results, see :mod:`mig.messages.guarding`."""
+    """The job that you have taken over has ended: give me its results, see :mod:`mig.messages.guard`."""
 
     job: str
     lacks: bool = False
@@ -208,9 +208,9 @@ class Fetch(Message, op="fetch", by="a job's home"):
     """You have not taken it over, and my own checkpoints are lost: give me yours."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Permit(Message, op="permit", by="the guard or a witness"):
-    """Whether home may have the job run, for as long as :data:`mig.guard.roles.PERMIT_S`."""
+    """Whether home may have the job run, for as long as :data:`mig.guard.quorum.PERMIT_S`."""
 
     ok: bool
     taken: bool = False
@@ -225,7 +225,7 @@ class Permit(Message, op="permit", by="the guard or a witness"):
     """Where it has: the checkpoint from which the job went on."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskPermit(Message, op="permit", by="a job's home", answered=(Permit,)):
     """May I have the job run?"""
 
@@ -234,7 +234,7 @@ class AskPermit(Message, op="permit", by="a job's home", answered=(Permit,)):
     """With a number: I was away, and am back."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Word(Message, op="word", by="a witness"):
     """Whether it does not permit home any more."""
 
@@ -243,7 +243,7 @@ class Word(Message, op="word", by="a witness"):
     """Seconds after which it can be asked again."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Claim(Message, op="claim", by="a guard", answered=(Word,)):
     """Home is silent: give me your word that you do not permit it any more."""
 
@@ -253,12 +253,12 @@ class Claim(Message, op="claim", by="a guard", answered=(Word,)):
     """I have given up this claim instead."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Heard(Message, op="heard", by="the node that is told"):
     """It is noted."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class EndCopy(Message, op="end copy", by="a guard", answered=(Heard,)):
     """I go on with a job of a home that is gone: end the copy that stands still where you are, if there is one."""
 
@@ -267,7 +267,7 @@ class EndCopy(Message, op="end copy", by="a guard", answered=(Heard,)):
     """At home."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Leaves(Message, op="leaves", by="a home agent", answered=(Heard,)):
     """This machine is shut down, and the job does not run any more until you say so."""
 
@@ -275,21 +275,21 @@ class Leaves(Message, op="leaves", by="a home agent", answered=(Heard,)):
     number: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Over(Message, op="over", by="a job's home", answered=(Heard,)):
     """The job has ended: nobody has to guard it any more."""
 
     job: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Yielded(Message, op="yielded", by="the guard"):
     """Whether its copy has ended, wherever that was."""
 
     done: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Yield(Message, op="yield", by="a job's home", answered=(Yielded,)):
     """Somebody wants the job to go on here: end your copy, but keep what you have of it until you hear ``over``.  To be asked until it is
     done."""
@@ -299,21 +299,21 @@ class Yield(Message, op="yield", by="a job's home", answered=(Yielded,)):
     """It could not be started here: it is yours again."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Wanted(Message, op="wanted", by="a job's home"):
     """Whether the guard is to go on with it."""
 
     yes: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class AskWanted(Message, op="wanted", by="a guard", answered=(Wanted,)):
     """I was away, and had taken over this job of yours: is it still mine?"""
 
     job: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unknown(Message, op="unknown", by="the node that is asked"):
     """The answer of an older version to what it does not know."""
 

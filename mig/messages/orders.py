@@ -10,12 +10,12 @@ from typing import Any
 
 from mig.errors import ErrorMap
 from mig.messages.message import Message
-from mig.messages.watching import Failed, Look, Looked
+from mig.messages.watch import Failed, Look, Looked
 from mig.model import MoveResult, NodeInfo, SaveResult
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Progress(Message, op="progress", by="the agent"):
     """The move has come to another step."""
 
@@ -25,7 +25,7 @@ class Progress(Message, op="progress", by="the agent"):
     """The same for people."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Moved(Message, op="moved", by="the agent"):
     """The move is over, or its outcome is not known for now."""
 
@@ -34,7 +34,7 @@ class Moved(Message, op="moved", by="the agent"):
     error: ErrorMap | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     """Move the guest."""
 
@@ -71,10 +71,10 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     flags: dict[str, Any] | None = None
     """Where the job may run, to be kept with its checkpoints: as :attr:`mig.checkpoints.disk.About.flags`."""
     guarded: dict[str, Any] | None = None
-    """Who guards the job, as :class:`mig.guard.notes.Guarded`."""
+    """Who guards the job, as :class:`mig.guard.state.Guarded`."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the agent"):
     """It is on home's disk, or could not be taken."""
 
@@ -83,7 +83,7 @@ class Saved(Message, op="saved", by="the agent"):
     error: ErrorMap | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Save(Message, op="save", by="omdiscd", answered=(Saved,)):
     """Take a checkpoint of the guest now."""
 
@@ -91,7 +91,7 @@ class Save(Message, op="save", by="omdiscd", answered=(Saved,)):
     """For the events."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Revive(Message, op="revive", by="omdiscd", answered=(Moved,)):
     """Make the process stand for a guest that is a checkpoint, whose own process here is gone."""
 
@@ -103,26 +103,26 @@ class Revive(Message, op="revive", by="omdiscd", answered=(Moved,)):
     """Even if home has lost power since."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Locked(Message, op="locked", by="the agent"):
     """It is done."""
 
     ok: bool = True
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Lock(Message, op="lock", by="omdiscd", answered=(Locked,)):
     """Balancers leave the guest alone, or may move it again."""
 
     on: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Alone(Message, op="alone", by="omdiscd", answered=(Locked,)):
     """The guest has no guard any more, and needs nobody's permission to run."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Node(Message, op="node", by="omdiscd"):
     """A node's state has changed.  No answer."""
 

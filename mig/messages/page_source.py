@@ -10,10 +10,10 @@ from dataclasses import field
 from typing import Any
 
 from mig.messages.message import Message
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Begin(Message, by="the source"):
     """The first message.  It has no ``op``."""
 
@@ -21,14 +21,14 @@ class Begin(Message, by="the source"):
     """Which the destination's pager must know."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the page source"):
     """It is not done."""
 
     error: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the page source"):
     """It is done.  The fields tell what ``rounds`` has come to."""
 
@@ -42,7 +42,7 @@ class Done(Message, op="done", by="the page source"):
     """Why some was left out."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Rounds(Message, op="rounds", by="the source", answered=(Done, Failed)):
     """Send memory while the processes run."""
 
@@ -57,7 +57,7 @@ class Rounds(Message, op="rounds", by="the source", answered=(Done, Failed)):
     """Seconds that the other end may take to connect; 0: as long as a pager needs."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Layout(Message, op="layout", by="the source", answered=(Done, Failed)):
     """The processes stand frozen, and this memory is not in CRIU's images.  Descriptors of each one's ``mem`` and ``pagemap`` follow."""
 
@@ -71,12 +71,12 @@ class Layout(Message, op="layout", by="the source", answered=(Done, Failed)):
     """Whether the processes go on as soon as this is done: what the other end lacks is copied."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Standing(Message, op="standing", by="the source"):
     """The processes stand frozen for a checkpoint: what they have written may be copied while CRIU dumps them."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class FromDisk(Message, op="from_disk", by="the source", answered=(Done, Failed)):
     """In place of ``layout``: there are no processes, and their memory is that of a checkpoint."""
 
@@ -85,7 +85,7 @@ class FromDisk(Message, op="from_disk", by="the source", answered=(Done, Failed)
     """Number, pid in the images, and ranges of each."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the source", answered=(Done,)):
     """These pages are served with these contents, whatever the memory holds by then."""
 
@@ -93,7 +93,7 @@ class Saved(Message, op="saved", by="the source", answered=(Done,)):
     """Number of the process, address and contents of each."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the page source"):
     """The pager has everything."""
 
@@ -105,7 +105,7 @@ class All(Message, op="all", by="the page source"):
     """Pages that the guest has waited for."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Lost(Message, op="lost", by="the page source"):
     """Memory cannot be read any more."""
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from mig.messages.message import Message
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Adopt(Mapped):
     """What a pager takes over from one that died."""
 
@@ -28,7 +28,7 @@ class Adopt(Mapped):
     """Whether everything has arrived."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Connected(Message, op="connected", by="the pager"):
     """It is connected to the page source and guarded."""
 
@@ -38,14 +38,14 @@ class Connected(Message, op="connected", by="the pager"):
     """The number there of the descriptor of its log of events."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the pager"):
     """It could not begin, and ends."""
 
     error: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Begin(Message, by="the keeper", answered=(Connected, Failed)):
     """The first message.  It has no ``op``."""
 
@@ -63,7 +63,7 @@ class Begin(Message, by="the keeper", answered=(Connected, Failed)):
     adopt: Adopt | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Layout(Message, op="layout", by="the keeper"):
     """This is what the images lack."""
 
@@ -71,7 +71,7 @@ class Layout(Message, op="layout", by="the keeper"):
     """Number, pid and ranges of each."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Restored(Message, op="restored", by="the pager"):
     """CRIU has handed over the userfaultfd of each process."""
 
@@ -79,24 +79,24 @@ class Restored(Message, op="restored", by="the pager"):
     """How many there are."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Forked(Message, op="forked", by="the pager"):
     """The guest has another process, with a userfaultfd of its own."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Guardians(Message, op="guardians", by="the pager"):
     """A guardian died, and there is another."""
 
     pids: list[int]
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Push(Message, op="push", by="the keeper"):
     """The guest runs: all of its memory is wanted now."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Missing(Message, op="missing", by="the pager"):
     """Each second: what is on its way."""
 
@@ -105,7 +105,7 @@ class Missing(Message, op="missing", by="the pager"):
     """Seconds for which the source has said nothing."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the pager"):
     """All memory is in its place, and the pager ends."""
 
@@ -123,34 +123,34 @@ class All(Message, op="all", by="the pager"):
     """Bytes that had come before it."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class KnownWhole(Message, op="whole", by="the keeper"):
     """The keeper knows it: the page source may be told."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Whole(All, op="whole", by="the pager", answered=(KnownWhole,)):
     """All memory is on this node, if not in its place.  With the figures of ``all``."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class LetGo(Message, op="placed", by="the keeper"):
     """The keeper holds no userfaultfd any more."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Placed(Message, op="placed", by="the pager", answered=(LetGo,)):
     """Nothing is missing."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Lost(Message, op="lost", by="the pager"):
     """Memory can never arrive."""
 
     why: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class End(Message, op="end", by="the keeper"):
     """The guest has ended, or will never run."""
 

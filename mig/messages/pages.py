@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from mig.messages.message import Message
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Greeting(Message, by="the pager"):
     """The first message of each connection.  It has no ``op``."""
 
@@ -28,7 +28,7 @@ class Greeting(Message, by="the pager"):
     """Messages ``known`` that follow at once."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Known(Message, op="known", by="home"):
     """With a checkpoint only: which pages home has."""
 
@@ -36,7 +36,7 @@ class Known(Message, op="known", by="home"):
     """Index of the process, number and fingerprints of each block of pages (``mig.memory.source.fingerprints``)."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Push(Message, op="push", by="the pager"):
     """The guest runs: send all that it lacks."""
 
@@ -44,7 +44,7 @@ class Push(Message, op="push", by="the pager"):
     """Number of the process, start and end of each range; missing: all that was hidden."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the pager"):
     """The memory is not needed any more."""
 

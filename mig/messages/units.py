@@ -9,10 +9,10 @@ from dataclasses import field
 
 from mig.kernel.cgroup_limits import Limits
 from mig.messages.message import Message
-from mig.records import dataclass
+from mig.records import record
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Cgroups(Message):
     """The directories of the deputy's cgroups."""
 
@@ -23,7 +23,7 @@ class Cgroups(Message):
     v1_cpu: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+@record(frozen=True, kw_only=True)
 class Unit(Message, op="unit", by="the agent"):
     """The state of the deputy's cgroups; sent after an arrival and at each change."""
 

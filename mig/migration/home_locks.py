@@ -14,16 +14,16 @@ import re
 import time
 from collections.abc import Callable, Iterable
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import libc, procfs
-from mig.records import dataclass
+from mig.records import record
 
 log = logging.getLogger(__name__)
 
 _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)", re.M)
 
 
-@dataclass()
+@record()
 class Flock:
     """A lock that was let go; ``fd`` is our duplicate of the description that held it."""
 
@@ -66,7 +66,7 @@ def release(pids: Iterable[int], note: Callable[[list[tuple[int, int, bool]]], N
 
 def take_again(held: list[Flock]) -> None:
     """The move was given up: as before, before the thaw.  A lock that somebody else has taken meanwhile is reported."""
-    deadline = time.monotonic() + patience.LOCK_HOLDER()
+    deadline = time.monotonic() + timeouts.LOCK_HOLDER()
     for h in held:
         while not _taken(h):
             if time.monotonic() >= deadline:

@@ -21,7 +21,7 @@ from typing import Any
 from mig import paths, wire
 from mig.kernel import pidfd
 from mig.model import ProcessId
-from mig.records import dataclass
+from mig.records import record
 
 BEGIN, COMMIT, ARRIVED, ROLLED_BACK = "BEGIN", "COMMIT", "ARRIVED", "ROLLED-BACK"
 CAPTURED, FROZEN, UNLOCKED, NAMED, ACCEPTED = "CAPTURED", "FROZEN", "UNLOCKED", "NAMED", "ACCEPTED"
@@ -33,7 +33,7 @@ LOST_STATUS = 10
 _SUM = "sum"
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Record:
     """One line of a journal: its name and what was noted with it."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from mig.records import dataclass
+from mig.records import record
 
 
 class Step(Enum):
@@ -69,12 +69,12 @@ class Outcome(Enum):
 # -- events -----------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Begin:
     """Start the move."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Done:
     """A step, or the undo of one, has been done."""
 
@@ -82,7 +82,7 @@ class Done:
     undo: bool = False
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Failed:
     """The step under way failed, or its time ran out."""
 
@@ -90,31 +90,31 @@ class Failed:
     error: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class CommitWritten:
     """The commit is in the journal."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class CommitFailed:
     """The journal could not be written: nothing is committed."""
 
     error: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Running:
     """The destination's answer to GO, or to the question: its copy runs."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class AnswerLost:
     """GO was sent, or may have been; the connection ended before an answer."""
 
     error: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Answer:
     """What the destination's node says when asked: ``running``, ``aborted``, or ``""`` when it could not be asked or does not know yet."""
 
@@ -127,38 +127,38 @@ Event = Begin | Done | Failed | CommitWritten | CommitFailed | Running | AnswerL
 # -- instructions -----------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Do:
     """Do a step; answer with :class:`Done` or :class:`Failed`."""
 
     step: Step
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Undo:
     """Undo a step; answer with ``Done(step, undo=True)`` whatever happens: a failing undo is logged, never a reason to stop."""
 
     step: Step
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class WriteCommit:
     """THE COMMIT: write it to the journal, durably."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class SendGo:
     """Tell the destination to run its copy; answer with :class:`Running` or :class:`AnswerLost`."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class AskDestination:
     """Ask the destination's node what became of its copy, after ``delay`` seconds; answer with :class:`Answer`."""
 
     delay: float
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Finish:
     """The move is over."""
 

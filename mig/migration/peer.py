@@ -10,14 +10,29 @@ import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol, TypeVar
 
-from mig import patience, wire
+from mig import timeouts, wire
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import procfs
 from mig.kernel.ready import readable
 from mig.messages import nodes
 from mig.messages.message import Message
-from mig.messages.moving import Abort, Aborted, Failed, Fill, Filled, Go, Images, Known, LookedUp, LookUp, Prepared, Ready, Refused, Running
+from mig.messages.migration import (
+    Abort,
+    Aborted,
+    Failed,
+    Fill,
+    Filled,
+    Go,
+    Images,
+    Known,
+    LookedUp,
+    LookUp,
+    Prepared,
+    Ready,
+    Refused,
+    Running,
+)
 from mig.model import NodeInfo
 from mig.trust import links
 
@@ -37,7 +52,7 @@ RESTORES = 3
 """How much the cells of a destination can restore, as it says itself; to be raised when processes may move that it could not restore
 until then.  Those of versions that do not say it can less."""
 NEARBY = 3
-"""From here on: connections to an X server (:mod:`mig.cell.mounts`), and sockets at ``::1``."""
+"""From here on: connections to an X server (:mod:`mig.cell.namespaces.mounts`), and sockets at ``::1``."""
 SERVICES = 2
 """From here on: connections to services at home (:mod:`mig.channels.sockets`), and checkpoints of guests."""
 
@@ -64,7 +79,7 @@ class Destination:
         self.shares = False
         """Whether shared memory may go there before the images, which then lack it."""
         self.rings: list[int] = []
-        """What it says of its io_uring: :func:`mig.criu.rings.places`."""
+        """What it says of its io_uring: :func:`mig.criu.io_uring.places`."""
         self.looks_up = False
         self.device = -1
         """The device number that files have there: :attr:`mig.model.ProcessFacts.device`; -1: it does not tell."""
@@ -86,7 +101,7 @@ class Destination:
 
     async def _connect(self) -> socket.socket:
         n = self.node
-        return await links.connect(n.id, n.addr, n.port, timeout=patience.PROOF(n.patience), dead_after=patience.SILENCE(n.patience))
+        return await links.connect(n.id, n.addr, n.port, timeout=timeouts.PROOF(n.patience), dead_after=timeouts.SILENCE(n.patience))
 
     async def prepared(self) -> Prepared:
         """Wait for the cell.  Raises :class:`CannotMove` with the destination's reasons, or :class:`PeerError` when preparing failed."""
@@ -128,7 +143,7 @@ class Destination:
     async def ship(self, img_dir: str, pages: Mapping[str, Contents] | None = None, **head: Any) -> int:
         """Send every file of ``img_dir`` in one message and a raw stream; returns the number of bytes.
 
-        ``pages``: what is sent instead of the contents of some; ``head``: the other fields of :class:`mig.messages.moving.Images`.
+        ``pages``: what is sent instead of the contents of some; ``head``: the other fields of :class:`mig.messages.migration.Images`.
         """
         assert self.sock is not None
         loop = asyncio.get_running_loop()
@@ -219,7 +234,7 @@ class Destination:
         s = await self._connect()
         try:
             await wire.asend(s, **question.to_map())
-            return await asyncio.wait_for(wire.arecv(s), patience.VERDICT(self.node.patience))
+            return await asyncio.wait_for(wire.arecv(s), timeouts.VERDICT(self.node.patience))
         finally:
             s.close()
 
@@ -240,7 +255,7 @@ class Destination:
             return
         try:
             await wire.asend(self.sock, **Abort().to_map())
-            while (await asyncio.wait_for(wire.arecv(self.sock), patience.ABORTED(self.node.patience))).get("op") != Aborted.op:
+            while (await asyncio.wait_for(wire.arecv(self.sock), timeouts.ABORTED(self.node.patience))).get("op") != Aborted.op:
                 pass  # an answer to an earlier step was still on its way
         except (OSError, EOFError, TimeoutError):
             pass  # it sees the end of the connection, which means abort as well

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from dataclasses import field
 from typing import Protocol
 
-from mig import patience, progress
+from mig import progress, timeouts
 from mig.errors import MigError, MoveFailed
 from mig.faults import Fault, reach
 from mig.kernel import reserve
 from mig.migration import machine as m
 from mig.model import MoveResult
-from mig.records import dataclass
-from mig.unforeseen import in_words
+from mig.os_errors import in_words
+from mig.records import record
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Actions(Protocol):
         """A number that grows as long as pre-copy gets on."""
 
 
-@dataclass()
+@record()
 class Result:
     """What a move came to.  Times in seconds on the monotonic clock; ``spent`` per step."""
 
@@ -144,7 +144,7 @@ class Runner:
                 self.progress("go")
                 began = time.monotonic()
                 try:
-                    await asyncio.wait_for(self.actions.send_go(), patience.GO())
+                    await asyncio.wait_for(self.actions.send_go(), timeouts.GO())
                     self.result.spent["go"] = time.monotonic() - began
                 except Exception as e:  # whatever it is: GO may have been heard, so only the destination knows
                     if not isinstance(e, (OSError, EOFError, MigError)):
@@ -172,7 +172,7 @@ class Runner:
         t = time.monotonic()
         if step is m.Step.FREEZE:
             self.result.frozen_at = t
-        limit = patience.STEPS[step.value]()
+        limit = timeouts.STEPS[step.value]()
         self._step = asyncio.ensure_future(self._with_faults(step))
         try:
             if step is m.Step.PRECOPY:
@@ -203,7 +203,7 @@ class Runner:
             self._allow(0)
         await progress.of(work, self.actions.ahead, limit, most=math.inf, tell=lambda: self.progress(m.Step.PRECOPY.value))
         if self._stretch:
-            left /= patience.factor()
+            left /= timeouts.factor()
             self._allow(left, f"it took longer than {left:.0f} s after its memory had gone ahead")
 
     async def _with_faults(self, step: m.Step) -> None:

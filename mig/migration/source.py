@@ -1,6 +1,6 @@
 """What every source of a move has and does alike: its journal, image directory, dump helper, carrier and connection to the destination.
 
-The home agent (:mod:`mig.agent.home_source`) and a host's keeper (:mod:`mig.cell.host_source`) add the steps.
+The home agent (:mod:`mig.agent.move.home_source`) and a host's keeper (:mod:`mig.cell.host_source`) add the steps.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from mig import native, patience, progress
-from mig.cpu import alike, frames, programs
-from mig.cpu.abilities import Abilities
-from mig.criu import build_ids, features, hide, images, layout, links, rehearsal, rings, settings, unix_ends, unlinked, vdso
+from mig import native, progress, timeouts
+from mig.cpu import compatibility, frames, programs
+from mig.cpu.features import Abilities
+from mig.criu import build_ids, features, hide_memory, images, io_uring, layout, links, process_attrs, unix_ends, unlinked, vdso, warmup
 from mig.criu.dumper import Dumper
-from mig.criu.settings import Setting, Settings
-from mig.deputy import mend, writes
+from mig.criu.process_attrs import Setting, Settings
+from mig.deputy import restart_syscalls, short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
-from mig.homefs import ahead
-from mig.homefs.ahead import Pieces
-from mig.inspect import backlog, comparing, faulted, shm, sockets
+from mig.homefs.client import prefetch
+from mig.homefs.client.prefetch import Pieces
+from mig.inspect import backlog, device_users, faulted, shm, sockets
 from mig.kernel import eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
-from mig.memory.ladder import LEAVING, Situation, choose
+from mig.memory.modes import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
-from mig.messages.moving import Connections, SourcesPart
+from mig.messages.migration import Connections, SourcesPart
 from mig.migration import home_locks, workdir
+from mig.migration.file_identity import SameFiles
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
 from mig.migration.peer import NEARBY, SERVICES, Destination
-from mig.migration.same_files import SameFiles
-from mig.migration.shared_ahead import SharedAhead
+from mig.migration.shared_precopy import SharedAhead
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.network import carried, plain, settling
+from mig.network import plain, socket_state, transient_states
 from mig.network import sockets as inet
 from mig.tasks import all_of
 
@@ -97,7 +97,7 @@ class SourceBase:
         self.targets: procfs.Targets = {}
         """Where its descriptors lead while it stands still."""
         self._files: SameFiles | None = None
-        self.calls: list[mend.Call] = []
+        self.calls: list[restart_syscalls.Call] = []
         self.flocks: list[home_locks.Flock] = []
         self.inet: dict[int, inet.Inet] = {}
         """Its sockets of TCP and UDP, as they were seen last."""
@@ -106,7 +106,7 @@ class SourceBase:
         self._shim = False
         self.lent = False
         """Whether home's end of its network has taken them over."""
-        self.rests: list[tuple[inet.Inet, carried.Rest]] = []
+        self.rests: list[tuple[inet.Inet, socket_state.Rest]] = []
         """What CRIU forgets of them."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
         """Its io_uring, by process."""
@@ -128,7 +128,7 @@ class SourceBase:
     async def choose_carrier(self, node: NodeInfo, members: Members, *, record_locks: bool) -> None:
         """The way that memory goes.  ``members``: gives those whose memory may be hidden, see :class:`LazyMemory`."""
         able = await asyncio.to_thread(features.probe)
-        hideable, self.sealed = await asyncio.to_thread(hide.survey, pids := members())
+        hideable, self.sealed = await asyncio.to_thread(hide_memory.survey, pids := members())
         situation = Situation(
             hideable=hideable, record_locks=record_locks,
             lazy=able.lazy_pages and able.uffd, no_shim=await asyncio.to_thread(layout.shim_problem) or native.problem(),
@@ -147,7 +147,7 @@ class SourceBase:
             return ""
         self.used, now = {p: a.text for p, a in each.items()}, programs.together(each)
         self.facts.uses = now.text
-        return alike.against(now, self.dest.node, self.node, f"{self.facts.comm} ({self.facts.pid})")
+        return compatibility.against(now, self.dest.node, self.node, f"{self.facts.comm} ({self.facts.pid})")
 
     async def prepare(self, request: dict[str, Any], used: Pieces, cell_init: int | None = None) -> None:
         """Have a cell made at the destination; what this side will need starts meanwhile.  Raises :class:`mig.errors.MigError`.
@@ -170,7 +170,7 @@ class SourceBase:
                 why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
                 raise CannotMove(why, hint="update it, or take another node")
             if any(uring.held(p) for p in procfs.tree(self.pid)):
-                rings.must_suit(self.dest.rings, rings.places(), self.dest.node.name)
+                io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
             if self.facts.connected and answer.network:
                 what = f"{self.facts.comm} ({self.facts.pid}) has network connections, and there it would not have its home's network"
                 raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"{what}: {answer.network}"])
@@ -196,12 +196,12 @@ class SourceBase:
 
     async def _let_walks_end(self) -> None:
         """Wait, for a while, until it does not depend on the device number of its files.  Raises :class:`CannotMove`."""
-        deadline, reasons = time.monotonic() + patience.BETWEEN(), self.facts.compares
+        deadline, reasons = time.monotonic() + timeouts.BETWEEN(), self.facts.compares
         while self._renumbered and reasons:
             if time.monotonic() > deadline:
                 raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=reasons)
             await asyncio.sleep(random.uniform(0.01, 0.05))
-            reasons = await asyncio.to_thread(lambda: comparing.reasons(procfs.targets(procfs.tree(self.pid))))
+            reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(procfs.tree(self.pid))))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
         """The dump helper stands ready, everything is imported that the freeze will need."""
@@ -213,7 +213,7 @@ class SourceBase:
     async def precopy(self) -> None:
         """What goes before the freeze; what is slow to read is read now."""
         assert self.dumper is not None
-        await writes.wait_for_large(self.group.procs())  # write tracking begins with a stop
+        await short_writes.wait_for_large(self.group.procs())  # write tracking begins with a stop
         moved = await self.carrier.precopy()
         self.bytes, self.rounds = self.bytes + moved.bytes, moved.rounds
         self._shim = not layout.shim_problem()
@@ -226,8 +226,8 @@ class SourceBase:
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
-        self._mapped = {name: private for name, private in looked.mapped.items() if ahead.is_homes(name)}
-        await writes.wait_for_large(self.group.procs())
+        self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
+        await short_writes.wait_for_large(self.group.procs())
         # last, because names are trusted for a second
         await all_of(self._look_up_there(), self._rehearse())
 
@@ -236,14 +236,14 @@ class SourceBase:
             targets = procfs.targets(self.group.procs())
             held = {name for its in targets.values() for name in its.values()}
             only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
-            await self.dest.look_up([*ahead.opened(targets), *self._mapped], only_mapped)
+            await self.dest.look_up([*prefetch.opened(targets), *self._mapped], only_mapped)
 
     async def _rehearse(self) -> None:
-        """See :mod:`mig.criu.rehearsal`."""
-        with contextlib.suppress(OSError), rehearsal.images(self.img) as img:  # it still runs: the steps themselves will tell
+        """See :mod:`mig.criu.warmup`."""
+        with contextlib.suppress(OSError), warmup.images(self.img) as img:  # it still runs: the steps themselves will tell
             images.carry_files(img)
-            images.pending_signals(img, rehearsal.PID)
-            mend.interrupted(mend.calls([(self.pid, self.pid)]))
+            images.pending_signals(img, warmup.PID)
+            restart_syscalls.interrupted(restart_syscalls.calls([(self.pid, self.pid)]))
             faulted.first([self.pid])
             if self.facts.connected and not native.problem():
                 native.library()
@@ -255,10 +255,10 @@ class SourceBase:
         """CRIU's dump of the tree under ``pid`` (numbered as CRIU sees it) into the images."""
         assert self.dumper is not None
         if self.rings:  # it may have made one since it was asked for
-            rings.must_suit(self.dest.rings, rings.places(), self.dest.node.name)
+            io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
         await self.carrier.frozen()
         if self.at_home:
-            self._files = SameFiles([*ahead.opened(self.targets), *self._mapped])
+            self._files = SameFiles([*prefetch.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files]
@@ -276,8 +276,8 @@ class SourceBase:
             if not rest.done():
                 rest.cancel()
                 await asyncio.wait([rest])
-        self.forgotten = settings.with_starts(found, result.starts | self.started)
-        settings.unlock(self.img, self.forgotten)
+        self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
+        process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
         await all_of(self.carrier.dumped(result), self._carry_files())
         return result
@@ -306,7 +306,7 @@ class SourceBase:
 
         def read() -> list[Setting]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
-            self.rests = carried.read(others)  # to be given back even if the dump fails
+            self.rests = socket_state.read(others)  # to be given back even if the dump fails
             return self.settings.read(self.targets, self.sealed, self.rings, at_home=self.at_home)
 
         return await asyncio.to_thread(read)
@@ -330,7 +330,7 @@ class SourceBase:
         """The names that it has made are removed, and what was read of sockets is back there."""
         if self._dumped is None:
             await self.stop_dumper()  # a CRIU that is still at work leaves the tree frozen: nobody may thaw it before
-        carried.give_back(self.rests)
+        socket_state.give_back(self.rests)
         self.rests = []
         if self.dumper is not None and self._links:
             self._links = 0
@@ -355,7 +355,7 @@ class SourceBase:
     async def let_connect(self, ports: list[int]) -> None:
         """New connections to these ports wait: those that are just being made are given a moment.  Their other end may be gone for good."""
         await reach(Fault.AT_GATE)
-        deadline = time.monotonic() + patience.BETWEEN()
+        deadline = time.monotonic() + timeouts.BETWEEN()
         while ports and time.monotonic() < deadline and await asyncio.to_thread(inet.half_open, self.pid, ports):
             await asyncio.sleep(POLL)
 
@@ -365,13 +365,13 @@ class SourceBase:
         What CRIU cannot carry and is over in a moment, it is given that moment for.  Raises ``MoveFailed`` when it does not end.
         """
         priority.group_high()
-        limit = patience.BETWEEN()
+        limit = timeouts.BETWEEN()
         deadline = time.monotonic() + limit
         with contextlib.closing(sockets.UnixDiag(self.pid)) as diag:
             while True:
-                waiting = await writes.freeze(self.group)
+                waiting = await short_writes.freeze(self.group)
                 self._wait_for_exiting()
-                self.calls = mend.interrupted(waiting)
+                self.calls = restart_syscalls.interrupted(waiting)
                 if not (why := self._not_now(waiting, diag)):
                     return
                 self.calls = []
@@ -380,9 +380,9 @@ class SourceBase:
                     raise MoveFailed(f"for {limit:g} s {why}")
                 await asyncio.sleep(random.uniform(0.001, 0.005))  # not in step with what it does
 
-    def _not_now(self, waiting: list[mend.Call], diag: sockets.UnixDiag) -> str:
+    def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
         """Why it stands where CRIU cannot dump it; "" if it does not.  A thread between vfork and its child's exec comes to no stop."""
-        if parent := mend.in_vfork(waiting):
+        if parent := restart_syscalls.in_vfork(waiting):
             return f"process {parent} has waited in vfork for its child's exec"
         in_calls = set() if self._takes_calls else {c.tid for c in waiting if c.nr >= 0}
         pids = self.group.procs()
@@ -395,7 +395,7 @@ class SourceBase:
             who = f"process {procfs.inner(found[0], found[0])}"
             raise CannotMove(f"{who} has an eventfd that is a semaphore (descriptor {found[1]})", hint="it runs on where it is")
         self.rings = {p: uring.held(p) for p, its in self.targets.items() if uring.RING in its.values()}
-        if self._renumbered and (compares := comparing.reasons(self.targets)):
+        if self._renumbered and (compares := device_users.reasons(self.targets)):
             return compares[0]
         if p := uring.busy(self.rings):
             return f"process {p} has been using its io_uring"
@@ -405,14 +405,14 @@ class SourceBase:
             return ""  # its root has just ended, and its namespaces are gone: the dump will tell
         if not what:
             self.inet = inet.among(self.targets, self.inet)
-            what = settling.not_now(self.inet.values())
-        if not what and alike.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
+            what = transient_states.not_now(self.inet.values())
+        if not what and compatibility.other_layout(self.dest.node, self.node) and (p := frames.any_in_handler(pids)):
             return f"process {p} has been in a signal handler, and {self.dest.node.name}'s CPU could not restore all registers at its end"
         return f"it has had {what}" if what else ""
 
     def _wait_for_exiting(self) -> None:
         """Members that were just ending are no members any more and do not freeze; CRIU takes them as soon as they are zombies."""
-        deadline = time.monotonic() + patience.EXITING()
+        deadline = time.monotonic() + timeouts.EXITING()
         members = set(self.group.procs())
         while time.monotonic() < deadline:
             if all(p in members or procfs.state(p) in (None, "Z", "X") for p in procfs.tree(self.pid)):
@@ -422,7 +422,7 @@ class SourceBase:
     def thaw(self) -> None:
         """The tree goes on, with the system calls that CRIU broke off mended."""
         if self.calls:
-            mend.mend_running(self.calls, self.group.thaw)
+            restart_syscalls.mend_running(self.calls, self.group.thaw)
         else:
             self.group.thaw()
 

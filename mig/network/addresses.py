@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from mig.kernel.netlink import ROUTE, Netlink, attribute, attributes, connection
-from mig.messages.moving import HomesNetwork
+from mig.messages.migration import HomesNetwork
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from mig.errors import CannotMove
 from mig.kernel import netlink
 from mig.kernel.netlink import ACK, CREATE, EXCLUSIVE, REQUEST, ROUTE, Message, Netlink, attribute, attributes
-from mig.messages.moving import HomesNetwork
+from mig.messages.migration import HomesNetwork
 from mig.network import loopback6, portset
 from mig.network.nft import Table
 from mig.network.rules import CRIU

@@ -9,7 +9,7 @@ import struct
 import time
 from collections.abc import Iterator, Sequence
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import netlink
 from mig.network.rules import CRIU
 from mig.network.sockets import Memory, plain_address
@@ -61,7 +61,7 @@ def put(s: socket.socket, datagrams: Sequence[Datagram], pid: int) -> None:
             to = host if host not in ("0.0.0.0", "::") else _reached_by(family, sender[0])
             before = Memory.of(s).unread
             raw[family].sendto(_packet(family, sender, (to, port), data), (to, 0))
-            deadline = time.monotonic() + patience.BETWEEN()
+            deadline = time.monotonic() + timeouts.BETWEEN()
             while not shared and Memory.of(s).unread == before:
                 if time.monotonic() > deadline:
                     raise OSError(errno.ETIMEDOUT, f"an unread datagram from {sender[0]} did not reach UDP port {port} again")

@@ -10,14 +10,14 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from mig.messages.home import PortsUsed
-from mig.messages.moving import HomesNetwork
+from mig.messages.migration import HomesNetwork
 from mig.network import portset
-from mig.network.census import Bound
 from mig.network.groups import Memberships
 from mig.network.lease import Lease
 from mig.network.ports import Kept
 from mig.network.rules import PROTOCOLS, Connection
 from mig.network.sender import Sender
+from mig.network.used_ports import Bound
 
 _CONFLICT_S = 2.0
 """Seconds for which a port must stay another's before the guest loses it: another guest's closed port is released a moment late."""

@@ -21,9 +21,9 @@ from mig import paths
 from mig.errors import CannotMove
 from mig.kernel.netlink import Message
 from mig.messages.home import PortsUsed, Stored
-from mig.messages.moving import HomesNetwork, Taken
+from mig.messages.migration import HomesNetwork, Taken
 from mig.model import ProcessFacts
-from mig.network import addresses, contact, oversized, policy, portset, rules, sender, sockets, taken, wiring
+from mig.network import addresses, external_contact, home_names, oversized, policy, portset, rules, sender, sockets, wiring
 from mig.network.guest_ports import GuestPorts
 from mig.network.ports import Local, Question, about
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
@@ -162,7 +162,7 @@ class HomeNetwork:
 
     def in_use(self) -> Taken:
         """Names and ports that others have here."""
-        return taken.now(self._kept.ports)
+        return home_names.now(self._kept.ports)
 
     def _as_it_is(self) -> HomesNetwork:
         assert self._routes is not None
@@ -408,9 +408,9 @@ class HomeNetwork:
             self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
     def last_contact(self) -> float:
-        """See :func:`mig.network.contact.last`; now, if that cannot be read."""
+        """See :func:`mig.network.external_contact.last`; now, if that cannot be read."""
         try:
-            return contact.last(self._wires.table) if self._wires is not None else 0.0
+            return external_contact.last(self._wires.table) if self._wires is not None else 0.0
         except OSError as e:
             log.warning("when the guest last had a connection is not known: %s", e)
             return time.time()

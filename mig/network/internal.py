@@ -18,7 +18,7 @@ from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, l
 
 _TCP, _MARK, _OIF = b"\x06", CRIU.to_bytes(4, "little"), 5
 _AFTER_DEAF = -350
-"""Priority of our chain: after that of :meth:`mig.network.inside.Inside.deafen`."""
+"""Priority of our chain: after that of :meth:`mig.network.cell_rules.Inside.deafen`."""
 _DESTINATION, _LOCAL_TYPE = 2, (2).to_bytes(4, "little")
 _NEW_ADDRESS, _NEW_RULE, _LOOPBACK, _NO_DAD, _LOCAL_TABLE, _BEFORE_HOME = 20, 32, 1, 2, 255, 1
 

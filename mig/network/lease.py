@@ -1,7 +1,7 @@
 """Home's ephemeral ports for guests, and the part of them that one guest has leased.
 
 A guest's kernel picks source ports without asking home, so no two guests may have the same.  Each gets an equal share of half the pool in
-advance, and more on demand (:mod:`mig.cell.ports`).  A port that is recalled stays leased until the keeper reports it unused.
+advance, and more on demand (:mod:`mig.cell.resources.ports`).  A port that is recalled stays leased until the keeper reports it unused.
 
 A lease is a bitmap in a file that its agent keeps locked, so it ends with the agent.  There is no lock over all leases, which a stopped
 agent could hold: an agent writes its claim first, and then withdraws whatever another file claims too.

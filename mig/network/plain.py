@@ -1,7 +1,7 @@
 """Plain connections, which are most of a server's: established, with nothing unread or unsent, and one descriptor of one process.
 
 CRIU takes 0.1 ms for each connection, one after the other.  So its shim hides these from it (``mig/criu/shim.c``).  They are read here, and
-made anew in the next cell (:mod:`mig.cell.connections`), both while CRIU dumps the rest.
+made anew in the next cell (:mod:`mig.cell.restore.connections`), both while CRIU dumps the rest.
 """
 
 from __future__ import annotations

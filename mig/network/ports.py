@@ -10,10 +10,10 @@ from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from mig.network import sockets
-from mig.network.census import Bound
 from mig.network.queue import Packet
 from mig.network.rules import of_port
 from mig.network.sender import Sender
+from mig.network.used_ports import Bound
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import struct
 import time
 from collections.abc import Iterable
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import libc, netlink
 from mig.network.datagrams import checksum, ip_header
 from mig.network.rules import CRIU
@@ -74,7 +74,7 @@ def repeat(s: socket.socket, pid: int) -> None:
     s.setsockopt(_TCP, REPAIR, REPAIR_OFF)
     s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
     _send_reset(pid, plain_address(peer), plain_address(s.getsockname()), size)
-    deadline = time.monotonic() + patience.BETWEEN()
+    deadline = time.monotonic() + timeouts.BETWEEN()
     while not _has_error(s):
         if time.monotonic() > deadline:
             raise OSError(errno.ETIMEDOUT, f"the reset of its connection to {peer[0]} did not reach it again")

@@ -14,7 +14,7 @@ import socket
 from pathlib import Path
 from typing import NamedTuple
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import hierarchies, procfs, syscalls
 from mig.kernel.cgroup import Cgroup
 
@@ -41,7 +41,7 @@ class Sender(NamedTuple):
                     finally:
                         os._exit(0)
             try:
-                ours.settimeout(patience.FORK())
+                ours.settimeout(timeouts.FORK())
                 answer, fds, flags, _ = socket.recv_fds(ours, 1, len(kinds))
             finally:
                 os.kill(child, signal.SIGKILL)  # in a frozen cgroup it would not end by itself

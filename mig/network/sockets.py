@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from mig.kernel import libc, netlink, procfs
 from mig.network.rules import Connection
-from mig.unforeseen import shortage
+from mig.os_errors import shortage
 
 ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING = range(1, 12)
 REPAIR, REPAIR_OFF = 19, -1

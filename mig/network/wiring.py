@@ -12,7 +12,7 @@ import socket
 from typing import TypeVar
 
 from mig.kernel.netlink import Message
-from mig.network import contact, large, nft, rejects, rules
+from mig.network import external_contact, large_segments, nft, rejects, rules
 from mig.network.queue import Queue, way_in
 from mig.network.sender import Sender
 from mig.trust import links
@@ -41,7 +41,7 @@ class Wiring:
             self.put = way_in(self.table)
             ends = (self.put(n) for n in (self.guest.number, self.guest.datagrams, self.wait.number, self.ask.number))
             self.change(*rules.all_of(self.table, rules.Numbers(self.mark, *ends)))
-            self.change(*contact.rules(self.table, self.mark))
+            self.change(*external_contact.rules(self.table, self.mark))
             families = [socket.AF_INET, *([socket.AF_INET6] if os.path.exists("/proc/sys/net/ipv6") else [])]
             self._raw = [self._with(s) for s in sender.sockets(*((family, socket.SOCK_RAW, socket.IPPROTO_RAW) for family in families))]
             for raw in self._raw:
@@ -50,7 +50,7 @@ class Wiring:
             self.route_again(True)
             self.large: list[socket.socket] = []
             try:
-                self.large.append(self._with(large.way_out(self.table, self.mark)))
+                self.large.append(self._with(large_segments.way_out(self.table, self.mark)))
             except OSError as e:
                 log.info("what the guest sends leaves in small packets, which is slower: %s", e)
             try:

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from mig.pool.message import ACK, ASK, NACK, PING, Message
 from mig.pool.table import Table
 from mig.pool.timing import Timing
-from mig.records import dataclass
+from mig.records import record
 
 PATIENT = 8
 """Awareness stays below: probes then take nine times as long."""
@@ -25,7 +25,7 @@ _VERIFY_BURST = 20
 """So many of them may follow each other without a pause, after a rest: a few deaths are looked into at once."""
 
 
-@dataclass()
+@record()
 class _Probe:
     target: int
     patience: float
@@ -40,7 +40,7 @@ class _Probe:
     """Others say that it is dead."""
 
 
-@dataclass()
+@record()
 class _Relay:
     origin: int
     number: int

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Self
 
-from mig.records import dataclass
+from mig.records import record
 
 if TYPE_CHECKING:
     from mig.config import Config
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Timing:
     """One pool's intervals; they need not be equal on all nodes."""
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import paths
-from mig.trust.shared import Shared
+from mig.trust.shared_table import Shared
 
 
 class Addresses:

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Sequence
 from functools import cache
 
-from mig import native, patience, wire
+from mig import native, timeouts, wire
 from mig.trust import links, listening, store
 from mig.trust.store import Peer
 
@@ -170,7 +170,7 @@ def answer(conn: socket.socket, *, dead_after: float = 300) -> tuple[Direct, Pee
     try:
         wire.tune(conn, dead_after)
         d = Direct(conn, server=True)
-        return d, links.met(d.shake(patience.PROOF()), None)
+        return d, links.met(d.shake(timeouts.PROOF()), None)
     except BaseException:
         conn.close()
         raise

@@ -16,7 +16,7 @@ from typing import Self
 from mig.errors import BadInput
 from mig.messages.rows import InvitationRow
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 from mig.trust.store import FINGERPRINT, fingerprint
 
 SECRET = 11
@@ -29,7 +29,7 @@ _GROUP = 6
 _ALIKE = str.maketrans({"o": "0", "i": "1", "l": "1", "-": None, " ": None})
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Token:
     """What is typed on the machine that joins."""
 
@@ -72,7 +72,7 @@ def verifier(secret: bytes) -> str:
     return hashlib.blake2b(secret, digest_size=32, person=b"mig invitation").hexdigest()
 
 
-@dataclass()
+@record()
 class Invitation(Mapped):
     """One that was made.  Times in seconds of one clock, which nobody sets."""
 

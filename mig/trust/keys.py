@@ -13,7 +13,7 @@ import os
 import stat
 from pathlib import Path
 
-from mig import paths, saved_text
+from mig import paths, text_files
 from mig.errors import BadInput
 
 SIZE = 32
@@ -28,7 +28,7 @@ def parse(data: bytes, source: str) -> list[bytes]:
         return [data]
     keys: list[bytes] = []
     try:
-        text = data.decode(saved_text.wide(data) or "utf-8-sig", errors="replace")  # what else is none of ours stands in comments
+        text = data.decode(text_files.wide(data) or "utf-8-sig", errors="replace")  # what else is none of ours stands in comments
         lines = [line.partition("#")[0].strip() for line in text.splitlines()]
         keys = [bytes.fromhex(line) for line in lines if line]
     except ValueError:

@@ -6,7 +6,7 @@ bare TCP connection can.  Home's files go from /dev/fuse to the wire in the rela
 both ends together: 0.9 GB/s, 80 us more for a question and its answer, 1.4 ms for a connection; those of a move are made before its freeze.
 
 A connection of a guest to its home is *lasting*: its client's relay makes another TCP connection when the first is silent (a long cut,
-or an address that one of the two machines has no longer), and both send again what did not arrive (``lasting.c``).  Whoever accepts
+or an address that one of the two machines has no longer), and both send again what did not arrive (``resume.c``).  Whoever accepts
 hears of it as of one that is not for him (:class:`Resumed`).
 
 The certificate's owner is looked up in :mod:`mig.trust.store`.  A certificate that is not known *yet* is waited for: gossip and the
@@ -25,9 +25,9 @@ import subprocess
 import threading
 import time
 
-from mig import paths, patience, wire
+from mig import paths, timeouts, wire
 from mig.kernel.ready import readable
-from mig.records import dataclass
+from mig.records import record
 from mig.trust import store
 from mig.trust.addresses import Addresses
 from mig.trust.store import Peer
@@ -63,7 +63,7 @@ class HungUp(wire.WireError):
     silent = False
 
 
-@dataclass()
+@record()
 class _Lasting:
     """Where a lasting connection of ours leads."""
 
@@ -72,7 +72,7 @@ class _Lasting:
     port: int
 
 
-@dataclass()
+@record()
 class _Relay:
     """The running helper."""
 
@@ -198,7 +198,7 @@ def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:
     with _lock:
         socket.send_fds(_running().control, [order], fds)
     # our end stays open until the relay has let go of its own: an end seen before the order would be that of the connection
-    ours.settimeout(patience.PROOF())
+    ours.settimeout(timeouts.PROOF())
     if ours.recv(1):
         raise ConnectionError(errno.EPROTO, "the connection was not quiet")
     return number
@@ -212,7 +212,8 @@ def carry_tun(ours: socket.socket, device: int) -> int:
 
 def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mtu: int) -> int:
     """As :func:`carry_fuse`, for the packets of the netfilter queue ``number``, which are not read before :func:`pause` says so; what the
-    other end sends leaves by the ``raw`` sockets for IPv4 and IPv6, and a third if there is one (:mod:`mig.network.large`).  ``mtu``: of
+    other end sends leaves by the ``raw`` sockets for IPv4 and IPv6, and a third if there is one (:mod:`mig.network.large_segments`).
+    ``mtu``: of
     the other end's device."""
     with _lock:
         relay = _running()
@@ -240,7 +241,7 @@ def pause(number: int, on: bool) -> None:
             if verdicts := _relay.verdicts:
                 verdicts.flush()  # room for the last report
             socket.send_fds(_relay.control, [_ORDER.pack(number, _PAUSE if on else _RESUME)], [bell])
-        if not readable(bell, seconds=patience.PROOF()):
+        if not readable(bell, seconds=timeouts.PROOF()):
             raise TimeoutError("the relay does not answer")
         if verdicts:
             verdicts.flush()
@@ -314,7 +315,7 @@ async def connect(
     """
     addr = _near(node, addr) if lasting else addr
     loop = asyncio.get_running_loop()
-    async with asyncio.timeout(timeout or patience.PROOF()):
+    async with asyncio.timeout(timeout or timeouts.PROOF()):
         s = tcp(addr)
         try:
             s.setblocking(False)
@@ -348,7 +349,7 @@ async def accept(
     """
     try:
         wire.tune(conn, dead_after)
-        async with asyncio.timeout(timeout or patience.PROOF()):
+        async with asyncio.timeout(timeout or timeouts.PROOF()):
             return await _meet(conn, _SERVER, None, strangers=strangers)
     finally:
         conn.close()
@@ -362,7 +363,7 @@ async def _meet(conn: socket.socket, role: bytes, node: int | None, *, strangers
             fp = _fingerprint(await wire.arecv_exact(plain, HEADER))
         except EOFError:
             raise wire.WireError("no encrypted connection: the relay ended") from None
-        deadline = time.monotonic() + patience.STRANGER()
+        deadline = time.monotonic() + timeouts.STRANGER()
         while (peer := known().who(fp)) is None or node not in (None, peer.id):
             if time.monotonic() > deadline:
                 if strangers and peer is None:
@@ -383,9 +384,9 @@ def dial(node: int | None, addr: str, port: int, *, timeout: float | None = None
     addr = _near(node, addr) if lasting else addr
     s = tcp(addr)
     try:
-        s.settimeout(timeout or patience.PROOF())
+        s.settimeout(timeout or timeouts.PROOF())
         s.connect((addr, port))
-        wire.tune(s, patience.grace()) if lasting else wire.tune(s)
+        wire.tune(s, timeouts.grace()) if lasting else wire.tune(s)
     except BaseException:
         s.close()
         raise
@@ -407,7 +408,7 @@ def answer(conn: socket.socket, *, timeout: float | None = None, dead_after: flo
 def _meet_blocking(conn: socket.socket, role: bytes, node: int | None, timeout: float | None) -> tuple[socket.socket, Peer]:
     plain = _hand_over(conn, role)
     try:
-        plain.settimeout(timeout or patience.PROOF())
+        plain.settimeout(timeout or timeouts.PROOF())
         try:
             told = wire.recv_exact(plain, HEADER)
         except EOFError:
@@ -426,7 +427,7 @@ def met(told: bytes | bytearray, node: int | None) -> Peer:
     Raises as :func:`dial`.
     """
     fp = _fingerprint(told)
-    deadline = time.monotonic() + patience.STRANGER()
+    deadline = time.monotonic() + timeouts.STRANGER()
     while (peer := known().who(fp)) is None or node not in (None, peer.id):
         if time.monotonic() > deadline:
             raise _wrong(peer, fp, node)

@@ -18,10 +18,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from mig import helpers, installation, paths
+from mig import binaries, installation, paths
 from mig.errors import MigError
-from mig.records import dataclass
-from mig.trust.shared import Shared
+from mig.records import record
+from mig.trust.shared_table import Shared
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ FINGERPRINT = 16
 """Bytes."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Peer:
     """Whom a connection leads to: a node of the pool that has proved its certificate."""
 
@@ -47,7 +47,7 @@ def make_identity() -> str:
 
     Raises :class:`MigError` when the relay program is missing.
     """
-    if problem := helpers.problem("relay"):
+    if problem := binaries.problem("relay"):
         if not (paths.libexec() / "relay").exists():
             raise MigError(f"this node cannot speak with others: {problem}", hint=installation.remedy("helpers"))
         log.warning("%s: %s", problem, installation.remedy("helpers"))

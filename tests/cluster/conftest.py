@@ -23,8 +23,8 @@ from omtools.moslab import enter, init, power, ready
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError
-from tests.outcome import FAILED
-from tests.waiting import PATIENCE, until
+from tests.support.outcome import FAILED
+from tests.support.waiting import PATIENCE, until
 
 SETTLED = 2.5
 """Seconds in which a probe, the indirect ones after it, and their refutation are over."""

@@ -11,14 +11,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from omdiscd.moves import shelf
+from omdiscd.moves import stored as stored_guests
 
 from mig.errors import MigError
-from tests.waiting import some
-
-from . import logins
-from .conftest import LabUnderTest, make_name
-from .desk import (
+from tests.cluster.conftest import LabUnderTest, make_name
+from tests.support.lab import logins
+from tests.support.lab.desktop import (  # fmt: skip
     STOP,
     back_on_n2,
     configure,
@@ -31,8 +29,9 @@ from .desk import (
     row,
     stored,
     wait_state,
-)  # fmt: skip
-from .helpers import COUNT, Shell, file_text, migrate, numbers, servant, where
+)
+from tests.support.lab.helpers import COUNT, Shell, file_text, migrate, numbers, servant, where
+from tests.support.waiting import some
 
 LEFT, GONE = 10, 30
 """Seconds in which a node says that it has left (1 s in the contract), and in which 64 MiB guests are gone (10 s in the contract), on
@@ -242,7 +241,7 @@ def test_for_whom_nobody_has_memory_is_stored_on_homes_disk_and_brought_back(des
             s.begin("[len(got), len(heap), heap[77], r.read()]")
             desk.signal("n1", s.pid, signal.SIGUSR1)
             desk.run("n1", "echo two >> /tmp/log", uid=1000, check=True)  # a file that it has open grows
-            time.sleep(2 * shelf.LOOK)
+            time.sleep(2 * stored_guests.LOOK)
             assert not s.answered() and row(desk, s.pid)["state"] == "stored", "nobody has room"
             asked = desk.run("n1", ["migrate", str(s.pid), "balance"])
             assert asked.returncode == 2 and "as soon as a node has room" in asked.stderr, asked.stderr

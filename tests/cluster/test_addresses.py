@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import Servant, migrate, servant, where
 from tests.faults.conftest import Faults
+from tests.support.lab.helpers import Servant, migrate, servant, where
 
 OwnLab = Callable[..., LabUnderTest]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
 
 ROUND = ("n2", "n3", "home", "n2", "home")
 GROUPS = {"disk": 6, "cdrom": 24, "sudo": 27, "shadow": 42, "plugdev": 46}

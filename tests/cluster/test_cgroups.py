@@ -10,7 +10,7 @@ import pytest
 from mig.errors import CannotMove
 from mig.kernel import mounts
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import servant
+from tests.support.lab.helpers import servant
 
 LIMITS = {"memory": ("memory.limit_in_bytes", 96 << 20), "pids": ("pids.max", 4), "cpu": ("cpu.cfs_quota_us", 40_000)}
 V1 = [c for c in LIMITS if any(m.kind == "cgroup" and c in m.options for m in mounts.mounted())]

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from mig.errors import CannotMove
-from tests.waiting import first
-
-from .helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.waiting import first
 
 
 @pytest.fixture

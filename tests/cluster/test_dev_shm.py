@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-
-from .helpers import GUESTS, Servant, servant
+from tests.support.lab.helpers import GUESTS, Servant, servant
 
 MAPS = """
 def mapped(name, size=4096):

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-from tests.waiting import PATIENCE
-
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
+from tests.support.waiting import PATIENCE
 
 TAR = """
 import subprocess, tarfile

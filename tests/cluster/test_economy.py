@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import where
+from tests.support.lab.helpers import where
 
 AWK = "BEGIN {for(i=0;i<1000000;i++)for(j=0;j<10000;j++);}"
 MEMORY = "import sys, time; x = b'1' * (int(sys.argv[1]) << 20); time.sleep(600)"

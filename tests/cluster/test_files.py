@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import Servant, servant
+from tests.support.lab.helpers import Servant, servant
+from tests.support.waiting import first
 
 FLOCK = "flock -n /tmp/locked true"
 ROUND = ("n2", "n3", "home")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import migrate
+from tests.support.lab.helpers import migrate
 
 
 @pytest.mark.thorough
@@ -16,7 +16,7 @@ def test_a_move_waits_for_the_helpers(lab: Any) -> None:
     pid = lab.spawn("n1", ["sleep", "600"])
     migrate(lab, pid, "n2")
     first = parent_of_agent(lab, pid)
-    assert "omdiscd.guests.nursery" in lab.path("n1", f"/proc/{first}/cmdline").read_text(), "the agent was forked"
+    assert "omdiscd.guests.forkserver" in lab.path("n1", f"/proc/{first}/cmdline").read_text(), "the agent was forked"
     lab.signal("n1", first, signal.SIGKILL)
     lab.wait_for(lambda: not lab.alive("n1", first))
     another = lab.spawn("n1", ["sleep", "600"])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
 
 
 def test_a_guest_writes_into_a_named_pipe_of_home(lab: Any) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from omtools.moslab import enter, ready
 
-from tests.cluster.helpers import migrate, where
+from tests.support.lab.helpers import migrate, where
 
 
 def reconfigure(lab: Any, node: str, setting: str) -> None:

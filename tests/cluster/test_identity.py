@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
+from tests.support.waiting import first
 
 IDENTITY = """dict(
     pid=os.getpid(), ppid=os.getppid(), sid=os.getsid(0), pgid=os.getpgid(0), tid=threading.get_native_id(),

@@ -14,10 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from mig import helpers
+from mig import binaries
 from mig.criu import layout
-
-from .conftest import make_name
+from tests.cluster.conftest import make_name
 
 ROOT = Path(__file__).parents[2]
 NOT_SOURCE = shutil.ignore_patterns(".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "*.egg-info", "build", "dist", "out")
@@ -108,7 +107,7 @@ def installed(built: Path) -> Iterator[Path]:
 @pytest.mark.thorough
 def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
     mosctl, libexec = installed / "bin" / "mosctl", installed / "libexec" / "mig"
-    record = helpers.record(libexec, "relay")
+    record = binaries.record(libexec, "relay")
 
     def missing() -> str:
         done = run(mosctl, "setup", "--check")

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import round
+from tests.support.lab import round_trip
 
 OBJECTS = ["network.full", "network.closed_with_data", "network.reset", "network.unread_of_both_families"]
 
 
 @pytest.mark.thorough
 def test_unread_and_unsent_data_survives_every_hop(lab: Any) -> None:
-    round.install(lab.lab)
-    round.go_round(lab.lab, round.chosen(OBJECTS), 1000)
+    round_trip.install(lab.lab)
+    round_trip.go_round(lab.lab, round_trip.chosen(OBJECTS), 1000)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import servant
+from tests.support.lab.helpers import servant
 
 CALLS = """
 libc = ctypes.CDLL(None, use_errno=True)

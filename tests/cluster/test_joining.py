@@ -16,8 +16,8 @@ from omtools.moslab import enter
 from mig.errors import NoDaemon
 from mig.trust import keys
 from tests.cluster.conftest import LabUnderTest, make_name
-from tests.cluster.helpers import servant, where
-from tests.waiting import some
+from tests.support.lab.helpers import servant, where
+from tests.support.waiting import some
 
 KEY = "/etc/mig/cluster.key"
 NODES = ("n1", "n2", "n3")

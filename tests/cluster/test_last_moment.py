@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import Servant, servant
+from tests.support.lab.helpers import Servant, servant
 
 
 @contextlib.contextmanager

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import GUESTS, PYTHON, USERS, Shell, file_text, migrate, wait_text
+from tests.support.lab.helpers import GUESTS, PYTHON, USERS, Shell, file_text, migrate, wait_text
+from tests.support.waiting import first
 
 AT = "/var/tmp/left"
 JOB = f"{PYTHON} {GUESTS}/left.py {AT}"

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import USERS, servant
+from tests.support.lab.helpers import USERS, servant
 
 ROUND = ("n2", "n3", "home", "n2", "home")
 WHOLE = "struct.pack('hhqqi4x', fcntl.F_WRLCK, 0, 0, 0, 0)"

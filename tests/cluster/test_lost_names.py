@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first, some
-
-from .helpers import USERS, servant
+from tests.support.lab.helpers import USERS, servant
+from tests.support.waiting import first, some
 
 OPEN = """
 import tempfile

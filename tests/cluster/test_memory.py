@@ -14,9 +14,8 @@ import pytest
 
 from tests.faults.conftest import Faults
 from tests.guests import build
-from tests.waiting import PATIENCE, some
-
-from .helpers import GUESTS, file_text, servant, wait_text, where
+from tests.support.lab.helpers import GUESTS, file_text, servant, wait_text, where
+from tests.support.waiting import PATIENCE, some
 
 DIRECTORY = "/opt/memory"
 SIZE = 96

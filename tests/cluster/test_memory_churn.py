@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from mig.memory.ladder import MODES
-from tests.cluster.helpers import GUESTS, migrate
+from mig.memory.modes import MODES
 from tests.cluster.test_moves import Start, Told, start
+from tests.support.lab.helpers import GUESTS, migrate
 
 __all__ = ["start"]
 

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from mig import paths
-from tests.waiting import some
-
-from .test_memory import arrived, move, programs
+from tests.cluster.test_memory import arrived, move, programs
+from tests.support.waiting import some
 
 __all__ = ["programs"]
 

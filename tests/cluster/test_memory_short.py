@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 
 from mig.kernel import procfs
-from tests.waiting import some
-
-from .test_memory import Block, arrived, move
+from tests.cluster.test_memory import Block, arrived, move
+from tests.support.waiting import some
 
 SIZE = 192
 """MiB of the guest, more than omdiscd and its helpers need."""

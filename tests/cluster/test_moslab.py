@@ -21,7 +21,7 @@ from omtools.moslab import lab as labs
 
 from mig.errors import BadInput
 from mig.kernel import cgroup
-from tests.waiting import first
+from tests.support.waiting import first
 
 MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pexpect
 
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.cluster.helpers import screen_of, where
+from tests.support.lab.helpers import screen_of, where
 
 
 def test_a_process_is_moved_from_the_screen(lab: Any) -> None:

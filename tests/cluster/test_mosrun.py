@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
 
 MOSRUN = str(Path(sys.prefix) / "bin" / "mosrun")
 

@@ -17,9 +17,8 @@ import pytest
 from omtools.moslab import enter
 
 from tests.guests import build
-from tests.waiting import PATIENCE
-
-from .helpers import USERS, migrate, where
+from tests.support.lab.helpers import USERS, migrate, where
+from tests.support.waiting import PATIENCE
 
 DIRECTORY = "/opt/guests"
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import USERS, Servant, servant
+from tests.support.lab.helpers import USERS, Servant, servant
 
 N = 300_000
 OPEN = f"""

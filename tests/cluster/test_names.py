@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import some
-
-from .helpers import USERS, file_text, servant
+from tests.support.lab.helpers import USERS, file_text, servant
+from tests.support.waiting import some
 
 ROUND = ("n2", "n3", "home")
 NAMES = ["вычисления".encode(), b"M\xfcller", b"\xff", b"\x1b[2J\n\t", b"a (deleted)", "\u3000\x85".encode()]

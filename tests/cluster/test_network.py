@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-from tests.waiting import first, some
-
-from .helpers import GUESTS, Servant, migrate, servant
-from .outsider import Clients, Outsider
+from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.outsider import Clients, Outsider
+from tests.support.waiting import first, some
 
 _ports = itertools.count(7300)
 TRY = """

@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import some
-
-from .helpers import Servant, migrate, servant
-from .outsider import Outsider
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.outsider import Outsider
+from tests.support.waiting import some
 
 PORT, SIZE = 7480, 8 << 20
 HOME6, OUTSIDER6 = "fd00:48::1", "fd00:48::200"

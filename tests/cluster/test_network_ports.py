@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import some
-
-from .helpers import Servant, migrate, servant
-from .test_network import TRY
+from tests.cluster.test_network import TRY
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.waiting import some
 
 _ports = itertools.count(7520)
 MANY, ROUTE = 10_000, ("n3", "home", "n2")

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from . import logins
-from .conftest import LabUnderTest
-from .helpers import migrate, where
-from .outsider import Outsider
+from tests.cluster.conftest import LabUnderTest
+from tests.support.lab import logins
+from tests.support.lab.helpers import migrate, where
+from tests.support.lab.outsider import Outsider
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-from tests.waiting import some
-
-from .helpers import Servant, migrate, servant
-from .outsider import Outsider
-from .test_network import TRY
+from tests.cluster.test_network import TRY
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.outsider import Outsider
+from tests.support.waiting import some
 
 HOME6, OUTSIDER6 = "fd00:49::1", "fd00:49::200"
 OPEN, BY_USER, BY_GROUP, FOR_ROOT, SINK = range(7500, 7505)

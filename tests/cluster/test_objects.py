@@ -1,6 +1,7 @@
 """Every kernel object of the catalogue goes round the pool as it was, or is refused before anything is touched; as root and as a user.
 
-The objects of several subjects are one tree, in `make soak` those of one.  ``python -m tests.cluster.round`` moves each of them alone.
+The objects of several subjects are one tree, in `make soak` those of one.  ``python -m tests.support.lab.round_trip`` moves each of them
+alone.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import round
 from tests.guests.objects.catalogue import OBJECTS, Object
-from tests.waiting import some
+from tests.support.lab import round_trip
+from tests.support.waiting import some
 
 ALONE = "processes.births"
 """Starts children all the time: a tree with much else in it would never be seen at rest."""
@@ -50,9 +51,9 @@ def trees(objects: list[Object]) -> list[list[Object]]:
 
 def all_right(lab: Any, uid: int, work: Callable[[Any, Sequence[Object], int], None], groups: list[list[Object]]) -> None:
     lab.admit_as_real(uid != 0)
-    round.install(lab.lab)
+    round_trip.install(lab.lab)
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        outcomes = list(pool.map(lambda objects: round.outcome(lambda: work(lab.lab, objects, uid)), groups))
+        outcomes = list(pool.map(lambda objects: round_trip.outcome(lambda: work(lab.lab, objects, uid)), groups))
     assert outcomes == ["right"] * len(groups), "\n".join(o for o in outcomes if o != "right")
 
 
@@ -61,13 +62,13 @@ def all_right(lab: Any, uid: int, work: Callable[[Any, Sequence[Object], int], N
 @pytest.mark.timeout(3600)  # some forty moves
 @pytest.mark.thorough
 def test_what_a_dry_run_lets_go_arrives_as_it_was(lab: Any, uid: int, objects: list[Object], whole: bool) -> None:
-    routes = itertools.cycle([round.ROUTE] if whole else [("n2", "home"), ("n2",)])
-    all_right(lab, uid, lambda *who: round.go_round(*who, next(routes)), (subjects if whole else trees)(objects))
+    routes = itertools.cycle([round_trip.ROUTE] if whole else [("n2", "home"), ("n2",)])
+    all_right(lab, uid, lambda *who: round_trip.go_round(*who, next(routes)), (subjects if whole else trees)(objects))
 
 
 @WHO
 def test_what_cannot_move_is_told_beforehand_and_goes_on(lab: Any, uid: int, objects: list[Object]) -> None:
-    all_right(lab, uid, round.stays, [[o for o in objects if o.refused]])
+    all_right(lab, uid, round_trip.stays, [[o for o in objects if o.refused]])
 
 
 def test_what_a_guest_makes_on_its_host_is_told_by_a_dry_run(lab: Any) -> None:

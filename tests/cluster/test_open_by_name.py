@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import USERS, migrate, servant
+from tests.support.lab.helpers import USERS, migrate, servant
 
 OPENS = "os.fstat(os.open('{name}', os.O_{how} | os.O_NONBLOCK)).st_ino == os.fstat({fd}).st_ino"
 

@@ -10,11 +10,10 @@ from typing import Any
 
 import pytest
 
-from mig.cpu.abilities import LACKS, here
+from mig.cpu.features import LACKS, here
 from mig.errors import MigError
-from tests.waiting import PATIENCE
-
-from .helpers import Servant, migrate, servant, where
+from tests.support.lab.helpers import Servant, migrate, servant, where
+from tests.support.waiting import PATIENCE
 
 MOSRUN = str(Path(sys.prefix) / "bin" / "mosrun")
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.booted import Booted
 from tests.cluster.conftest import LabUnderTest, make_name
 from tests.cluster.test_systemd import Pair
+from tests.support.lab.systemd_node import Booted
 
 ROOT = Path(__file__).parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

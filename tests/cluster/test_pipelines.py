@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import GUESTS, PYTHON, migrate, wait_text
+from tests.support.lab.helpers import GUESTS, PYTHON, migrate, wait_text
+from tests.support.waiting import first
 
 pytestmark = pytest.mark.usefixtures("fresh")
 DOUBLE = f"{PYTHON} {GUESTS}/double.py"

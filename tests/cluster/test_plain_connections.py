@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import Servant, servant
+from tests.support.lab.helpers import Servant, servant
+from tests.support.waiting import first
 
 PLAIN = 40
 """More than go in one message."""

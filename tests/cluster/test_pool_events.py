@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.cluster.helpers import migrate
+from tests.support.lab.helpers import migrate
 
 
 def test_a_move_is_seen_from_another_node_and_its_number_is_in_the_logs(lab: Any) -> None:

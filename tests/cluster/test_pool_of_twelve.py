@@ -12,8 +12,8 @@ import pytest
 from omtools.client import Client
 from omtools.moslab import init, ready
 
-from .conftest import LabUnderTest
-from .helpers import servant, where
+from tests.cluster.conftest import LabUnderTest
+from tests.support.lab.helpers import servant, where
 
 pytestmark = pytest.mark.long
 

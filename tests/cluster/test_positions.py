@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import Servant, file_text, migrate, servant
+from tests.support.lab.helpers import Servant, file_text, migrate, servant
 
 CHILD = """
 import subprocess, sys

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.faults.conftest import Faults
-
-from .helpers import servant, where
+from tests.support.lab.helpers import servant, where
 
 
 def nice(lab: Any, node: str, what: str) -> set[int]:

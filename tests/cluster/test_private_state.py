@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.helpers import migrate, where
-from tests.faults.surviving import restart_home
-from tests.waiting import PATIENCE
+from tests.support.faults.checkpointed_job import restart_home
+from tests.support.lab.helpers import migrate, where
+from tests.support.waiting import PATIENCE
 
 OWNER, OTHER = 1001, 1000
 SECRET = "secret-of-1001"

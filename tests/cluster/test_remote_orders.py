@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.helpers import migrate, screen_of, where
+from tests.support.lab.helpers import migrate, screen_of, where
 
 
 def status(lab: Any, node: str, of: str) -> dict[str, Any]:

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import GUESTS, PYTHON, USERS, file_text, migrate, wait_text
+from tests.support.lab.helpers import GUESTS, PYTHON, USERS, file_text, migrate, wait_text
+from tests.support.waiting import first
 
 AT = "/var/tmp/served"
 ROUTE = ("n2", "n3", "home")

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import Servant, migrate, servant
+from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.waiting import first
 
 WHO = "struct.unpack('3i', c.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))"
 CONNECT = "global c; c = socket.socket(socket.AF_UNIX, socket.SOCK_{kind}); c.settimeout(120); c.connect('{name}')"

@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import some
-
-from .helpers import file_text, migrate, servant, where
+from tests.support.lab.helpers import file_text, migrate, servant, where
+from tests.support.waiting import some
 
 MAPS = "f = open('/tmp/shared', 'r+b'); m = mmap.mmap(f.fileno(), 8192)"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import migrate, servant
+from tests.support.lab.helpers import migrate, servant
 
 MODES = (("n2", "pre-copy"), ("n3", "post-copy"), ("home", "full"), ("n2", "pre-copy-only"))
 SIZE = 16 << 20

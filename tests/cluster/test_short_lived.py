@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from .helpers import migrate, wait_text
+from tests.support.lab.helpers import migrate, wait_text
 
 SCRIPTS = {
     "children": "while :; do /bin/true; n=$((n+1)); echo $n > /var/tmp/g/n; done",

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.booted import USER, Booted
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import COUNT, PYTHON, numbers, where
+from tests.support.lab.helpers import COUNT, PYTHON, numbers, where
+from tests.support.lab.systemd_node import USER, Booted
 
 # As networkd and NetworkManager do, it takes the address away once network.target has stopped.
 NETWORK = """systemd-run -q --unit=network-manager -p Type=oneshot -p RemainAfterExit=yes -p Before=network.target -p Wants=network.target \

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.booted import USER, Booted
 from tests.cluster.conftest import LabUnderTest, make_name
-from tests.cluster.helpers import COUNT
-from tests.cluster.logins import LOGINS
+from tests.support.lab.helpers import COUNT
+from tests.support.lab.logins import LOGINS
+from tests.support.lab.systemd_node import USER, Booted
 
 DROP_IN = "/etc/systemd/system/omdiscd.service.d/test.conf"
 CONFIG = "/etc/mig/omdiscd.toml"

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import COUNT, GUESTS, PYTHON, USERS, Shell, migrate, numbers, wait_text
+from tests.support.lab.helpers import COUNT, GUESTS, PYTHON, USERS, Shell, migrate, numbers, wait_text
+from tests.support.waiting import first
 
 ASK = f"{PYTHON} {GUESTS}/ask.py"
 

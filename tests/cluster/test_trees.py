@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import first
-
-from .helpers import USERS, Servant, own_server, servant, where
+from tests.support.lab.helpers import USERS, Servant, own_server, servant, where
+from tests.support.waiting import first
 
 FAMILY = """
 got = []

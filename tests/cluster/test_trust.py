@@ -12,10 +12,9 @@ import pytest
 
 from mig.criu import images, layout
 from tests.faults.conftest import Faults
-from tests.kernel.criu_guest import SOCKET_OPTIONS
-from tests.waiting import first
-
-from .helpers import servant, where
+from tests.support.kernel.criu_guest import SOCKET_OPTIONS
+from tests.support.lab.helpers import servant, where
+from tests.support.waiting import first
 
 SECRET = "/root/secret"
 MARK = "the-wire-must-not-know-this"

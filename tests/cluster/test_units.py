@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.booted import USER, Booted
 from tests.cluster.conftest import LabUnderTest, make_name
-from tests.cluster.helpers import COUNT
+from tests.support.lab.helpers import COUNT
+from tests.support.lab.systemd_node import USER, Booted
 
 AS_USER = f"setpriv --reuid {USER} --regid {USER} --init-groups"
 _numbers = itertools.count()

@@ -17,9 +17,9 @@ import pytest
 from omtools.moslab import power
 
 from tests.cluster.conftest import LabUnderTest, lab, own_lab, shared_lab
-from tests.cluster.helpers import node_of
 from tests.guests.build import Guests, build
-from tests.waiting import PATIENCE, until
+from tests.support.lab.helpers import node_of
+from tests.support.waiting import PATIENCE, until
 
 __all__ = ["lab", "own_lab", "shared_lab"]  # fixtures: pytest finds them here by their names
 

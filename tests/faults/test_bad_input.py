@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import MOSLAB, LabUnderTest
+from tests.faults.conftest import HOME, Job, left, nothing_left
 from tests.guests.build import Guests
-
-from .conftest import HOME, Job, left, nothing_left
 
 NOBODY = 999_999
 """A process number that no node of a lab has."""

@@ -1,4 +1,4 @@
-"""Jobs go on while everything around them breaks; see :mod:`tests.faults.chaos`.
+"""Jobs go on while everything around them breaks; see :mod:`tests.support.faults.chaos`.
 
 A seed names a run: with ``SEED=N`` in the environment the same is done once more, as far as a machine can.
 """
@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import logins
 from tests.cluster.conftest import LabUnderTest
-
-from .chaos import Chaos
-from .conftest import HOME, nothing_left
-from .surviving import Expected, checkpoints, expected
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.chaos import Chaos
+from tests.support.faults.checkpointed_job import Expected, checkpoints, expected
+from tests.support.lab import logins
 
 __all__ = ["expected"]  # a fixture
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from mig.homefs.undo import safe
+from mig.homefs.undo.writer import durable
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import Shell
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Faults, faults, nothing_left
-from .surviving import LINES, Expected, Surviving, checkpoints, expected, restart_home, safe_checkpoints
+from tests.faults.conftest import HOME, Faults, faults, nothing_left
+from tests.support.faults.checkpointed_job import LINES, Expected, Surviving, checkpoints, expected, restart_home, safe_checkpoints
+from tests.support.lab.helpers import Shell
+from tests.support.waiting import PATIENCE
 
 __all__ = ["expected", "faults"]  # fixtures
 
@@ -160,7 +159,7 @@ def test_a_process_is_started_again_by_hand(lab: LabUnderTest, expected: Expecte
     image = next((lab.path(HOME, f"/var/lib/mig/checkpoints/{second}/img")).glob("pages-*"))
     image.write_bytes(image.read_bytes()[:-1] + b"?")
     for name in safe_checkpoints(lab):  # as if power had failed a moment earlier
-        safe.forget(str(lab.path(HOME, f"/var/lib/mig/checkpoints/{name}/undo")))
+        durable.forget(str(lab.path(HOME, f"/var/lib/mig/checkpoints/{name}/undo")))
     r = lab.run(HOME, ["mosctl", "recover", "--force", second], 1000)
     assert r.returncode != 0 and f"{image.name} is not as it was written" in r.stderr, r
     r = lab.run(HOME, ["mosctl", "recover", first], 1000, input=LINES)

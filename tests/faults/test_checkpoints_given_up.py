@@ -8,10 +8,9 @@ import time
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import Shell, where
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Faults, faults
+from tests.faults.conftest import HOME, Faults, faults
+from tests.support.lab.helpers import Shell, where
+from tests.support.waiting import PATIENCE
 
 __all__ = ["faults"]  # a fixture
 

@@ -7,12 +7,11 @@ import signal
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Job, events, nothing_left
-from .short import read_only
-from .surviving import checkpoints
-from .test_killed_helpers import kill
+from tests.faults.conftest import HOME, Job, events, nothing_left
+from tests.faults.test_killed_helpers import kill
+from tests.support.faults.checkpointed_job import checkpoints
+from tests.support.faults.shortages import read_only
+from tests.support.waiting import PATIENCE
 
 COUNTS = """
 import os, sys, time

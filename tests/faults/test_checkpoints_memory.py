@@ -15,14 +15,13 @@ import pytest
 from mig.checkpoints.disk import UNFINISHED, Kept
 from mig.criu import features
 from mig.errors import MigError
-from mig.memory.kept import Memory
+from mig.memory.checkpoint_pages import Memory
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import GUESTS, servant, wait_text
+from tests.faults.conftest import HOME, Faults, nothing_left
 from tests.guests.build import Guests
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Faults, nothing_left
-from .helpers import helpers, kill
+from tests.support.faults.helpers import helpers, kill
+from tests.support.lab.helpers import GUESTS, servant, wait_text
+from tests.support.waiting import PATIENCE
 
 DIRECTORY = "/var/lib/mig/checkpoints"
 HALF = "mid_transfer"
@@ -127,7 +126,7 @@ def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Chur
     assert move["mode"] == "post-copy" and move["bytes"] < 8 << 20
     guest.save()  # which waits for all of it
     guest.goes_on()
-    lab.wait_for(lambda: not any(h.kind == "mig.cell.recovered" for h in helpers(lab)), "nobody serves its memory any more")
+    lab.wait_for(lambda: not any(h.kind == "mig.cell.checkpoint_keeper" for h in helpers(lab)), "nobody serves its memory any more")
 
 
 @pytest.mark.thorough
@@ -148,7 +147,7 @@ def test_it_runs_again_on_nodes_without_a_pager(own_lab: Callable[..., LabUnderT
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("killed", ["mig.memory.source_main", "mig.cell.recovered"])
+@pytest.mark.parametrize("killed", ["mig.memory.source_main", "mig.cell.checkpoint_keeper"])
 def test_who_serves_the_memory_of_a_checkpoint_is_killed(lab: LabUnderTest, guest: Churning, faults: Faults, killed: str) -> None:
     """A page source is replaced; without the keeper the guest is started once more."""
     lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
@@ -159,7 +158,7 @@ def test_who_serves_the_memory_of_a_checkpoint_is_killed(lab: LabUnderTest, gues
     started_again(lab, guest.pid)
     kill(lab, HOME, killed)
     faults.clear(HOME, "mid_postcopy")
-    if killed == "mig.cell.recovered":
+    if killed == "mig.cell.checkpoint_keeper":
         started_again(lab, guest.pid, 2)
     guest.save()
     guest.goes_on()

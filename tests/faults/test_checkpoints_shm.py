@@ -7,10 +7,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import GUESTS, file_text, migrate, where
-
-from .conftest import HOME
-from .surviving import restart_home
+from tests.faults.conftest import HOME
+from tests.support.faults.checkpointed_job import restart_home
+from tests.support.lab.helpers import GUESTS, file_text, migrate, where
 
 DIRECTORY = "/var/tmp/sharing"
 STEPS = "for step in 1 2 3; do until [ -e $step ]; do sleep 0.1; done; echo; done"

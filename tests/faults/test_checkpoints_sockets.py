@@ -7,10 +7,9 @@ import time
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import servant
-
-from .conftest import HOME
-from .surviving import Surviving, checkpoints, restart_home
+from tests.faults.conftest import HOME
+from tests.support.faults.checkpointed_job import Surviving, checkpoints, restart_home
+from tests.support.lab.helpers import servant
 
 GUARD = "n3"
 

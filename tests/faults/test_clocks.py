@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME, Background, Faults, Job
+from tests.faults.test_shortages import runs_again
 from tests.guests.build import Guests
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Background, Faults, Job
-from .test_shortages import runs_again
+from tests.support.waiting import PATIENCE
 
 DAY = 86400
 pytestmark = pytest.mark.long

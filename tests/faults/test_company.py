@@ -12,8 +12,8 @@ import time
 
 import pytest
 
-from .conftest import HOME, nothing_left
-from .surviving import checkpoints
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import checkpoints
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

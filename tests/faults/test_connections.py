@@ -10,12 +10,11 @@ from functools import partial
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import GUESTS, migrate, where
-from tests.cluster.outsider import Clients, Outsider
-from tests.waiting import first, some, until
-
-from .conftest import HOME, Faults
-from .short import full_run, no_descriptors, no_pids
+from tests.faults.conftest import HOME, Faults
+from tests.support.faults.shortages import full_run, no_descriptors, no_pids
+from tests.support.lab.helpers import GUESTS, migrate, where
+from tests.support.lab.outsider import Clients, Outsider
+from tests.support.waiting import first, some, until
 
 ROUTES = {"first": ("n1", "n2", "n2"), "later": ("n2", "n3", "n3"), "home": ("n2", "n1", "home")}
 """Source, destination, and what the destination is called for ``migrate``."""

@@ -10,10 +10,9 @@ import pytest
 from omtools.moslab import enter
 
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Background, Faults, Job, events
-from .helpers import helpers
+from tests.faults.conftest import HOME, Background, Faults, Job, events
+from tests.support.faults.helpers import helpers
+from tests.support.waiting import PATIENCE
 
 long = pytest.mark.long
 

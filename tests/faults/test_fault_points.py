@@ -15,11 +15,10 @@ import pytest
 
 from mig.migration.journal import Journal
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import own_server, servant
-from tests.waiting import first, some
-
-from .conftest import HOME, Background, Faults, Job, Watch, events, left, nothing_left
-from .short import no_pids
+from tests.faults.conftest import HOME, Background, Faults, Job, Watch, events, left, nothing_left
+from tests.support.faults.shortages import no_pids
+from tests.support.lab.helpers import own_server, servant
+from tests.support.waiting import first, some
 
 LEGS = {"first": ("n1", "n2", "n2"), "later": ("n2", "n3", "n3"), "home": ("n2", "n1", "home")}
 """Source, destination, and what the destination is called for ``migrate``."""

@@ -12,9 +12,8 @@ import pytest
 
 from mig.checkpoints.disk import About, Kept
 from tests.cluster.conftest import LabUnderTest
-
-from .conftest import HOME, nothing_left
-from .surviving import Expected, Surviving, checkpoints, expected
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import Expected, Surviving, checkpoints, expected
 
 __all__ = ["expected"]  # a fixture
 

@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from mig.agent.lease import LEASE_S
+from mig.checkpoints.lease import LEASE_S
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, nothing_left
-from .surviving import restart_home
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import restart_home
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.thorough
 

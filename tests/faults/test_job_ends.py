@@ -7,10 +7,9 @@ import os
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, nothing_left
-from .surviving import restart_home
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import restart_home
+from tests.support.waiting import PATIENCE
 
 FILLS = """
 import fcntl, os

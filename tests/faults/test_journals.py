@@ -10,9 +10,8 @@ import pytest
 
 from mig.migration.journal import BEGIN, PREPARED, RUNNING, Journal
 from tests.cluster.conftest import LabUnderTest
-
-from .conftest import HOME, Background, Faults, Job, nothing_left
-from .helpers import helpers
+from tests.faults.conftest import HOME, Background, Faults, Job, nothing_left
+from tests.support.faults.helpers import helpers
 
 
 def journals(lab: LabUnderTest, node: str) -> Path:

@@ -17,11 +17,10 @@ import pytest
 
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import where
+from tests.faults.conftest import HOME, Background, Faults, Job, events
 from tests.guests.build import Guests
-
-from .conftest import HOME, Background, Faults, Job, events
-from .helpers import helpers, kill
+from tests.support.faults.helpers import helpers, kill
+from tests.support.lab.helpers import where
 
 
 def kill_at_work(lab: LabUnderTest, node: str, over: Callable[[], object], after: float) -> bool:

@@ -13,12 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import servant, where
+from tests.faults.conftest import HOME, Background, Faults, Job, events, nothing_left
 from tests.guests.build import Guests
-
-from .conftest import HOME, Background, Faults, Job, events, nothing_left
-from .helpers import FATAL, helpers, kill, kill_one
-from .surviving import Expected, Surviving, expected
+from tests.support.faults.checkpointed_job import Expected, Surviving, expected
+from tests.support.faults.helpers import FATAL, helpers, kill, kill_one
+from tests.support.lab.helpers import servant, where
 
 __all__ = ["expected"]  # a fixture
 
@@ -175,14 +174,14 @@ def test_names_that_a_killed_dump_helper_has_made(lab: LabUnderTest, faults: Fau
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("kind", ["mig.agent.fileserver", "mig-cell", "mig.cell.recovered"], ids=lambda x: x.rpartition(".")[2])
+@pytest.mark.parametrize("kind", ["mig.agent.fileserver", "mig-cell", "mig.cell.checkpoint_keeper"], ids=lambda x: x.rpartition(".")[2])
 def test_a_job_with_checkpoints_goes_on(lab: LabUnderTest, expected: Expected, kind: str) -> None:
     lab.admit_as_real(True)
     job = Surviving(lab, f"killed-{kind}", "-A", "5s", "-N", "n2")
     lab.wait_for(job.is_away, "it runs elsewhere")
     pid, seen = job.pid, job.saved()
     lab.wait_for(lambda: job.saved() > seen, "it is saved there")
-    if kind == "mig.cell.recovered":  # it is there only while the guest is started again
+    if kind == "mig.cell.checkpoint_keeper":  # it is there only while the guest is started again
         kill(lab, job.host(), "mig-cell")
         lab.wait_for(lambda: any(h.kind == kind for h in helpers(lab)), "it is about to be started again")
     kill(lab, job.host() if kind == "mig-cell" else HOME, kind)

@@ -10,11 +10,10 @@ import pytest
 
 from mig.migration.journal import Journal
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import some
-
-from .conftest import HOME, Background, Faults, Job
-from .helpers import helpers
-from .test_fault_points import is_lost
+from tests.faults.conftest import HOME, Background, Faults, Job
+from tests.faults.test_fault_points import is_lost
+from tests.support.faults.helpers import helpers
+from tests.support.waiting import some
 
 
 @pytest.mark.parametrize("source", some([(HOME,), ("n2",)], (HOME,)))

@@ -14,9 +14,8 @@ import pytest
 from omtools.moslab import enter
 
 from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME, Background, Faults, Job, Watch, events, nothing_left
 from tests.guests.build import Guests
-
-from .conftest import HOME, Background, Faults, Job, Watch, events, nothing_left
 
 STAGES = {"before_running": "destination", "after_commit": "source", "at_barrier": "destination", "mid_transfer": "source",
           "before_freeze": "source"}  # fmt: skip

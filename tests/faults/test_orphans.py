@@ -8,9 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME, Job, events, nothing_left
 from tests.guests.build import Guests
-
-from .conftest import HOME, Job, events, nothing_left
 
 pytestmark = pytest.mark.long
 

@@ -16,11 +16,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.helpers import file_text
 from tests.cluster.test_memory import Block, arrived, events, move
-from tests.waiting import some
-
-from .conftest import Faults
+from tests.faults.conftest import Faults
+from tests.support.lab.helpers import file_text
+from tests.support.waiting import some
 
 HELPERS = {
     "pager": ("n2", "pgrep -of mig[.]memory[.]pager_main"),

@@ -9,10 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Faults, faults
-from .surviving import restart_home, safe_checkpoints
+from tests.faults.conftest import HOME, Faults, faults
+from tests.support.faults.checkpointed_job import restart_home, safe_checkpoints
+from tests.support.waiting import PATIENCE
 
 __all__ = ["faults"]  # fixtures
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import file_text
-
-from .conftest import HOME
+from tests.faults.conftest import HOME
+from tests.support.lab.helpers import file_text
 
 JOB = """
 import os, time

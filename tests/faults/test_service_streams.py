@@ -9,8 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-
-from .conftest import HOME, Faults
+from tests.faults.conftest import HOME, Faults
 
 SERVICE = """
 import os, socket, sys

@@ -15,12 +15,11 @@ from omtools.moslab import ready
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
 from tests.cluster.test_memory_short import memory_limit
+from tests.faults.conftest import HOME, Job, events
+from tests.faults.test_killed_helpers import kill
 from tests.guests.build import Guests
-from tests.waiting import PATIENCE, some
-
-from .conftest import HOME, Job, events
-from .short import Illness, full_run, no_descriptors, no_pids, own_disk, read_only, stalled
-from .test_killed_helpers import kill
+from tests.support.faults.shortages import Illness, full_run, no_descriptors, no_pids, own_disk, read_only, stalled
+from tests.support.waiting import PATIENCE, some
 
 WORDS: dict[Illness, str] = {full_run: "full", no_descriptors: "too many files", no_pids: "too many processes", read_only: "read-only"}
 LOOKED = 2.5

@@ -7,11 +7,10 @@ import time
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, Background, Faults, Job, events
-from .helpers import kill
-from .short import Illness, full_run, no_descriptors, no_pids
+from tests.faults.conftest import HOME, Background, Faults, Job, events
+from tests.support.faults.helpers import kill
+from tests.support.faults.shortages import Illness, full_run, no_descriptors, no_pids
+from tests.support.waiting import PATIENCE
 
 TO = "n3"
 UNDECIDED = ("after_freeze", "after_dump", "before_restore", "at_barrier", "before_commit")

@@ -9,9 +9,9 @@ import pytest
 
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import servant
 from tests.faults.conftest import Faults
-from tests.waiting import PATIENCE
+from tests.support.lab.helpers import servant
+from tests.support.waiting import PATIENCE
 
 
 @pytest.mark.parametrize("arrives", [True, False], ids=["arrives", "rolled back"])

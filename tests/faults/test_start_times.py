@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.helpers import migrate, servant
-from tests.waiting import first
-
-from .conftest import Faults
+from tests.faults.conftest import Faults
+from tests.support.lab.helpers import migrate, servant
+from tests.support.waiting import first
 
 STARTED = "[open(f'/proc/{p}/stat').read().rpartition(')')[2].split()[19] for p in ('self', child.pid)]"
 

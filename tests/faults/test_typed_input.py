@@ -13,10 +13,9 @@ import pytest
 from mig.errors import MigError
 from mig.faults import Fault
 from tests.cluster.conftest import LabUnderTest
-from tests.waiting import PATIENCE, some
-
-from .conftest import HOME, Faults, faults
-from .surviving import Surviving, undisturbed
+from tests.faults.conftest import HOME, Faults, faults
+from tests.support.faults.checkpointed_job import Surviving, undisturbed
+from tests.support.waiting import PATIENCE, some
 
 __all__ = ["faults"]  # a fixture
 

@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.helpers import GUESTS, migrate
-from tests.waiting import PATIENCE
-
-from .conftest import HOME, nothing_left
-from .surviving import checkpoints, restart_home
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import checkpoints, restart_home
+from tests.support.lab.helpers import GUESTS, migrate
+from tests.support.waiting import PATIENCE
 
 LIMITS = Path(__file__).parents[2] / "docs" / "limits.md"
 TRANSITIONS = ("move", "restart", "reboot", "takeover")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mig import helpers
+from mig import binaries
 
 
 @pytest.fixture(scope="session")
@@ -16,14 +16,14 @@ def sanitized_libexec(tmp_path_factory: pytest.TempPathFactory) -> Path:
     libexec = tmp_path_factory.mktemp("sanitized")
     # -no-pie: gcc 12's runtime crashes at random where vm.mmap_rnd_bits is 32
     options = ["-O1", "-g", "-no-pie", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
-    sources = [f for f in helpers.sources("relay") if f.suffix == ".c"]
+    sources = [f for f in binaries.sources("relay") if f.suffix == ".c"]
     subprocess.run(["gcc", *options, "-o", libexec / "relay", *sources, "-lssl", "-lcrypto"], check=True)
     return libexec
 
 
 @pytest.fixture
 def relay_build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Which relay is started (``tests.kernel.relays.both_builds``); a sanitizer's report fails the test."""
+    """Which relay is started (``tests.support.kernel.relays.both_builds``); a sanitizer's report fails the test."""
     build = getattr(request, "param", "installed")
     if build == "installed":
         yield build

@@ -15,7 +15,7 @@ import pytest
 from omtools import pam_files
 
 from mig import native
-from mig.criu import hide
+from mig.criu import hide_memory
 from mig.deputy.convert import write_code
 from mig.kernel import libc, pagemap, procfs
 from mig.memory.frames import PAGE
@@ -43,9 +43,9 @@ def test_a_page_map_for_criu_that_does_not_fit(two_pages: int) -> None:
     with mmap.mmap(-1, 16 << 20, mmap.MAP_SHARED) as memory:
         memory.write(b"x" * len(memory))
         start = native.address(memoryview(memory))
-        areas = [a for a in hide.read_areas(os.getpid()) if a.mapping.start == start]
+        areas = [a for a in hide_memory.read_areas(os.getpid()) if a.mapping.start == start]
         with pytest.raises(OSError) as e:
-            hide._write_pagemap(os.getpid(), areas, two_pages)
+            hide_memory._write_pagemap(os.getpid(), areas, two_pages)
     assert e.value.errno == errno.ENOSPC
 
 

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from omdiscd.guests.nursery import Nursery
+from omdiscd.guests.forkserver import Nursery
 
-from mig import patience
+from mig import timeouts
 from mig.kernel import procfs
-from tests.waiting import some
+from tests.support.waiting import some
 
 SAYS = """
 import json, os, signal, sys
@@ -51,6 +51,8 @@ PARENT = """
 import asyncio, os, signal, socket, sys
 from mig import spawn
 spawn.prepared = sys.argv[1] == "fork"
+if spawn.prepared:
+    import says
 async def life():
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, lambda: None)
@@ -185,7 +187,7 @@ def test_a_nursery_that_dies_is_replaced_and_its_helpers_live(module: Path, tmp_
 
 
 def test_a_nursery_that_hangs_starts_nothing_that_nobody_knows_of(module: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(patience.FORK, "seconds", 0.5)
+    monkeypatch.setattr(timeouts.FORK, "seconds", 0.5)
 
     async def life(b: Born) -> None:
         await b.ready()
@@ -206,7 +208,7 @@ def test_a_nursery_that_hangs_starts_nothing_that_nobody_knows_of(module: Path, 
 def test_it_ends_with_omdiscd(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        p = subprocess.Popen([sys.executable, "-m", "omdiscd.guests.nursery", str(theirs.fileno())], pass_fds=[theirs.fileno()])
+        p = subprocess.Popen([sys.executable, "-m", "omdiscd.guests.forkserver", str(theirs.fileno())], pass_fds=[theirs.fileno()])
     assert json.loads(ours.recv(1000)) == {"ready": True}  # it imports when nobody else wants the CPU
     ours.close()
     assert p.wait() == 0

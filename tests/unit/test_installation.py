@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mig import helpers, installation, paths
+from mig import binaries, installation, paths
 from mig.errors import MigError
 from mig.trust import store
 
@@ -67,21 +67,21 @@ def test_a_package_brings_its_helpers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_helpers_of_another_version_are_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MIG_LIBEXEC", str(tmp_path))
-    assert "is missing" in helpers.problem("relay")
+    assert "is missing" in binaries.problem("relay")
     (tmp_path / "relay").symlink_to(sys.executable)
-    assert helpers.problem("relay") == ""  # of a package, which brings both
-    record = helpers.record(tmp_path, "relay")
+    assert binaries.problem("relay") == ""  # of a package, which brings both
+    record = binaries.record(tmp_path, "relay")
     record.parent.mkdir()
-    record.write_text(f"{helpers.version('relay')} -O2")
-    assert helpers.problem("relay") == ""
-    record.write_text(f"{helpers.version('deputy')} -O2")
-    assert "another version" in helpers.problem("relay")
+    record.write_text(f"{binaries.version('relay')} -O2")
+    assert binaries.problem("relay") == ""
+    record.write_text(f"{binaries.version('deputy')} -O2")
+    assert "another version" in binaries.problem("relay")
 
 
 def test_all_sources_of_helpers_are_there() -> None:
-    for name in helpers.SOURCES:
-        assert all(f.is_file() for f in helpers.sources(name))
-    known = {f for name in helpers.SOURCES for f in helpers.sources(name)}
+    for name in binaries.SOURCES:
+        assert all(f.is_file() for f in binaries.sources(name))
+    known = {f for name in binaries.SOURCES for f in binaries.sources(name)}
     assert known == {f for kind in ("*.c", "*.h") for f in (ROOT / "mig").rglob(kind)}
 
 

@@ -37,7 +37,7 @@ def classes(dataclass: Any) -> Any:
     return Named, More, Placed, Plain
 
 
-ORIGINAL, OURS = classes(dataclasses.dataclass), classes(records.dataclass)
+ORIGINAL, OURS = classes(dataclasses.dataclass), classes(records.record)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ A message is a map in MessagePack with its name under `op`, after its length in 
 The ends of these connections may differ in version: two nodes do, and omdiscd after an upgrade does from the agents and keepers that run
 on. So every new field has a default, which holds where the other end does not send it, and unknown fields are ignored.
 """
-_BETWEEN_VERSIONS = ("watching", "orders", "keeper_orders", "moving", "home", "pages", "nodes", "joining", "guarding", "copies")
+_BETWEEN_VERSIONS = ("watch", "orders", "keeper_orders", "migration", "home", "pages", "nodes", "join", "guard", "replicas")
 """In the order in which a move needs them."""
 _HELPERS = """
 ## Between a process and its helpers

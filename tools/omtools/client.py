@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from mig import paths, patience, wire
+from mig import paths, timeouts, wire
 from mig.errors import MigError, NoDaemon, NotPermitted
 
 VERSION = 1
@@ -39,7 +39,7 @@ class Client:
 
     def __init__(self, path: Path | None = None, *, timeout: float | None = None) -> None:
         self._path = path or paths.CONTROL
-        timeout = timeout or patience.CONNECTED()
+        timeout = timeout or timeouts.CONNECTED()
         self._ids = 0
         self._buffer = bytearray()
         self._sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -73,7 +73,7 @@ class Client:
 
         Raises the daemon's :class:`MigError`, or :class:`NoDaemon` when it stays silent.
         """
-        wait = wait or patience.ANSWERED()
+        wait = wait or timeouts.ANSWERED()
         for reply in self.stream(op, wait=wait, **args):
             if reply is not None and not reply.get("more"):
                 return reply

@@ -9,7 +9,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from mig import config, helpers, installation, paths
+from mig import binaries, config, installation, paths
 from mig.criu import features, layout
 from mig.errors import MigError
 from mig.kernel import cgroup, cpu_control, mounts, ports
@@ -214,7 +214,7 @@ def _network(root: bool) -> Check:
 
 def _program(name: str, without: str = "") -> Check:
     """One of our own compiled programs.  ``without``: what is missed where moves do not need it."""
-    if problem := helpers.problem(name):
+    if problem := binaries.problem(name):
         return Check(name, None if without else False, f"{problem}{without and f': {without}'}", installation.remedy("helpers"))
     return Check(name, True, str(paths.libexec() / name))
 

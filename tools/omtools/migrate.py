@@ -6,9 +6,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from mig import patience
+from mig import timeouts
 from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
-from mig.memory.ladder import MODES
+from mig.memory.modes import MODES
 from omtools import output
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def _ask(pid: int, to: str, dry_run: bool, timeout: float | None, options: dict[
     args: dict[str, Any] = {"pid": pid, "to": to, "dry_run": dry_run, **options}
     if timeout is not None:
         args["timeout"] = timeout
-    wait = None if timeout is None else timeout + patience.UNDONE()
+    wait = None if timeout is None else timeout + timeouts.UNDONE()
     line = _ProgressLine(f"{pid} → {to}") if show else None
     try:
         with Client() as client:

@@ -238,13 +238,13 @@ def _key(a: argparse.Namespace) -> int:
 
 
 def _invite(a: argparse.Namespace) -> int:
-    from omtools.inviting import invite
+    from omtools.mosctl_invite import invite
 
     return invite(a)
 
 
 def _join(a: argparse.Namespace) -> int:
-    from omtools.joining import join
+    from omtools.mosctl_join import join
 
     return join(a)
 

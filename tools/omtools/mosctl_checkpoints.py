@@ -66,6 +66,6 @@ def _checkpoints(a: argparse.Namespace) -> int:
 
 
 def _recover(a: argparse.Namespace) -> int:
-    from omtools import recovering
+    from omtools import mosctl_recover
 
-    return recovering.recover(a.name, force=a.force)
+    return mosctl_recover.recover(a.name, force=a.force)

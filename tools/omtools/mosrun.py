@@ -13,9 +13,9 @@ import stat
 import sys
 from typing import Any, NamedTuple, NoReturn
 
-from mig import patience
+from mig import timeouts
 from mig.errors import BadInput, MigError, NoDaemon
-from mig.names import shown
+from mig.escaping import shown
 from mig.paths import in_cell
 
 USAGE = """usage: mosrun [-b | -h | -N NODE | -j NODES] [-A MINUTES [--strict]
@@ -274,7 +274,7 @@ def _register(o: Options) -> dict[str, str]:
     try:
         with Client() as client:
             # with a placement omdiscd arms itself before it answers: the process then moves at its exec, before the first instruction
-            answer = client.call("job", wait=patience.PLACED(), pid=os.getpid(), flags=o.flags(), program=o.program)
+            answer = client.call("job", wait=timeouts.PLACED(), pid=os.getpid(), flags=o.flags(), program=o.program)
     except (NoDaemon, Lost) as e:
         error = e if isinstance(e, NoDaemon) else NoDaemon(f"the connection to omdiscd broke: {e}")
         if o.placed:
@@ -283,10 +283,10 @@ def _register(o: Options) -> dict[str, str]:
             _say(f"{error.message}: {o.command[0]} runs here and will not move{', and is not saved' if o.save_s else ''}")
         return {}
     if o.save_s and not o.quiet:
-        from omtools import uncovered
+        from omtools import checkpoint_warnings
 
         older = [f"an older version of omdiscd runs here: {KEEP} does nothing"] if o.keep and "uncovered" not in answer else []
-        known = [f"  - {line}" for line in (*older, *answer.get("uncovered", ()), *uncovered.inherited())]
+        known = [f"  - {line}" for line in (*older, *answer.get("uncovered", ()), *checkpoint_warnings.inherited())]
         _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (mosctl events tells)", *known)
     if o.anywhere and not o.quiet and "unknown" not in answer:
         _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --anywhere")

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from mig import names
+from mig import escaping
 from mig.errors import BadInput, MigError, NoDaemon
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
 
     class Parser(argparse.ArgumentParser):
         def error(self, message: str) -> NoReturn:
-            super().error(names.shown(_shorter(message)))
+            super().error(escaping.shown(_shorter(message)))
 
         def _match_arguments_partial(self, actions: Sequence[argparse.Action], arg_strings_pattern: str) -> list[int]:
             """Let an optional positional argument follow an option.  Python 3.11 takes it as absent at the first option ("O")."""
@@ -78,7 +78,7 @@ def process_number(text: str) -> int:
         return int(text)
     except ValueError:
         job = f"; for a job of the shell: $(jobs -p {text})" if text.startswith("%") else ""
-        raise argparse.ArgumentTypeError(f"'{names.shown(text)}' is not the number of a process{job}") from None
+        raise argparse.ArgumentTypeError(f"'{escaping.shown(text)}' is not the number of a process{job}") from None
 
 
 def run(tool: Callable[[], int], prog: str, *, json: bool = False) -> int:
@@ -127,20 +127,20 @@ def _exact(value: Any) -> Any:
         out = {}
         for k, v in value.items():
             out[k] = _exact(v)
-            if isinstance(v, str) and not names.is_text(v):
+            if isinstance(v, str) and not escaping.is_text(v):
                 out[f"{k}_b64"] = _base64(v)
-            elif isinstance(v, list) and any(isinstance(x, str) and not names.is_text(x) for x in v):
+            elif isinstance(v, list) and any(isinstance(x, str) and not escaping.is_text(x) for x in v):
                 out[f"{k}_b64"] = [_base64(x) if isinstance(x, str) else None for x in v]
         return out
     if isinstance(value, list | tuple):
         return [_exact(v) for v in value]
-    return names.text(value) if isinstance(value, str) else value
+    return escaping.text(value) if isinstance(value, str) else value
 
 
 def _base64(name: str) -> str:
     import base64
 
-    return base64.b64encode(names.raw(name)).decode()
+    return base64.b64encode(escaping.raw(name)).decode()
 
 
 def _plain(value: object) -> str:
@@ -170,7 +170,7 @@ def paragraph(text: str) -> None:
 
 def plain(text: str) -> str:
     """Text that may come from anywhere, as a program's name does, on one line and without what would steer the terminal."""
-    return names.shown(text)
+    return escaping.shown(text)
 
 
 def _terminal_width() -> int | None:

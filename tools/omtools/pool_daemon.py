@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from mig import paths, patience
+from mig import paths, timeouts
 from mig.config import Config
 from mig.errors import MigError, NoDaemon
 from mig.kernel import ports
@@ -100,7 +100,7 @@ def command() -> str:
 
 def ask(question: Callable[[Client], T | None]) -> T | None:
     """Ask until there is an answer that is not None, while omdiscd may be about to start; None when there is none in time."""
-    end = time.monotonic() + patience.STARTED()
+    end = time.monotonic() + timeouts.STARTED()
     while time.monotonic() < end:
         with contextlib.suppress(NoDaemon, Lost), Client() as client:
             if (answer := question(client)) is not None:

@@ -23,7 +23,7 @@ from omdiscd.guests.registry import Guests
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.jobs import Jobs
 from omdiscd.moves.mover import Mover
-from omdiscd.moves.places import reservation
+from omdiscd.moves.reservations import reservation
 from omdiscd.moves.targets import Targets
 
 log = logging.getLogger(__name__)

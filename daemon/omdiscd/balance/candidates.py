@@ -11,7 +11,7 @@ from mig.economy.judge import DRAG_MAX, Candidate
 from mig.errors import BadInput, MigError
 from mig.inspect.facts import gather
 from mig.kernel import procfs
-from mig.records import dataclass
+from mig.records import record
 from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.load.procscan import TICK, Process
@@ -29,7 +29,7 @@ _SETTLED = 5.0
 """Seconds after an arrival in which the CPU time of a guest's helpers is that of the move."""
 
 
-@dataclass()
+@record()
 class Rest:
     """Why a process is left alone until ``until`` (monotonic)."""
 

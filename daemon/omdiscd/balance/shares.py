@@ -20,7 +20,7 @@ from mig.economy.shares import share
 from mig.kernel import cgroup, cgroup_limits, hierarchies, mounts
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.hierarchies import Membership
-from mig.records import dataclass
+from mig.records import record
 from omdiscd.guests.registry import Guests
 from omdiscd.load.resources import own_cgroup
 from omdiscd.load.sampler import Sampler
@@ -33,7 +33,7 @@ _V2, _V1 = 100, 1024
 """The weights of an ordinary group."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Wanted:
     """The processes ``pids`` of the job or guest ``root`` together get ``part`` of the weight of one new job."""
 

@@ -9,7 +9,7 @@ import asyncio
 import time
 from dataclasses import replace
 
-from mig import patience
+from mig import timeouts
 from mig.economy import manager
 from mig.economy.judge import Candidate
 from mig.economy.policies import Situation
@@ -17,7 +17,7 @@ from mig.economy.price import NodeView
 from mig.errors import CannotMove
 from mig.model import NodeInfo
 from omdiscd.balance.balancer import Balancer
-from omdiscd.moves.places import SETTLED, Place, reservation
+from omdiscd.moves.reservations import SETTLED, Place, reservation
 
 START_MEM = 50 << 20
 """Bytes that a job is guessed to need before it runs."""
@@ -45,7 +45,7 @@ class Starts:
 
         Raises :class:`CannotMove` when none of ``names`` takes it.
         """
-        deadline = time.monotonic() + patience.BETTER_PLACE()
+        deadline = time.monotonic() + timeouts.BETTER_PLACE()
         to, wait = None, True
         while wait and time.monotonic() < deadline:
             async with self._one:

@@ -10,7 +10,7 @@ import os
 
 from mig import paths
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ WORDS = {
 """What each switch means when it is on."""
 
 
-@dataclass()
+@record()
 class Switches(Mapped):
     """``speed`` 0: as measured or configured."""
 

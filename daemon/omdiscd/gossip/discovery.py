@@ -18,9 +18,9 @@ from mig.model import NodeInfo
 from mig.pool import wire
 from mig.pool.message import ACK, PING, Message
 from mig.pool.pool import GROUP, Actions, Changed, Knock, Pool, Send
-from mig.trust.strangers import Strangers
+from mig.trust.rejected_peers import Strangers
 from omdiscd.gossip import addresses
-from omdiscd.gossip.near import Near
+from omdiscd.gossip.advertised_address import Near
 from omdiscd.gossip.seal import OtherKey, Outlived, Reflected, Seal, SealError, SeenBefore
 from omdiscd.gossip.sockets import GossipSockets, Wire
 

@@ -11,7 +11,7 @@ from mig import wire
 from mig.messages.message import read
 from mig.messages.nodes import AskInfo, Info
 from mig.model import NodeInfo
-from mig.records import dataclass
+from mig.records import record
 from mig.trust import links
 from omdiscd.gossip.discovery import Discovery
 
@@ -25,7 +25,7 @@ _CLOCK = 60.0
 """Seconds by which clocks may differ before it is worth a line."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Seen:
     """What we found of one node.
 
@@ -42,7 +42,7 @@ class Seen:
     hears: bool = False
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Check:
     """One line: what was looked at, whether it is well (None: it works, with less), what was seen, what to do."""
 

@@ -14,7 +14,7 @@ import msgpack
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
-from mig.records import dataclass
+from mig.records import record
 
 MAX_DATAGRAM = 1400
 """Bytes: fits an Ethernet frame under a tunnel's header, so nothing is fragmented."""
@@ -46,7 +46,7 @@ class Reflected(SealError):
     """A datagram of our own: our own hello to the group, or somebody who sends back what we said."""
 
 
-@dataclass()
+@record()
 class _Sender:
     """What was taken of one node: its incarnation, the highest counter, and a bit for each of the ``WINDOW`` counters up to it."""
 

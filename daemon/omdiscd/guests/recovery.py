@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import paths
-from mig.agent import holding
+from mig.agent.move import held_memory
 from mig.kernel import cgroup, pidfd, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.migration import journal
@@ -79,7 +79,7 @@ class Recovery:
                 return False
         except OSError:  # it ends just now, or is in a cgroup that we do not see
             return False
-        self._tasks.spawn(asyncio.to_thread(holding.end_group, group))
+        self._tasks.spawn(asyncio.to_thread(held_memory.end_group, group))
         return True
 
 
@@ -87,7 +87,7 @@ def _end_captured(pid: int) -> None:
     """End what is left of the tree of a process that is gone, in whichever unit that was."""
     for where, _, _ in os.walk(cgroup.root()):
         if os.path.basename(where) == f"{paths.CAPTURED_GROUP}{pid}":
-            holding.end_group(Cgroup(where))
+            held_memory.end_group(Cgroup(where))
 
 
 def _comm(pid: int) -> str | None:

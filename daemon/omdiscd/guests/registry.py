@@ -14,11 +14,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from mig import paths, patience, wire
+from mig import paths, timeouts, wire
 from mig.kernel import procfs
 from mig.messages.message import Message, read
 from mig.messages.orders import Node
-from mig.messages.watching import NEWS, Costs, Event, State, Watch
+from mig.messages.watch import NEWS, Costs, Event, State, Watch
 from mig.model import EventMap, GuestState, NodeInfo
 from mig.tasks import beat
 
@@ -115,7 +115,7 @@ class Guests:
         loop = asyncio.get_running_loop()
         s = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         try:
-            await asyncio.wait_for(loop.sock_connect(s, str(path)), patience.LOCAL())
+            await asyncio.wait_for(loop.sock_connect(s, str(path)), timeouts.LOCAL())
         except (OSError, TimeoutError) as e:
             s.close()
             self._unreachable(path, e)

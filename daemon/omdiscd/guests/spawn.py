@@ -14,12 +14,12 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from mig import paths, patience, progress, wire
+from mig import paths, progress, timeouts, wire
 from mig.errors import MoveFailed
 from mig.kernel.fullio import write_all
-from mig.messages.moving import KeepersRequest
+from mig.messages.migration import KeepersRequest
 from mig.model import NodeInfo
-from omdiscd.guests.nursery import Nursery
+from omdiscd.guests.forkserver import Nursery
 from omdiscd.guests.registry import Guests, Link
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class Spawner:
         logfile = paths.LOGS / f"agent-{pid}.log"
         child = self._agents[pid] = self.start("mig.agent.main", ["--pid", str(pid)], logfile)
         with contextlib.suppress(TimeoutError):
-            if link := await progress.of(self._appeared(pid, child), lambda: progress.used(child), patience.HELPER()):
+            if link := await progress.of(self._appeared(pid, child), lambda: progress.used(child), timeouts.HELPER()):
                 return link
         raise MoveFailed(
             f"the home agent of process {pid} did not start; the process was not touched",

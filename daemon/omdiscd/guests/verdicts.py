@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 
 from mig import paths
-from mig.guard.asking import SILENT, ask
+from mig.guard.client import SILENT, ask
 from mig.messages.nodes import AskSettled, Settled
 from mig.migration.journal import DAMAGED, PREPARED, Journal, keeper_lives
 from mig.model import NodeInfo

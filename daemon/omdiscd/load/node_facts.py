@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from mig.cpu import abilities
+from mig.cpu import features as abilities
 from mig.criu import features
 from mig.model import NodeInfo
 from mig.tasks import beat
@@ -101,7 +101,7 @@ def pressure(what: str) -> float:
 def cpu() -> str:
     """Architecture, digest of what the CPU can, and the size of its register area: ``x86_64-5f1b2c3d4e5f-2696``.
 
-    Nodes with one text run each other's processes.  Of others :mod:`mig.cpu.abilities` tells more; older versions tell only this.
+    Nodes with one text run each other's processes.  Of others :mod:`mig.cpu.features` tells more; older versions tell only this.
     """
     flags: set[str] = set()
     try:

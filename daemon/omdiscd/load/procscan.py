@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from dataclasses import field
 
-from mig.records import dataclass
+from mig.records import record
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 TICK = 1 / os.sysconf("SC_CLK_TCK")
@@ -19,7 +19,7 @@ _RECHECK = 64
 """Looks after which pids of kernel threads are looked at again: one could have been given to a process."""
 
 
-@dataclass()
+@record()
 class Process:
     """One process.  ``runnable``: mean runnable threads over the last interval; ``cpu_s``: CPU seconds so far; ``rss``: bytes."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from mig import paths
-from mig import patience as limits
+from mig import timeouts as limits
 from mig.kernel import cgroup, mounts
 from mig.kernel.pidfd import boot_id
 
@@ -130,7 +130,7 @@ def speed() -> float:
 
 
 def patience() -> float:
-    """This machine's factor for :mod:`mig.patience`: from the speed of its CPUs and our quota, not from how busy it is."""
+    """This machine's factor for :mod:`mig.timeouts`: from the speed of its CPUs and our quota, not from how busy it is."""
     return limits.by_slowness(1 / max(0.001, speed() * min(1.0, _granted())))
 
 

@@ -15,13 +15,13 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from mig import paths, patience
-from mig.cpu.abilities import Abilities
+from mig import paths, timeouts
+from mig.cpu.features import Abilities
 from mig.economy.policy import order_for_start
 from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
 from mig.kernel import procfs
-from mig.memory.ladder import LEAVING
+from mig.memory.modes import LEAVING
 from mig.messages.control import Gone
 from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.model import GuestState, NodeInfo
@@ -29,7 +29,7 @@ from mig.tasks import Tasks
 from omdiscd.events import Events
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.moves.mover import Mover
-from omdiscd.moves.places import reservation
+from omdiscd.moves.reservations import reservation
 from omdiscd.moves.targets import Targets
 
 log = logging.getLogger(__name__)
@@ -195,7 +195,7 @@ class Evictor:
             return  # somebody else moves it, or it has ended
         assert k.state is not None
         if SHUTDOWN in self.wanted:  # not frozen: only a guest that runs can get rid of what holds it
-            if time.monotonic() - self._failing_since.setdefault(state.host_pid, time.monotonic()) >= RETRIED * patience.factor():
+            if time.monotonic() - self._failing_since.setdefault(state.host_pid, time.monotonic()) >= RETRIED * timeouts.factor():
                 await self.end(k, failures)
             return
         if k.state.state != "frozen":
@@ -264,7 +264,7 @@ class Evictor:
         with contextlib.suppress(OSError):
             i, answers = await k.order(Shelve() if on else Unshelve())
             try:
-                await asyncio.wait_for(answers.get(), patience.SHELVED())
+                await asyncio.wait_for(answers.get(), timeouts.SHELVED())
             except TimeoutError:
                 log.warning("the keeper %s does not answer", k.path.stem)
             finally:

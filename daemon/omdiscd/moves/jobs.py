@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import field
 from typing import Any
 
-from mig import paths, patience
+from mig import paths, timeouts
 from mig.errors import CannotMove, MigError, OutcomeUnknown
 from mig.kernel import hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.model import GuestState, Mapped, NodeInfo
-from mig.records import dataclass
+from mig.records import record
 from mig.tasks import beat
 from omdiscd.events import Events
 from omdiscd.guests.holder import release
@@ -31,10 +31,10 @@ log = logging.getLogger(__name__)
 _UNSAVED_S = 2.0
 
 
-@dataclass()
+@record()
 class Job(Mapped):
     """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``, ``keep``: as in
-    :class:`mig.messages.control.Flags`; ``guarded``: as :class:`mig.guard.notes.Guarded`."""
+    :class:`mig.messages.control.Flags`; ``guarded``: as :class:`mig.guard.state.Guarded`."""
 
     pid: int
     start: int
@@ -162,7 +162,7 @@ class Jobs:
             child = self.spawner.start("omdiscd.guests.holder", args, paths.LOGS / f"holder-{job.pid}.log", (theirs.fileno(),))
         reader, writer = await asyncio.open_connection(sock=ours)
         try:
-            await _expect(reader, b"R", patience.HOLDER())
+            await _expect(reader, b"R", timeouts.HOLDER())
         except MigError:
             writer.close()
             if child in self.spawner.pids:
@@ -187,7 +187,7 @@ class Jobs:
             given = True
 
         try:
-            await _expect(reader, b"H", patience.EXEC())
+            await _expect(reader, b"H", timeouts.EXEC())
 
             async def taken_over(step: str, text: str) -> None:
                 if step != STARTING:

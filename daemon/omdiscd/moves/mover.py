@@ -14,9 +14,9 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import helpers, installation, paths, patience
-from mig.cpu import abilities, programs
-from mig.cpu.abilities import Abilities
+from mig import binaries, installation, paths, timeouts
+from mig.cpu import features, programs
+from mig.cpu.features import Abilities
 from mig.economy import words
 from mig.economy.policy import Candidate, judge, order_for_start, prices
 from mig.economy.price import NodeView
@@ -28,16 +28,16 @@ from mig.messages.control import Plan
 from mig.messages.message import Message
 from mig.messages.orders import Lock, Move, Moved
 from mig.messages.rows import Price
-from mig.messages.watching import Costs, Failed, Look, Looked
+from mig.messages.watch import Costs, Failed, Look, Looked
 from mig.migration import journal
 from mig.model import MoveResult, NodeInfo, ProcessFacts
-from mig.records import dataclass
+from mig.records import record
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.node_facts import restores
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.orders import Answers, at_home, from_host
-from omdiscd.moves.places import reservation
+from omdiscd.moves.reservations import reservation
 from omdiscd.moves.targets import Targets
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ _LOOKS = 16
 """Looks at a process that starts children all the time, about which something is found that may be gone in a moment."""
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Subject:
     """What a pid means here.  A plain process at home, a guest of ours (``agent``), or another node's that runs here (``keeper``)."""
 
@@ -121,7 +121,7 @@ class Mover:
 
     async def settled(self, pid: Any) -> Subject:
         """As :meth:`subject`, when a guest that has come home this moment has been found here."""
-        limit = time.monotonic() + patience.LOCAL()
+        limit = time.monotonic() + timeouts.LOCAL()
         while True:
             s = self.subject(pid)
             at_home = s.agent is not None and s.agent.state is not None and s.agent.state.state == "running" and s.where == s.home
@@ -205,7 +205,7 @@ class Mover:
         """What it may use of a CPU; None when nobody tells."""
         if s.link is not None:
             return Abilities.from_text(s.link.state.uses) if s.link.state else None
-        here = abilities.here()
+        here = features.here()
         return programs.together(programs.started_here(procfs.tree(s.pid), here)) if here else None
 
     async def obstacles(
@@ -230,7 +230,7 @@ class Mover:
                 await asyncio.sleep(random.uniform(0.01, 0.05))
         except ProcessLookupError:
             raise BadInput(f"there is no process {s.pid}") from None
-        if problem := helpers.problem("deputy"):
+        if problem := binaries.problem("deputy"):
             reasons = [*reasons, f"{problem}: {installation.remedy('helpers')} on this node"]
         return [*facts.reasons, *reasons], facts
 
@@ -260,7 +260,7 @@ class Mover:
         link = s.agent or s.keeper
         assert link is not None
         with contextlib.suppress(TimeoutError):
-            async for m in at_home(link, Look(), patience.UNDONE()):
+            async for m in at_home(link, Look(), timeouts.UNDONE()):
                 return ProcessFacts.from_map(m.facts) if isinstance(m, Looked) and m.facts else None
         return None
 
@@ -324,7 +324,7 @@ class Mover:
                 memory_mode=memory, limit_bps=limit_bps, hold_s=hold_s, frozen=True if frozen else None, cgroup=frozen or None,
                 by_hand=by_hand or None,
             )  # fmt: skip
-            async with contextlib.aclosing(await self._answers(s, order, limit + patience.UNDONE(to.patience), progress)) as answers:
+            async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress)) as answers:
                 result = await self._carried_out(s, to, answers, progress)
             c = self.active[s.pid][1]
             if s.body:
@@ -392,7 +392,7 @@ class Mover:
 
     async def _resolved(self, s: Subject) -> bool:
         """Wait a while until nothing is left to be resolved of what a dead agent was doing; whether it has come to that."""
-        deadline = asyncio.get_running_loop().time() + patience.RECOVERED()
+        deadline = asyncio.get_running_loop().time() + timeouts.RECOVERED()
         while unresolved := self._unresolved(s):
             if asyncio.get_running_loop().time() > deadline:
                 break

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 
 from mig import wire
 from mig.errors import BadInput, CannotMove
-from mig.memory.ladder import LEAVING, MODES
+from mig.memory.modes import LEAVING, MODES
 from mig.messages.message import Message, read
 from mig.messages.nodes import Order
 from mig.messages.orders import ANSWERS

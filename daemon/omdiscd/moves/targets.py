@@ -7,10 +7,10 @@ import dataclasses
 import time
 from collections.abc import Callable
 
-from mig import patience, wire
+from mig import timeouts, wire
 from mig.config import Config
-from mig.cpu import alike
-from mig.cpu.abilities import Abilities
+from mig.cpu import compatibility
+from mig.cpu.features import Abilities
 from mig.economy.judge import Knobs
 from mig.economy.measured import Measured
 from mig.economy.price import NodeView
@@ -79,7 +79,7 @@ class Targets:
 
     def time_to_move(self, n: NodeInfo) -> float:
         """Seconds after which a move there is given up, unless somebody says how many; more where one of the two nodes is slow."""
-        return self.config.move_timeout_s * max(patience.factor(), patience.sane(n.patience))
+        return self.config.move_timeout_s * max(timeouts.factor(), timeouts.sane(n.patience))
 
     def open(self) -> list[NodeInfo]:
         """Other nodes to which something can go."""
@@ -88,19 +88,19 @@ class Targets:
 
     def unfit(self, n: NodeInfo, uses: Abilities | None, who: str, home: str, where: str = "") -> list[str]:
         """Why ``who`` of node ``home``, which may use this of a CPU, cannot go on at ``n``, and where else than ``where`` it can."""
-        if uses is None or not (why := alike.against(uses, n, self.me(), who, self.named(home))):
+        if uses is None or not (why := compatibility.against(uses, n, self.me(), who, self.named(home))):
             return []
-        return [f"{why}; {alike.remedy([o.name for o in self.fit(uses) if o.name != where])}"]
+        return [f"{why}; {compatibility.remedy([o.name for o in self.fit(uses) if o.name != where])}"]
 
     def fit(self, uses: Abilities | None) -> list[NodeInfo]:
         """Those of :meth:`open` whose CPU will do for what may use this of one."""
         me = self.me()
-        return [n for n in self.open() if uses is None or not alike.against(uses, n, me)]
+        return [n for n in self.open() if uses is None or not compatibility.against(uses, n, me)]
 
     def kinds(self) -> tuple[list[Abilities], list[str]]:
         """What the CPUs of all nodes that are known can do, and the names of those of which nobody knows it."""
         me = self.me()
-        cpus = {n.name: alike.of(n, me) for n in [me, *self.nodes()] if n.state != "left"}
+        cpus = {n.name: compatibility.of(n, me) for n in [me, *self.nodes()] if n.state != "left"}
         return [c for c in cpus.values() if c], [name for name, c in cpus.items() if c is None]
 
     def views(self) -> list[NodeView]:
@@ -156,7 +156,7 @@ class Targets:
 
     async def _request(self, n: NodeInfo, question: Message) -> wire.Map | None:
         async def talk() -> wire.Map:
-            s = await links.connect(n.id, n.addr, n.port, timeout=patience.ASKED(n.patience))
+            s = await links.connect(n.id, n.addr, n.port, timeout=timeouts.ASKED(n.patience))
             try:
                 await wire.asend(s, **question.to_map())
                 return await wire.arecv(s)
@@ -164,6 +164,6 @@ class Targets:
                 s.close()
 
         try:
-            return await asyncio.wait_for(talk(), patience.ASKED(n.patience))
+            return await asyncio.wait_for(talk(), timeouts.ASKED(n.patience))
         except (OSError, EOFError, TimeoutError):
             return None

@@ -21,9 +21,9 @@ from omdiscd.guests.registry import Guests
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.evict import Evictor
 from omdiscd.moves.jobs import Jobs
-from omdiscd.owner.bell import Bell
-from omdiscd.owner.doors import Doors
+from omdiscd.owner.blocks import Doors
 from omdiscd.owner.guest_share import GuestShare
+from omdiscd.owner.login_socket import Bell
 from omdiscd.owner.presence import Presence
 
 log = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ import logging
 import time
 from collections.abc import Callable
 
-from mig import patience, systemd
+from mig import systemd, timeouts
 from omdiscd import service
 from omdiscd.moves.evict import SHUTDOWN, Evictor
-from omdiscd.owner.doors import Doors
+from omdiscd.owner.blocks import Doors
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +47,6 @@ async def drain(doors: Doors, evictor: Evictor, coming: Callable[[], bool]) -> N
         await asyncio.sleep(_POLL_S)
     for keeper in evictor.here():
         await evictor.end(keeper, [f"the drain did not finish within {LIMIT_S:g} s"])
-    deadline = time.monotonic() + patience.LOCAL()
+    deadline = time.monotonic() + timeouts.LOCAL()
     while evictor.here() and time.monotonic() < deadline:  # their homes are told while the network is still up
         await asyncio.sleep(_POLL_S)

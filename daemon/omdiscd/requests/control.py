@@ -18,9 +18,9 @@ import zmq.asyncio
 from mig import wire
 from mig.errors import BadInput, MigError
 from mig.messages.message import M
+from mig.os_errors import failure, shortage
 from mig.tasks import Tasks
-from mig.trust.strangers import Strangers
-from mig.unforeseen import failure, shortage
+from mig.trust.rejected_peers import Strangers
 from omdiscd.requests import limits
 from omdiscd.requests.gate import BACKLOG, LINGER_S, ClientGone, Gate, Link
 from omdiscd.requests.gate import Caller as Caller

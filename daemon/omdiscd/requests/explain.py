@@ -9,7 +9,7 @@ from mig.economy import words
 from mig.economy.judge import Verdict, judge
 from mig.messages.control import Explained
 from mig.messages.rows import Asked
-from omdiscd.moves.places import reservation
+from omdiscd.moves.reservations import reservation
 
 if TYPE_CHECKING:
     from mig.economy.price import NodeView

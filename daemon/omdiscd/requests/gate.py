@@ -25,9 +25,9 @@ from pathlib import Path
 
 from mig import wire
 from mig.errors import BadInput, MigError
-from mig.records import dataclass
+from mig.os_errors import failure
+from mig.records import record
 from mig.tasks import Tasks
-from mig.unforeseen import failure
 from omdiscd.requests import limits, zmtp
 from omdiscd.requests.limits import MAX_REQUEST, OverLimit, Quota
 
@@ -49,7 +49,7 @@ _CHUNK = 64 << 10
 _CREDENTIALS = struct.Struct("=iII")
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Caller:
     """Who asks."""
 

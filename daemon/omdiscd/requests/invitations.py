@@ -14,9 +14,9 @@ import socket
 import time
 from collections.abc import Callable
 
-from mig import names, paths, patience, wire
+from mig import escaping, paths, timeouts, wire
 from mig.errors import BadInput, NoDaemon, NotPermitted
-from mig.messages import control, joining
+from mig.messages import control, join
 from mig.model import NodeInfo
 from mig.trust import keys
 from mig.trust.invitation import SECRET, Invitation, Token, find
@@ -108,33 +108,33 @@ class Invitations:
 
         ``m``: the first message, if it was read.  Raises ``OSError``, ``EOFError``, ``TimeoutError``.
         """
-        async with asyncio.timeout(patience.INVITED()):
+        async with asyncio.timeout(timeouts.INVITED()):
             m = m or await wire.arecv(conn, _MESSAGE)
             secret = m.get("secret")
-            if m.get("op") != joining.Join.op or not isinstance(secret, bytes):
+            if m.get("op") != join.Join.op or not isinstance(secret, bytes):
                 return "its certificate is not known in the pool (has it our cluster key?)"
-            who = f"{names.shown(str(m.get('name'))[:64])} ({source})"
+            who = f"{escaping.shown(str(m.get('name'))[:64])} ({source})"
             invitation = find(self._all, secret)
             if invitation is None:
                 await asyncio.sleep(_WRONG)
             why = invitation.refusal(clock()) if invitation else "is not known there"
             if invitation is None or why:
-                await wire.asend(conn, **joining.Refused(node=self._me().name, why=why).to_map())
+                await wire.asend(conn, **join.Refused(node=self._me().name, why=why).to_map())
                 return f"{who} wanted to join with an invitation that {why}"
             cluster = self._cluster()
             me = self._me()
             known = [keys.name(k) for k in cluster]
-            welcome = joining.Welcome(node=me.name, id=me.id, port=me.port, keys=known, time=time.time())
+            welcome = join.Welcome(node=me.name, id=me.id, port=me.port, keys=known, time=time.time())
             await wire.asend(conn, **welcome.to_map())
-            if (await wire.arecv(conn, _MESSAGE)).get("op") != joining.Take.op:
+            if (await wire.arecv(conn, _MESSAGE)).get("op") != join.Take.op:
                 return ""
             if why := invitation.refusal(clock()):  # others may have been quicker
-                await wire.asend(conn, **joining.Refused(node=me.name, why=why).to_map())
+                await wire.asend(conn, **join.Refused(node=me.name, why=why).to_map())
                 return f"{who} wanted to join with an invitation that {why}"
             invitation.joined.append(who)
             self._save()
             log.info("%s gets the cluster key by invitation %s", who, invitation.name)
-            await wire.asend(conn, **joining.Keys(keys=cluster).to_map())
+            await wire.asend(conn, **join.Keys(keys=cluster).to_map())
         return ""
 
     # -- over a restart -----------------------------------------------------------------------------------------------------------

@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from mig import wire
-from mig.checkpoints import outlook
+from mig.checkpoints import preflight
 from mig.config import Config
 from mig.cpu import masks
 from mig.economy.efficiency import efficiency
 from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
-from mig.guard.asking import SILENT, ask
-from mig.guard.notes import Guarded
+from mig.guard.client import SILENT, ask
+from mig.guard.state import Guarded
 from mig.inspect import own_sockets
 from mig.kernel import procfs
 from mig.messages import control as c
@@ -28,10 +28,10 @@ from omdiscd.balance.starts import Starts
 from omdiscd.events import Events
 from omdiscd.gossip.discovery import Discovery
 from omdiscd.guests.registry import Guests
-from omdiscd.moves.brief import Brief
 from omdiscd.moves.jobs import Job, Jobs, runs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import check_memory
+from omdiscd.moves.short_jobs import Brief
 from omdiscd.moves.targets import Targets
 from omdiscd.requests.checks import checks
 from omdiscd.requests.control import Call, Caller, Handler
@@ -188,7 +188,7 @@ class Operations:
         self.jobs.register(job)
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
         if job.save_s:
-            answer["uncovered"] = await asyncio.to_thread(outlook.of, s.pid)
+            answer["uncovered"] = await asyncio.to_thread(preflight.of, s.pid)
         if flags.anywhere:
             cpus, answer["unknown"] = self.targets.kinds()
             answer["environment"] = masks.environment(cpus)

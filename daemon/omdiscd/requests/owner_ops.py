@@ -12,9 +12,9 @@ from mig.messages.nodes import Steer
 from mig.model import NodeInfo
 from omdiscd.guests.registry import Link
 from omdiscd.moves.evict import Evictor
-from omdiscd.owner.by_hand import ByHand
+from omdiscd.owner.admin_orders import ByHand
 from omdiscd.owner.owner import Owner
-from omdiscd.requests import steered
+from omdiscd.requests import remote_admin
 from omdiscd.requests.control import Call, Handler
 
 _BRINGING = 3
@@ -44,7 +44,7 @@ class OwnerOperations:
         """No new guests from now on."""
         _only_root(call, "block a node")
         if (n := self._elsewhere(call.read(c.Block).node)) is not None:
-            return await steered.ask(n, Steer(do="block"), call.item)
+            return await remote_admin.ask(n, Steer(do="block"), call.item)
         self.by_hand.block()
         return {}
 
@@ -52,14 +52,14 @@ class OwnerOperations:
         """The administrator has nothing against guests any more; its owner still may have."""
         _only_root(call, "unblock a node")
         n = self._elsewhere(call.read(c.Noblock).node)
-        return await steered.ask(n, Steer(do="noblock"), call.item) if n is not None else self.by_hand.noblock()
+        return await remote_admin.ask(n, Steer(do="noblock"), call.item) if n is not None else self.by_hand.noblock()
 
     async def expel(self, call: Call) -> Mapping[str, Any]:
         """See :meth:`ByHand.expel`."""
         _only_root(call, "expel guests")
         m = call.read(c.Expel)
         if (n := self._elsewhere(m.node)) is not None:
-            return await steered.ask(n, Steer(do="expel", fast=m.fast), call.item)
+            return await remote_admin.ask(n, Steer(do="expel", fast=m.fast), call.item)
         return await self.by_hand.expel(call.item, fast=m.fast)
 
     def _elsewhere(self, name: str) -> NodeInfo | None:

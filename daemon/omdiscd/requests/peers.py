@@ -12,26 +12,26 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import patience, wire
+from mig import timeouts, wire
 from mig.config import Config
-from mig.cpu import alike
+from mig.cpu import compatibility
 from mig.errors import BadInput, MigError
 from mig.messages import nodes
 from mig.messages.message import Message, read
-from mig.messages.moving import Failed, KeepersRequest, Prepare, Refused
+from mig.messages.migration import Failed, KeepersRequest, Prepare, Refused
 from mig.migration import journal
 from mig.model import NodeInfo, ProcessFacts
+from mig.os_errors import failure
 from mig.trust import links, listening
+from mig.trust.rejected_peers import Strangers
 from mig.trust.store import Peer
-from mig.trust.strangers import Strangers
-from mig.unforeseen import failure
 from omdiscd.events import Events
+from omdiscd.failover.guards import Guards
 from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.admission import admit, refusals, withheld
-from omdiscd.moves.guards import Guards
-from omdiscd.moves.places import Places, reservation
+from omdiscd.moves.reservations import Places, reservation
 from omdiscd.requests import limits, pool_events
 from omdiscd.requests.invitations import Invitations
 from omdiscd.requests.limits import OverLimit, Quota
@@ -128,7 +128,7 @@ class PeerServer:
     async def _meet(self, conn: socket.socket, source: str) -> None:
         invited = self.invitations is not None and self.invitations.expecting()
         try:
-            s, peer = await links.accept(conn, dead_after=patience.SILENCE(self._patience(source)), strangers=invited)
+            s, peer = await links.accept(conn, dead_after=timeouts.SILENCE(self._patience(source)), strangers=invited)
             if peer is links.NOBODY:
                 await self._let_in(s, None, source)
                 return
@@ -261,7 +261,7 @@ class PeerServer:
         reasons = admit(facts, home, info, self.config, hosted=info.guests, reserved_mem=reserved, hosted_mem=self._hosted_mem())
         if not store:
             others = [n for n in self.nodes() if n.id != info.id and n.name != source and n.state == "alive" and n.accepting]
-            reasons += alike.refusal(facts, home, info, others)
+            reasons += compatibility.refusal(facts, home, info, others)
         return home, info, reasons
 
     async def _take_in(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:

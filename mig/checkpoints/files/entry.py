@@ -12,7 +12,7 @@ import xxhash
 from mig.homefs.node import SETTLE_NS
 from mig.kernel.fullio import pread_all
 from mig.model import Mapped
-from mig.records import dataclass
+from mig.records import record
 
 READ, WRITTEN, APPENDED, USED = 1, 2, 4, 8
 """Bits of :attr:`Entry.use`: the file is open for reading, for writing at an offset, for appending; it lies in /tmp and the job has used
@@ -22,7 +22,7 @@ SMALL = 4 << 20
 _CHUNK, _SAMPLE = 1 << 20, 64 << 10
 
 
-@dataclass()
+@record()
 class Entry(Mapped):
     """A file, directory or symbolic link; times are nanoseconds."""
 

@@ -16,13 +16,13 @@ from mig.checkpoints.files import ACCESSES, COPIES
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
+from mig.homefs.access_log import Table
 from mig.homefs.server import HomeServer, Layer, Mount
-from mig.homefs.undo.emptied import VOLATILE, is_volatile
-from mig.homefs.undo.rights import User, acting_as
-from mig.homefs.using import Table
+from mig.homefs.undo.rollback.rights import User, acting_as
+from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import syscalls
 from mig.messages.file_server import TrackFiles
-from mig.unforeseen import shortage
+from mig.os_errors import shortage
 
 BUDGET = 256 << 20
 """Bytes of files in /tmp that are copied for a checkpoint, and as many of open files elsewhere; the smallest first."""

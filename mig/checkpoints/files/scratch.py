@@ -9,11 +9,11 @@ from collections.abc import Sequence
 
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry, chunks
-from mig.homefs.undo.emptied import is_volatile
-from mig.homefs.undo.rights import User, acting_as
+from mig.homefs.undo.rollback.rights import User, acting_as
+from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
-from mig.unforeseen import shortage
+from mig.os_errors import shortage
 
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 

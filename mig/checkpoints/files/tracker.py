@@ -12,9 +12,9 @@ from functools import partial
 from mig.checkpoints.files.accesses import Writer
 from mig.checkpoints.files.entry import SMALL, Entry, digest
 from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
 from mig.homefs.operations import Later, Operations, Request
-from mig.homefs.undo.emptied import is_volatile
-from mig.homefs.using import Do, Table
+from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 
 _SYSTEM = re.compile(

@@ -15,9 +15,9 @@ from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, WRITTEN, Entry
 from mig.checkpoints.files.marks import BLANK
 from mig.criu import images
-from mig.criu.opened import opened
+from mig.criu.opened_paths import opened
 from mig.homefs.guest import CHANGES, WRITES
-from mig.homefs.undo.rights import User, acting_as, reading
+from mig.homefs.undo.rollback.rights import User, acting_as, reading
 from mig.kernel import syscalls
 
 _OF_THE_CELL = ("/proc/", "/sys/", "/dev/", "/.cell/")

@@ -10,7 +10,7 @@ from typing import TypeVar
 from mig.checkpoints.disk import Kept
 from mig.checkpoints.home_files import user_of
 from mig.guard.files.table import Key
-from mig.homefs.undo.rights import acting_as
+from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import syscalls
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ import msgpack
 
 from mig.checkpoints.files.marks import BLANK, shown_as
 from mig.errors import MigError
-from mig.guard.files.looking import look_at
+from mig.guard.files.scan import look_at
 from mig.guard.files.table import Entry, Table
 
 _BLANK = BLANK.encode()

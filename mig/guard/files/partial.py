@@ -1,4 +1,4 @@
-"""A tree of which only a part is there: the copy of home's files at a job's guard (:mod:`mig.guard.files.building`).
+"""A tree of which only a part is there: the copy of home's files at a job's guard (:mod:`mig.guard.files.build_tree`).
 
 What is not there must never look as if it did not exist, or were empty.  Files without contents, and directories whose names are not known,
 have a mark, an extended attribute.  Before a guest gets to their inside they are filled from this node's own disk, if that has the same
@@ -19,15 +19,15 @@ from collections.abc import Callable
 import msgpack
 
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
-from mig.guard.files import own
+from mig.guard.files import local_copies
 from mig.guard.files.store import Store
 from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import Key
 from mig.homefs.node import Node
 from mig.homefs.operations import Later, Request
 from mig.homefs.server import HomeServer, Mount
-from mig.homefs.using import Do, Table
 from mig.kernel import syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
@@ -158,7 +158,7 @@ class Partial:
     def _source(self, node: Node, made: bytes) -> Callable[[str], None] | None:
         """What fills it."""
         path, (size, mode, mtime) = self._path(node), MADE.unpack(made)
-        if node.regular and (fd := own.opened(path, size=size, mode=mode, mtime=mtime)) >= 0:
+        if node.regular and (fd := local_copies.opened(path, size=size, mode=mode, mtime=mtime)) >= 0:
             return functools.partial(_copy, fd, size)
         for tree in sorted(glob.glob(self._beside(MORE) + b"/*/tree"), reverse=True):
             try:
@@ -232,7 +232,7 @@ def _origins(root: str) -> dict[Key, Key]:
 def _copy(source: int, size: int, path: str) -> None:
     to = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        own.copy(source, to, size)
+        local_copies.copy(source, to, size)
     finally:
         os.close(to)
         os.close(source)

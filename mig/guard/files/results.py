@@ -9,16 +9,16 @@ from pathlib import Path
 
 from mig import wire
 from mig.errors import MigError
-from mig.guard.files import contents, own
+from mig.guard.files import contents, local_copies
+from mig.guard.files.apply_results import Putting
 from mig.guard.files.as_user import as_user
 from mig.guard.files.changes import Changes, changes
-from mig.guard.files.putting import Putting
 from mig.guard.files.store import Store
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
 from mig.homefs.undo import files
 from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all
-from mig.messages import copies
+from mig.messages import replicas
 from mig.messages.message import read
 from mig.migration import workdir
 
@@ -39,10 +39,10 @@ def give(conn: socket.socket, store: Store, tree: str) -> None:
     """The guard's end; nobody changes the tree any more.  Returns when home has read all back from its disk.  Raises as :func:`take`."""
     changed = changes(tree, *store.given())
     packed = changed.pack()
-    wire.send(conn, **copies.Results(size=len(packed), files=sum(t.size for t in changed.things.values() if t.is_here)).to_map())
+    wire.send(conn, **replicas.Results(size=len(packed), files=sum(t.size for t in changed.things.values() if t.is_here)).to_map())
     conn.sendall(packed)
-    answer = read(wire.recv(conn), copies.Own, copies.Arrived)
-    if not isinstance(answer, copies.Own):
+    answer = read(wire.recv(conn), replicas.Own, replicas.Arrived)
+    if not isinstance(answer, replicas.Own):
         return  # it has had all
     there = wire.unpack(wire.recv_exact(conn, _within(answer.size)))
     paths = {n: p for n, p in _paths(tree).items()}
@@ -57,7 +57,7 @@ def give(conn: socket.socket, store: Store, tree: str) -> None:
                 if its != digests[n * DIGEST : (n + 1) * DIGEST]:
                     contents.send(conn, _key(number), n, memoryview(block), its)
     contents.end(conn)
-    copies.Arrived.from_map(wire.recv(conn))
+    replicas.Arrived.from_map(wire.recv(conn))
 
 
 def _paths(tree: str) -> dict[int, str]:
@@ -73,15 +73,15 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Take
 
     Raises :class:`MigError`, ``OSError`` and ``EOFError``; it can be called again then, with another connection.
     """
-    told = copies.Results.from_map(wire.recv(conn))
+    told = replicas.Results.from_map(wire.recv(conn))
     packed_changes = wire.recv_exact(conn, _within(told.size))
     if (whole := Path(kept, _WHOLE)).exists():  # the guard has not heard of it
-        wire.send(conn, **copies.Arrived(bytes=0).to_map())
+        wire.send(conn, **replicas.Arrived(bytes=0).to_map())
         return Taken(**wire.unpack(whole.read_bytes()))
     changed = Changes.unpack(packed_changes)
     workdir.room_on_disk(Path(kept), told.files)
     taken = as_user(kept, lambda: _take(conn, kept, changed, root, apart))
-    wire.send(conn, **copies.Arrived(bytes=taken.bytes).to_map())
+    wire.send(conn, **replicas.Arrived(bytes=taken.bytes).to_map())
     return taken
 
 
@@ -92,9 +92,9 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
     putting = Putting(root, changed, f"{kept}/came-back", apart)
     try:
-        digests = [(number, own.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.there()]
+        digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.there()]
         packed = wire.dumps({"own": digests})
-        wire.send(conn, **copies.Own(size=len(packed)).to_map())
+        wire.send(conn, **replicas.Own(size=len(packed)).to_map())
         conn.sendall(packed)
         came, sizes = dict[int, dict[int, bytes]]({number: {} for number, _ in digests}), list[tuple[int, int, int]]()
         for key, number, data in contents.receive(conn):

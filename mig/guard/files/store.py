@@ -27,14 +27,14 @@ import msgpack
 from mig import wire
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.errors import MigError
-from mig.guard.files import building, contents, own
+from mig.guard.files import build_tree, contents, local_copies
 from mig.guard.files.changes import Laid
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
-from mig.guard.files.tree_then import SETTLE_NS
+from mig.guard.files.tree_at_mark import SETTLE_NS
 from mig.homefs.undo import files
 from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
-from mig.messages import copies
+from mig.messages import replicas
 from mig.migration import workdir
 
 _ZEROS = bytes(BLOCK)
@@ -58,7 +58,7 @@ class Store:
     # -- from home -------------------------------------------------------------------------------------------------------------------
 
     def receive(self, conn: socket.socket, *, most: int = 1 << 62) -> int:
-        """The other end of :func:`mig.guard.files.sending.send`; returns the checkpoint's number.
+        """The other end of :func:`mig.guard.files.send.send`; returns the checkpoint's number.
 
         Its tree is on the disk then, and waits for :meth:`settle`; one that has waited until now is dropped.  ``most``: bytes that
         all files may have together.  Raises ``EOFError``, too; ``conn`` is of no use then.
@@ -70,7 +70,7 @@ class Store:
             _check(self.directory)
         self._drop_others(-1)
         had = self.table.pack() if self.table.entries else b""
-        wire.send(conn, **copies.Have(size=len(had)).to_map())
+        wire.send(conn, **replicas.Have(size=len(had)).to_map())
         conn.sendall(had)
         try:
             coming = _Coming(self, conn)
@@ -79,10 +79,10 @@ class Store:
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MigError(f"the files do not get onto the guard's disk: {e}")
             with contextlib.suppress(OSError):
-                wire.send(conn, **copies.Refused(error=error.to_wire()).to_map())
+                wire.send(conn, **replicas.Refused(error=error.to_wire()).to_map())
             shutil.rmtree(self.directory / "coming", ignore_errors=True)
             raise
-        wire.send(conn, **copies.Arrived(bytes=coming.bytes).to_map())
+        wire.send(conn, **replicas.Arrived(bytes=coming.bytes).to_map())
         return number
 
     def _drop_others(self, number: int) -> None:
@@ -134,7 +134,7 @@ class Store:
         """
         if not tree.exists():
             fresh = tree.with_name(f"{tree.name}.new")
-            building.build(self.table, lambda key: str(self.directory / "contents" / _name(key)), fresh)
+            build_tree.build(self.table, lambda key: str(self.directory / "contents" / _name(key)), fresh)
             write_out(self.directory)
             os.rename(fresh, tree)
             files.sync(str(tree.parent))
@@ -157,9 +157,9 @@ class Store:
             return []
 
     def fetch(self, conn: socket.socket) -> None:
-        """Get what the job is :meth:`lacking` from home, which is back: the other end of :func:`mig.guard.files.sending.supply`.  The
+        """Get what the job is :meth:`lacking` from home, which is back: the other end of :func:`mig.guard.files.send.supply`.  The
         job's file server finds it by itself.  Raises as :meth:`receive`."""
-        wire.send(conn, **copies.Wanted(paths=self.lacking()).to_map())
+        wire.send(conn, **replicas.Wanted(paths=self.lacking()).to_map())
         place = self.directory / MORE / str(time.time_ns())
         more = Store(place)
         more.settle(more.receive(conn))
@@ -199,7 +199,7 @@ class _Coming:
 
     def __init__(self, store: Store, conn: socket.socket) -> None:
         self._store, self._conn, self._old = store, conn, store.table
-        tree = copies.Tree.from_map(wire.recv(conn))
+        tree = replicas.Tree.from_map(wire.recv(conn))
         if not 0 < tree.size <= MOST:
             raise MigError("what came is no tree of files")
         self._table = Table.unpack(wire.recv_exact(conn, tree.size))
@@ -225,7 +225,7 @@ class _Coming:
         self._take_own()
         self._parts = {key for key in self._table.parts if key in self._table.contents}
         told = wire.dumps({"own": [(*key, digests) for key, digests in self._own.items()], "lacks": self._lacking_parts()})
-        wire.send(self._conn, **copies.Own(size=len(told)).to_map())
+        wire.send(self._conn, **replicas.Own(size=len(told)).to_map())
         self._conn.sendall(told)
         with open(self._place / "blocks", "wb") as f, _Files(self._place / "new") as new:
             journal = contents.InFile(f)
@@ -252,12 +252,12 @@ class _Coming:
                 content = self._table.contents.get(entry.key)
                 if content is None or not entry.known or entry.key in self._old.contents or entry.key in self._own:
                     continue
-                if (fd := own.opened(path, size=content.size)) >= 0:
+                if (fd := local_copies.opened(path, size=content.size)) >= 0:
                     try:
-                        own.copy(fd, new.of(entry.key), content.size)
+                        local_copies.copy(fd, new.of(entry.key), content.size)
                     finally:
                         os.close(fd)
-                    self._own[entry.key] = own.digests(new.of(entry.key), content.size)
+                    self._own[entry.key] = local_copies.digests(new.of(entry.key), content.size)
 
     def _lacking_parts(self) -> list[Key]:
         """Those of which this node has no such file itself."""
@@ -265,7 +265,7 @@ class _Coming:
         for entry, path in zip(self._table.entries, self._table.paths(), strict=True):
             if entry.key in wanted:
                 wanted.remove(entry.key)
-                if (fd := own.alike(path, entry)) < 0:
+                if (fd := local_copies.alike(path, entry)) < 0:
                     out.append(entry.key)
                 else:
                     os.close(fd)

@@ -8,8 +8,8 @@ import os
 from collections.abc import Iterable, Iterator
 
 from mig.homefs.undo import records as r
-from mig.homefs.undo import rights
 from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import rights
 
 
 class Devices:

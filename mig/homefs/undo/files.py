@@ -11,7 +11,7 @@ import stat
 from collections.abc import Iterator
 
 from mig.homefs.undo import records as r
-from mig.homefs.undo import rights
+from mig.homefs.undo.rollback import rights
 from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 

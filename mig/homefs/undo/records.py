@@ -14,11 +14,11 @@ generation a directory in which names change is told by its slot.
 All of it is with home's kernel before the change that it tells of is made, so it outlasts the file server and the home agent.  A power
 failure, or a crash of home's kernel, finds on the disk
 
-* what undoes each change that is there: :mod:`mig.homefs.undo.log` waits for it, or leaves that to the journal of the file system;
+* what undoes each change that is there: :mod:`mig.homefs.undo.writer.log` waits for it, or leaves that to the journal of the file system;
 * how the guest had left its files some seconds before (``seen``);
-* in the name of ``safe-N``, beside the generations, the last mark before which nothing is missing (:mod:`mig.homefs.undo.safe`).
+* in the name of ``safe-N``, beside the generations, the last mark before which nothing is missing (:mod:`mig.homefs.undo.writer.durable`).
 
-:mod:`mig.homefs.undo.mend` makes of that what a killed file server leaves.
+:mod:`mig.homefs.undo.rollback.crash_repair` makes of that what a killed file server leaves.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class Seen(NamedTuple):
     unchanged: int = 0
     """1: no request has changed it: all were refused."""
     shared: int = 0
-    """1: somebody else may have written to it (:mod:`mig.homefs.undo.writers`)."""
+    """1: somebody else may have written to it (:mod:`mig.homefs.undo.writer.other_writers`)."""
 
     @classmethod
     def at(cls, slots: bytes | bytearray, slot: int) -> Seen:

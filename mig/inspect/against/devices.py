@@ -1,4 +1,4 @@
-"""Processes that would notice another device number (``st_dev``) of their files; found by :mod:`mig.inspect.comparing`."""
+"""Processes that would notice another device number (``st_dev``) of their files; found by :mod:`mig.inspect.device_users`."""
 
 from __future__ import annotations
 

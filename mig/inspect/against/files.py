@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from mig import kernel_files, paths
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.scene import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, Scene
 
 GHOST_LIMIT = 64 << 20
 """Bytes of a deleted file that travel inside the image."""
@@ -101,7 +101,7 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def deleted(m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A file without a name that the destination would not create (:mod:`mig.criu.agreed`)."""
+    """A file without a name that the destination would not create (:mod:`mig.criu.validate`)."""
     name = f.target.removesuffix(" (deleted)")
     if name == f.target or name.startswith(("/proc/", "/dev/pts/")):
         return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle
-from mig.inspect.scene import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, Scene
 
 MQUEUE = 0x19800202
 """The file system that message queues lie in (statfs(2), f_type)."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle
-from mig.inspect.scene import Member, OpenFile
+from mig.inspect.snapshot import Member, OpenFile
 
 KINDS = {
     "lease": Kind(

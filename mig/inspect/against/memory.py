@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from mig.inspect.against.files import GPU_PATHS, ghost_limit
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.scene import Mapping, Member, OpenFile, Scene
+from mig.inspect.snapshot import Mapping, Member, OpenFile, Scene
 
 SECRETMEM = 0x5345434D
 """The file system that secret memory lies in (statfs(2), f_type)."""

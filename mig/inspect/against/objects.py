@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.scene import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, Scene
 
 CARRIED = {"[eventpoll]", "[eventfd]", "[signalfd]", "[timerfd]", "[pidfd]"}
 """Those that CRIU dumps and restores."""

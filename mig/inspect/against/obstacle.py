@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from mig.inspect.scene import Holder, Member
-from mig.records import dataclass
+from mig.inspect.snapshot import Holder, Member
+from mig.records import record
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Kind:
     """One kind of obstacle: ``says`` is the sentence with places for names, ``remedy`` what to do about it, ``why`` for the manual."""
 
@@ -15,7 +15,7 @@ class Kind:
     why: str
 
 
-@dataclass(frozen=True)
+@record(frozen=True)
 class Obstacle:
     """A reason before it becomes a sentence; equal obstacles of one process are told once, with all their descriptors."""
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from mig.inspect.against.files import GHOST_LIMIT
 from mig.inspect.against.obstacle import Kind, Obstacle
-from mig.inspect.scene import Member, Scene
+from mig.inspect.snapshot import Member, Scene
 
 KINDS = {
     "init": Kind(

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from mig.channels import desktop
 from mig.inspect import own_sockets
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.scene import Member, OpenFile, Scene, Socket
+from mig.inspect.snapshot import Member, OpenFile, Scene, Socket
 
 _CARRIED = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
 INET_TYPES = {int(socket.SOCK_STREAM): "TCP", int(socket.SOCK_DGRAM): "UDP", int(socket.SOCK_RAW): "raw"}

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.scene import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, Scene
 from mig.kernel.tty_devices import DEV_CONSOLE, DEV_PTMX, DEV_TTY, pts_index
 
 KINDS = {

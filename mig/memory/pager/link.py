@@ -14,12 +14,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mig import patience, spawn, wire
+from mig import spawn, timeouts, wire
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from mig.messages import pager
 from mig.messages.message import Message, read
-from mig.messages.moving import MemorySource
+from mig.messages.migration import MemorySource
 from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class PagerLink:
         )  # fmt: skip
         link = cls(first)
         try:
-            link._sock.settimeout(patience.PAGER())
+            link._sock.settimeout(timeouts.PAGER())
             wire.send(link._sock, **first.to_map())
             link._connected(wire.recv(link._sock))
         except (OSError, EOFError) as e:
@@ -105,7 +105,7 @@ class PagerLink:
             whole = self.whole.is_set()
             adopt = pager.Adopt(guardian=guardian, log=self._log, processes=self._processes, pushing=self._pushing, whole=whole)
             await wire.asend(self._sock, **dataclasses.replace(self._first, adopt=adopt).to_map())
-            answer = await asyncio.wait_for(wire.arecv(self._sock), patience.PAGER())
+            answer = await asyncio.wait_for(wire.arecv(self._sock), timeouts.PAGER())
             if read(answer, pager.Connected) or await _stays(guardian) or not any(map(_lives, old)):
                 break
             self._process.wait()  # that guardian died meanwhile, too: another has all that it had
@@ -123,7 +123,7 @@ class PagerLink:
     async def restored(self) -> None:
         """Wait until every process's userfaultfd is in safe hands; a moment after the restore has reached its end."""
         if not self._restored.is_set():
-            await asyncio.wait_for(self._restored.wait(), patience.PAGER_READY())
+            await asyncio.wait_for(self._restored.wait(), timeouts.PAGER_READY())
 
     async def push(self) -> None:
         """The guest runs: all of its memory is wanted now."""
@@ -140,7 +140,7 @@ class PagerLink:
                     case pager.Forked() if not self._placed:
                         self._hold()
                     case pager.Missing():
-                        self.missing, self.silent = m.bytes, m.silent if m.silent >= patience.SOURCE_SILENT() else 0.0
+                        self.missing, self.silent = m.bytes, m.silent if m.silent >= timeouts.SOURCE_SILENT() else 0.0
                         changed()
                     case pager.Whole():
                         self._all_here(m, changed)
@@ -215,7 +215,7 @@ class PagerLink:
             wire.send(self._sock, **pager.End().to_map())
         self._sock.close()
         try:
-            self._process.wait(patience.PAGER_ENDED())
+            self._process.wait(timeouts.PAGER_ENDED())
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from mig import wire
 from mig.kernel import uffd
 from mig.memory import frames
+from mig.memory.compression import PackingError
 from mig.memory.frames import CHUNK, PAGE, RAW_LENGTH, Codec, Kind
-from mig.memory.packing import PackingError
 from mig.memory.pager.eventlog import EventLog
 from mig.memory.pager.guest_spaces import GuestSpaces
 from mig.memory.pager.store import PageStore

@@ -1,6 +1,7 @@
 """The page store at the destination: pages that came before the freeze, until it is known whether they are current.
 
-For each process a sparse memfd, in which a page lies at its own address, and the packed chunks (:mod:`mig.memory.pager.packed`), each as it
+For each process a sparse memfd, in which a page lies at its own address, and the packed chunks (:mod:`mig.memory.pager.compressed`), each
+as it
 came.  Only one process writes and reads them: the pager.  Its guardians have them open too, so that another pager finds them where one has
 died.
 """
@@ -15,7 +16,7 @@ from pathlib import Path
 
 from mig.kernel import libc
 from mig.memory.frames import CHUNK, Codec, Range
-from mig.memory.pager.packed import Chunks, punch
+from mig.memory.pager.compressed import Chunks, punch
 from mig.memory.ranges import PageMap, subtract
 
 _PAGES, _PACKED, _INDEX = "pages", "packed", "index"
@@ -94,7 +95,7 @@ class PageStore:
         return [(p.start, p.end) for p in known.within(*near)] if known is not None else []
 
     def read(self, index: int, addr: int, into: memoryview) -> None:
-        """Contents of current pages.  Raises :class:`mig.memory.packing.PackingError`."""
+        """Contents of current pages.  Raises :class:`mig.memory.compression.PackingError`."""
         if (chunks := self._chunks.get(index)) is None:
             self._read_file(index, addr, into)
             return

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from mig import native, wire
+from mig.memory.compression import PackingError, Unpacker
 from mig.memory.frames import HEAD, MAX_PAYLOAD, PAGE, RAW_LENGTH, Codec, Kind
-from mig.memory.packing import PackingError, Unpacker
 from mig.trust.direct import Connection, Direct
 
 _SIZE = 2 * MAX_PAYLOAD
@@ -60,7 +60,8 @@ class Stream:
         """Write what comes for the page store into these files (by process), without an interpreter, until something else comes, nothing,
         or much has; returns bytes of memory.  Raises as :meth:`frames`, which goes on from there.
 
-        ``window``: files are by process and window of ``2 ** window`` bytes, see :mod:`mig.memory.kept`; ``known``: handle of the
+        ``window``: files are by process and window of ``2 ** window`` bytes, see :mod:`mig.memory.checkpoint_pages`; ``known``: handle of
+        the
         fingerprints that are kept of it.
         """
         if not isinstance(self.sock, Direct) or not files:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from mig.messages.dump_helper import Dumped, Memory
-from mig.messages.moving import MemorySource
+from mig.messages.migration import MemorySource
 
 
 @dataclass
@@ -24,7 +24,7 @@ class Moved:
 
 
 class Carrier(Protocol):
-    """One move's way of carrying memory.  ``mode`` is the rung of the ladder (:mod:`mig.memory.ladder`), ``why`` the reason for it."""
+    """One move's way of carrying memory.  ``mode`` is the rung of the ladder (:mod:`mig.memory.modes`), ``why`` the reason for it."""
 
     mode: str
     why: str

@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from mig import patience, progress
-from mig.criu import hide
+from mig import progress, timeouts
+from mig.criu import hide_memory
 from mig.memory.source.carrier import Moved
 from mig.memory.source.page_source import PageSource
 from mig.memory.source.rounds import MAX_ROUNDS
 from mig.messages.dump_helper import Dumped, Memory
-from mig.messages.moving import MemorySource
+from mig.messages.migration import MemorySource
 from mig.messages.page_source import Rounds
 from mig.model import NodeInfo
 
@@ -58,7 +58,7 @@ class LazyMemory:
             done = await self.source.rounds(
                 Rounds(
                     processes=processes, limit_bps=self.limit_bps, max_rounds=MAX_ROUNDS, to_the_end=self.to_the_end,
-                    wait_s=patience.ROUNDS() if self.runs_on else 0.0,
+                    wait_s=timeouts.ROUNDS() if self.runs_on else 0.0,
                 )
             )  # fmt: skip
             self.moved = Moved(bytes=done.wire, rounds=done.rounds)
@@ -124,6 +124,6 @@ class Checkpointed(LazyMemory):
 
 def _hideable(pid: int) -> list[tuple[int, int]]:
     try:
-        return [(a.mapping.start, a.mapping.end) for a in hide.read_areas(pid) if a.hidden]
+        return [(a.mapping.start, a.mapping.end) for a in hide_memory.read_areas(pid) if a.hidden]
     except ProcessLookupError:
         return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from mig.memory import kept
+from mig.memory import checkpoint_pages
 from mig.memory.ranges import within
 from mig.memory.source.pusher import MemoryLost
 
@@ -15,11 +15,11 @@ Ranges = list[tuple[int, int]]
 class OnDisk:
     """Of process ``pid``, as the guest numbers it; ``ranges``: what its images lack.  What the checkpoint has not of them is zero."""
 
-    def __init__(self, memory: kept.Memory, pid: int, ranges: Ranges) -> None:
+    def __init__(self, memory: checkpoint_pages.Memory, pid: int, ranges: Ranges) -> None:
         """Raises ``OSError``."""
         self.ranges, self._memory, self._pid = ranges, memory, pid
         self._there = memory.ranges.get(pid, [])
-        for window in {w for r in self._there for w, _, _ in kept.windows(*r)}:
+        for window in {w for r in self._there for w, _, _ in checkpoint_pages.windows(*r)}:
             memory.file(pid, window)  # now: the checkpoint may be dropped while the guest still needs it
 
     def has(self, start: int, end: int) -> bool:
@@ -39,14 +39,14 @@ class OnDisk:
                     yield addr, bytes(a - addr)
                 yield from self._memory.read(self._pid, a, b)
                 addr = b
-        except (OSError, kept.Damaged) as e:
+        except (OSError, checkpoint_pages.Damaged) as e:
             raise MemoryLost(f"the page at {addr:#x} cannot be read from its checkpoint: {e}") from e
 
 
 def load(directory: str, processes: list[tuple[int, int, Ranges]]) -> dict[int, OnDisk]:
     """By index, of processes given by index, pid and ranges.  Raises :class:`MemoryLost`."""
     try:
-        memory = kept.Memory.load(Path(directory))
+        memory = checkpoint_pages.Memory.load(Path(directory))
         return {index: OnDisk(memory, pid, ranges) for index, pid, ranges in processes}
-    except (OSError, kept.Damaged) as e:
+    except (OSError, checkpoint_pages.Damaged) as e:
         raise MemoryLost(f"its checkpoint cannot be read: {e}") from e

@@ -15,7 +15,7 @@ from mig import spawn, wire
 from mig.errors import MigError
 from mig.kernel.fullio import pread_all
 from mig.messages.message import read
-from mig.messages.moving import MemorySource
+from mig.messages.migration import MemorySource
 from mig.messages.page_source import All, Begin, Done, Failed, FromDisk, Layout, Lost, Rounds, Saved, Standing
 from mig.tasks import Tasks
 from mig.trust import links, listening

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from mig import patience
+from mig import timeouts
 
 MAX_ROUNDS = 8
 """Rounds before the freeze at the most; as a rule one that shrinks by less than a fifth is the last."""
@@ -29,7 +29,7 @@ class Policy:
     """
 
     max_rounds: int = MAX_ROUNDS
-    max_seconds: float = field(default_factory=patience.ROUNDS)
+    max_seconds: float = field(default_factory=timeouts.ROUNDS)
     to_the_end: bool = False
     sent: list[int] = field(default_factory=list)
     """Bytes of each round that was sent."""

@@ -6,8 +6,8 @@ import os
 import time
 
 from mig.memory import frames
+from mig.memory.compression import Chooser, Packer, pack_best
 from mig.memory.frames import RAW_LENGTH, Codec, Kind
-from mig.memory.packing import Chooser, Packer, pack_best
 from mig.trust.direct import Connection, Direct
 
 

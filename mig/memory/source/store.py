@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from mig import native
 from mig.memory.frames import PAGE, Kind
+from mig.memory.source.compressors import Packers
 from mig.memory.source.fingerprints import Fingerprints
-from mig.memory.source.packers import Packers
 from mig.memory.source.precopy import Carried
 from mig.memory.source.reader import BATCH
 from mig.memory.source.sender import Sender

@@ -14,23 +14,23 @@ from mig.kernel import procfs
 from mig.memory import inject
 from mig.memory.frames import Range
 from mig.memory.ranges import intersect, join, subtract
-from mig.memory.source import written
-from mig.memory.source.copier import CannotTrack, Copier
+from mig.memory.source import dirty_pages
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import Process, Sink
+from mig.memory.source.precopy_rounds import CannotTrack, Copier
 from mig.memory.source.rounds import Policy
 
 O_DIRECT = 0o40000
 
 
-class WriteTracker(Copier[written.Writes]):
+class WriteTracker(Copier[dirty_pages.Writes]):
     """Pre-copy of some processes.  Raises :class:`CannotTrack` when none of them can be tracked; ``why`` says what was left out."""
 
     def __init__(
         self, processes: Sequence[Process], sink: Sink, policy: Policy, bytes_per_s: float = 0.0, known: Fingerprints | None = None
     ) -> None:
         super().__init__(sink, policy, bytes_per_s, known)
-        if not written.available():
+        if not dirty_pages.available():
             raise CannotTrack(errno.ENOSYS, "this kernel has no PAGEMAP_SCAN with asynchronous write protection (Linux 6.7)")
         wanted = {p.pid: p for p in processes if p.ranges and not self._direct(p.pid)}
         try:
@@ -42,7 +42,7 @@ class WriteTracker(Copier[written.Writes]):
                 self.why = f"process {pid}: {begun}"
                 continue
             try:
-                self._add(wanted[pid], written.Writes(pid, *begun))
+                self._add(wanted[pid], dirty_pages.Writes(pid, *begun))
             except OSError as e:
                 self.why = f"process {pid}: {e}"
         if not self._watches:

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Sequence
 
-from mig.memory.source import compared, copier, tracker
+from mig.memory.source import compare_tracker, precopy_rounds, tracker
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import NoTracking, Process, Sink, Tracker
 from mig.memory.source.rounds import Policy
@@ -34,11 +34,11 @@ def start(
     try:
         if os.environ.get(WATCHING) != "compare":
             return tracker.WriteTracker(processes, sink, policy, limit_bps / 8, known)
-    except copier.CannotTrack as e:
+    except precopy_rounds.CannotTrack as e:
         why = str(e.strerror)
     log.info("pre-copy by comparing: %s", why)
     try:
-        return compared.Comparer(processes, sink, policy, limit_bps / 8, known)
-    except copier.CannotTrack as e:
+        return compare_tracker.Comparer(processes, sink, policy, limit_bps / 8, known)
+    except precopy_rounds.CannotTrack as e:
         log.info("no pre-copy: %s", e.strerror)
         return NoTracking(str(e.strerror), known)

@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from mig.criu.hide import read_areas
+from mig.criu.hide_memory import read_areas
 from mig.errors import MigError
-from mig.memory.source.copier import CannotTrack
 from mig.memory.source.precopy import Process
+from mig.memory.source.precopy_rounds import CannotTrack
 from mig.memory.source.rounds import Policy
 from mig.memory.source.tracker import WriteTracker
 from omdev.bench import lab, lazy, table

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mig import wire
+from mig.homefs.client.mount import FuseMount, connect
 from mig.homefs.guest import Guest
-from mig.homefs.mount import FuseMount, connect
 from mig.kernel import libc
 from mig.kernel.fullio import write_all
 

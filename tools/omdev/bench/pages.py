@@ -24,7 +24,7 @@ from mig.memory import frames
 from mig.memory.frames import PAGE, Kind
 from mig.memory.pager.store import PageStore
 from mig.memory.pager.stream import Stream
-from mig.memory.source import written
+from mig.memory.source import dirty_pages
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import Process
 from mig.memory.source.reader import BATCH, Reader, batches
@@ -104,9 +104,9 @@ def _keep() -> None:
 
 def _place(kept: PageStore) -> None:
     buffer, guest = mmap.mmap(-1, BATCH), mmap.mmap(-1, kept.held, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    fd, start = libc.userfaultfd(written.FLAGS), native.address(memoryview(guest))
-    written.enable(fd, 0)
-    written.register(fd, [(start, start + len(guest))], uffd.UFFDIO_REGISTER_MODE_MISSING)
+    fd, start = libc.userfaultfd(dirty_pages.FLAGS), native.address(memoryview(guest))
+    dirty_pages.enable(fd, 0)
+    dirty_pages.register(fd, [(start, start + len(guest))], uffd.UFFDIO_REGISTER_MODE_MISSING)
     for r in kept.chunks(BATCH):
         size = r.end - r.start
         kept.read(r.process, r.start, memoryview(buffer)[:size])

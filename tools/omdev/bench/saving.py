@@ -20,7 +20,7 @@ from omtools.moslab import power, ready
 
 from mig.errors import MigError
 from mig.kernel.fullio import write_all
-from mig.memory.ladder import WORTH_HIDING
+from mig.memory.modes import WORTH_HIDING
 from omdev.bench.lab import Guest
 
 Seen = dict[str, list[float]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from mig import names
+from mig import escaping
 from omtools import tables
 
 
@@ -59,7 +59,7 @@ class Canvas:
         """
         if not 0 <= y < self.height:
             return
-        for c in names.shown(s):
+        for c in escaping.shown(s):
             wide = tables.cells(c)
             if not wide and 0 < x <= self.width:
                 self.text[y][x - 1] += c

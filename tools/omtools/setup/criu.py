@@ -274,7 +274,7 @@ def _our_problem(candidate: Path, python: Path) -> str:
     with tempfile.TemporaryDirectory(prefix="mig-criu-") as libexec:
         (Path(libexec) / "criu").symlink_to(candidate)
         env = environment() | {"MIG_LIBEXEC": libexec}
-        script = "from mig.criu import needs; print(needs.problem())"
+        script = "from mig.criu import requirements; print(requirements.problem())"
         done = subprocess.run([python, "-c", script], cwd="/", env=env, capture_output=True, text=True)
     return (done.stderr if done.returncode else done.stdout).strip().rpartition("\n")[2]
 

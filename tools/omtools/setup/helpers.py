@@ -12,7 +12,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from mig import helpers
+from mig import binaries
 from omtools.setup.base import SetupError, put_stamp, reported, run, say, stamped
 
 _FLAGS: dict[str, tuple[str, ...]] = {
@@ -32,7 +32,7 @@ _LIBRARIES = dict.fromkeys(("pages.so", "relay"), ("-lssl", "-lcrypto"))
 
 def stale(libexec: Path) -> list[str]:
     """Helpers that are missing in ``libexec`` or were compiled from other sources."""
-    return [n for n in helpers.SOURCES if not ((libexec / n).exists() and stamped(helpers.record(libexec, n), _key(n)))]
+    return [n for n in binaries.SOURCES if not ((libexec / n).exists() and stamped(binaries.record(libexec, n), _key(n)))]
 
 
 def build(libexec: Path) -> None:
@@ -41,20 +41,20 @@ def build(libexec: Path) -> None:
         raise SetupError(f"this machine is {platform.machine()}", "the deputy and the kernel layer know x86-64 only")
     for name in stale(libexec):
         _compile(name, libexec / name)
-        put_stamp(helpers.record(libexec, name), _key(name))
+        put_stamp(binaries.record(libexec, name), _key(name))
 
 
 def _options(name: str) -> tuple[str, ...]:
     # mig.criu.layout asks the shim itself from which source it is
-    return (*_FLAGS[name], *((f'-DMIG_SOURCE="{helpers.version(name)}"',) if name == "shim.so" else ()))
+    return (*_FLAGS[name], *((f'-DMIG_SOURCE="{binaries.version(name)}"',) if name == "shim.so" else ()))
 
 
 def _key(name: str) -> str:
-    return " ".join((helpers.version(name), *_options(name), *_LIBRARIES.get(name, ())))
+    return " ".join((binaries.version(name), *_options(name), *_LIBRARIES.get(name, ())))
 
 
 def _compile(name: str, target: Path) -> None:
-    sources = [f for f in helpers.sources(name) if f.suffix == ".c"]
+    sources = [f for f in binaries.sources(name) if f.suffix == ".c"]
     compiler = shutil.which("gcc")
     if compiler is None:
         raise SetupError(f"no C compiler to build {sources[0].name} with", "on Debian and Ubuntu: apt-get install gcc libc6-dev libssl-dev")

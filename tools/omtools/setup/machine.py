@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from mig import helpers as compiled
+from mig import binaries as compiled
 from mig import installation, paths
 from omtools.setup import criu, criu_origin, debian, helpers, starter
 from omtools.setup.base import Place, SetupError

@@ -1,0 +1,79 @@
+"""The guard of a job has taken it over, and somebody at its home wants it back there: the copy here ends before the other one begins."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Callable, Iterator
+
+from mig import timeouts
+from mig.checkpoints import disk
+from mig.checkpoints.disk import Damaged
+from mig.checkpoints.lease import stands_after
+from mig.guard import state, takeover
+from mig.kernel import pidfd
+from mig.tasks import Tasks
+from omdiscd.events import Events
+from omdiscd.failover import restart
+from omdiscd.guests.registry import Link
+
+log = logging.getLogger(__name__)
+
+_LOOK_S = 0.1
+
+
+class Yielding:
+    """``agent``: of the process with this number."""
+
+    def __init__(self, agent: Callable[[int], Link | None], events: Events) -> None:
+        self._agent, self._events = agent, events
+        self._beginning: list[str] = []
+        self._ending: dict[str, asyncio.Future[None]] = {}
+        self._tasks = Tasks()
+
+    @contextlib.contextmanager
+    def beginning(self, root: str) -> Iterator[None]:
+        """A job that has its files there is being started here."""
+        self._beginning.append(root)
+        try:
+            yield
+        finally:
+            self._beginning.remove(root)
+
+    def asked(self, job: str, *, back: bool) -> bool:
+        """Whether the copy here has ended; ``back``: it is this node's again, as home could not start it."""
+        if back:
+            if state.yielded(job) == state.HELD:
+                state.note_yielded(job, "")
+                self._ending.pop(job, None)
+                self._tasks.spawn(self._go_on(job))
+            return True
+        if not state.yielded(job):
+            state.note_yielded(job, state.HELD)
+        if job not in self._ending:
+            self._ending[job] = self._tasks.spawn(self._end(job))
+        return self._ending[job].done()
+
+    async def _end(self, job: str) -> None:
+        """As when this machine is shut down: its checkpoint stays."""
+        while str(state.tree(job)) in self._beginning:
+            await asyncio.sleep(_LOOK_S)
+        if (who := await asyncio.to_thread(takeover.stand_in, job)) is None:
+            return
+        log.info("job %s goes on at its home: process %d ends here", job, who.pid)
+        if (agent := self._agent(who.pid)) is not None and agent.state is not None:
+            os.kill(agent.state.helper, signal.SIGTERM)
+        while pidfd.still(who) or not (agent is None or agent.closed):
+            await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(stands_after(timeouts.factor()))  # its host may not have heard of it
+
+    async def _go_on(self, job: str) -> None:
+        tree = str(state.tree(job))
+        for kept in await asyncio.to_thread(disk.everything):
+            with contextlib.suppress(Damaged):
+                if (about := kept.about()).root == tree and kept.numbers():
+                    await restart.start(kept, about, self._events)
+                    return

@@ -1,0 +1,225 @@
+"""Requests about checkpoints: to take one, to show them, to start a job again from one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from mig import timeouts
+from mig.checkpoints import disk, listing
+from mig.checkpoints.disk import About, Kept
+from mig.errors import BadInput, CannotMove, MigError, NotPermitted
+from mig.guard import failback, state, takeover
+from mig.kernel import pidfd, procfs
+from mig.messages import control as c
+from mig.messages.orders import Alone, Locked, Moved, Revive, Save, Saved
+from mig.messages.watch import Failed
+from mig.model import ProcessFacts, ProcessId
+from omdiscd.failover import restart
+from omdiscd.failover.guards import Guards, guarded
+from omdiscd.failover.results import ComingHome
+from omdiscd.guests.registry import Link
+from omdiscd.guests.spawn import Spawner
+from omdiscd.moves.jobs import Job, Jobs
+from omdiscd.moves.mover import Mover, Subject
+from omdiscd.moves.orders import at_home
+from omdiscd.requests.control import Call, Handler
+
+LAST_PID = "/proc/sys/kernel/ns_last_pid"
+
+
+class SavedJobs:
+    """The handlers.  ``subject``: the process that a caller means, and may do something with."""
+
+    def __init__(
+        self,
+        mover: Mover,
+        spawner: Spawner,
+        jobs: Jobs,
+        guards: Guards,
+        coming_home: ComingHome,
+        subject: Callable[[Call, int], Awaitable[Subject]],
+    ) -> None:
+        self.jobs = jobs
+        self.mover, self.spawner, self.guards, self.coming_home, self.subject = mover, spawner, guards, coming_home, subject
+
+    def table(self) -> dict[str, Handler]:
+        """Handlers by op."""
+        return {"save": self.save, "checkpoints": self.checkpoints, "recover": self.recover, "drop checkpoint": self.drop}
+
+    async def save(self, call: Call) -> c.Saved:
+        """Take a checkpoint of a process of this node; one that is at home goes into a cell there for it."""
+        s = await self.subject(call, pid := call.read(c.Save).pid)
+        if s.keeper is not None:
+            raise BadInput(f"process {pid} ({s.comm}) is a guest of {s.home}: its checkpoints are taken there")
+        if s.agent is None:
+            await self.mover.move(s, self.mover.targets.me(), reason="for its checkpoints", saves=True, asker=call.caller.pid)
+            s = await self.subject(call, pid)
+        assert s.agent is not None
+        order = Save(reason=f"user {call.caller.uid} asked")
+        async with contextlib.aclosing(at_home(s.agent, order, timeouts.UNDONE() + self.mover.targets.config.move_timeout_s)) as answers:
+            async for answer in answers:
+                match answer:
+                    case Saved(ok=True, result=result):
+                        return {"result": result or {}}
+                    case Saved(error=error) | Failed(error=error):
+                        raise MigError.from_wire(error or {"message": f"no checkpoint of process {pid} ({s.comm}) could be taken"})
+        raise MigError(f"the home agent of process {pid} ({s.comm}) is gone")
+
+    async def checkpoints(self, call: Call) -> c.Checkpoints:
+        """Those on this node's disk."""
+        uid = call.caller.uid
+        rows = [row for row in await asyncio.to_thread(listing.rows, [k for k, _ in state.jobs()]) if uid in (0, row["uid"])]
+        for row in rows:
+            if not row["guarded"]:
+                row["waits"] = restart.waiting.get(str(row["checkpoint"]).partition("/")[0], "")
+        return {"checkpoints": rows}
+
+    async def recover(self, call: Call) -> c.Recovered:
+        """Tell which process can stand for the job of a checkpoint, or have one do so."""
+        m = call.read(c.Recover)
+        if guarded(m.checkpoint):
+            await self._take_over(call, m)
+        async with self.coming_home.busy(m.checkpoint.partition("/")[0]):
+            return await self._recover(call, m)
+
+    async def _recover(self, call: Call, m: c.Recover) -> c.Recovered:
+        if not m.pid:
+            await self._complete(call, m.checkpoint.partition("/")[0])
+        if m.force and (runs := await self._runs_again(call, m.checkpoint)) is not None:
+            return runs
+        kept, number, about = _gone(call, m.checkpoint)
+        if "/" not in m.checkpoint and kept.numbers()[0] < number:
+            good, damaged = await asyncio.to_thread(kept.last_good, number)
+            number = good or number
+            if damaged and m.pid:
+                self.guards.events.add("recover", pid=about.pid, comm=about.comm, outcome="passed over", reason="; ".join(damaged))
+        if not m.pid:
+            if not m.force and (refused := await failback.refused(kept, about)) is not None:
+                raise refused
+            facts = await asyncio.to_thread(kept.facts, number)
+            with contextlib.suppress(ProcessLookupError):
+                procfs.stat(about.pid)
+                return {"pid": 0, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}  # somebody else has its number
+            try:
+                with open(LAST_PID, "w") as f:
+                    f.write(str(about.pid - 1))
+            except OSError as e:
+                raise MigError(f"no process can be started as number {about.pid}: {LAST_PID}: {e.strerror}") from e
+            return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}
+        s = await self.subject(call, m.pid)
+        if s.link is not None:
+            raise BadInput(f"process {s.pid} ({s.comm}) cannot stand for {about.comm} ({about.pid})")
+        if about.flags:  # before it is stored, and a node is chosen for it
+            who = {"pid": s.pid, "start": procfs.stat(s.pid).start, "uid": about.uid, "comm": about.comm}
+            self.jobs.register(Job.from_map(Job.from_map(about.flags | who).flags | who))
+        agent = await self.spawner.agent(s.pid)
+        order = Revive(checkpoint=f"{kept.name}/{number}", ends=m.ends, trust=m.force)
+        async with contextlib.AsyncExitStack() as begun:
+            if about.root:
+                begun.enter_context(self.guards.yielding.beginning(about.root))
+                if state.yielded(state.of_tree(about.root)):
+                    raise CannotMove(f"{about.comm} ({about.pid}) does not go on here: its home has it again")
+            if m.force:
+                await begun.enter_async_context(failback.insisting(kept, about, heard=partial(self.guards.hears, about)))
+            return await self._revived(agent, order, s, about)
+
+    async def _complete(self, call: Call, job: str) -> None:
+        """If the job is gone and has a guard, it has a checkpoint afterwards that can be used."""
+        for kept in disk.everything():
+            if kept.name == job and not kept.elsewhere:
+                about = kept.about()
+                gone = not pidfd.still(ProcessId(about.pid, about.start, about.boot))
+                if gone and about.guarded and call.caller.uid in (0, about.uid):
+                    await self.coming_home.complete(kept, about)
+
+    async def _runs_again(self, call: Call, name: str) -> c.Recovered | None:
+        """Somebody wants a job to run here whose process is there, but which its guard has, or may have.
+
+        Where that is so its process ends, and None is returned: the job is a checkpoint then.  One that only stands still goes on.
+        """
+        kept, _, about = _known(call, name)
+        who = ProcessId(about.pid, about.start, about.boot)
+        agent = self.mover.guests.agent(about.pid)
+        if not about.guarded or not pidfd.still(who) or agent is None or agent.state is None:
+            return None
+        heard = partial(self.guards.hears, about)
+        if kept.elsewhere:
+            await failback.yields(kept, about, heard=heard)
+            os.kill(agent.state.helper, signal.SIGTERM)  # as when this machine is shut down: the checkpoint stays
+            while pidfd.still(who) or not agent.closed:  # the next process here may get its number
+                await asyncio.sleep(0.1)
+            return None
+        if not agent.state.stands:
+            return None
+        async with failback.insisting(kept, about, heard=heard):
+            if not kept.about().guarded:  # else its guard has answered by now
+                async with contextlib.aclosing(at_home(agent, Alone(), timeouts.ANSWERED())) as answers:
+                    if not isinstance(await anext(answers, None), Locked):
+                        raise MigError(f"the home agent of {about.comm} ({about.pid}) does not let it go on; it stands still as before")
+        return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": [], "runs": True}
+
+    async def _revived(self, agent: Link, order: Revive, s: Subject, about: About) -> c.Recovered:
+        async with contextlib.aclosing(at_home(agent, order, timeouts.UNDOING())) as answers:
+            async for answer in answers:
+                match answer:
+                    case Moved(ok=True):
+                        return {"pid": s.pid, "comm": about.comm, "directory": about.directory, "needs": []}
+                    case Moved(error=error) | Failed(error=error):
+                        raise MigError.from_wire(error or {"message": f"{about.comm} ({s.pid}) could not be started again"})
+        raise MigError(f"the home agent of process {s.pid} is gone")
+
+    async def _take_over(self, call: Call, m: c.Recover) -> None:
+        """The job of another node, which this one guards, is to go on here."""
+        self._guarded(call, m.checkpoint)
+        await self.guards.by_hand(m.checkpoint.partition("/")[0], force=m.force)
+
+    def _guarded(self, call: Call, checkpoint: str) -> About:
+        """The job of another node that is guarded here, if it is the caller's."""
+        about = state.job(name := checkpoint.partition("/")[0]).about()
+        if call.caller.uid not in (0, about.uid):
+            raise NotPermitted(f"job {name} belongs to user {about.uid}, you are user {call.caller.uid}")
+        return about
+
+    async def drop(self, call: Call) -> c.Dropped:
+        """Remove the checkpoints of a job."""
+        name = call.read(c.Drop).checkpoint
+        if guarded(name):
+            about = self._guarded(call, name)
+            if (who := await asyncio.to_thread(takeover.stand_in, name.partition("/")[0])) is not None:
+                raise BadInput(f"{about.comm} ({who.pid}) still runs here; nothing was done")
+            await asyncio.to_thread(state.forget, name.partition("/")[0])
+            return {"dropped": f"{name}, the copy of {about.comm} ({about.pid}) that this node had as its guard,"}
+        kept, _, about = _gone(call, name)
+        if (g := state.of(about)) is not None:
+            state.note_over(g)
+        await asyncio.to_thread(kept.forget)
+        return {"dropped": kept.name}
+
+
+def _gone(call: Call, name: str) -> tuple[Kept, int, About]:
+    """The checkpoint of that name, if it is the caller's, and its process does not run any more."""
+    kept, number, about = _known(call, name)
+    if pidfd.still(ProcessId(about.pid, about.start, about.boot)):
+        raise BadInput(f"{about.comm} ({about.pid}) still runs; nothing was done")
+    return kept, number, about
+
+
+def _known(call: Call, name: str) -> tuple[Kept, int, About]:
+    """The checkpoint of that name, if it is the caller's."""
+    kept, number = disk.find(name)
+    about = kept.about()
+    if call.caller.uid not in (0, about.uid):
+        raise NotPermitted(f"checkpoint {name} belongs to user {about.uid}, you are user {call.caller.uid}")
+    return kept, number, about
+
+
+def _needs(facts: ProcessFacts) -> list[dict[str, object]]:
+    return [
+        {"id": e.id, "kind": e.kind, "dir": e.dir, "fds": sorted(fd for pid, fd in e.holders if pid == facts.pid), "ended": e.ended}
+        for e in facts.externals
+    ]

@@ -1,0 +1,173 @@
+"""What stands at home in the guest's place: the original made into the deputy, and what is left of it that still holds memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import stat
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from mig import timeouts
+from mig.agent.deputy_link import DeputyLink
+from mig.agent.move import held_memory
+from mig.agent.resources import fifos
+from mig.deputy import link, release_locks
+from mig.deputy.convert import Deputy, DeputyError
+from mig.deputy.helper import Helper
+from mig.errors import MigError
+from mig.kernel import filelocks, libc, procfs, tty_devices
+from mig.kernel.cgroup import Cgroup
+from mig.migration import robust_locks
+from mig.network import sockets
+
+if TYPE_CHECKING:
+    from mig.agent.move.home_source import HomeSource
+
+log = logging.getLogger(__name__)
+
+
+class StandIn:
+    """Of process ``pid``, once it has left: ``on_signal(Signal)`` for each signal to pass on, ``on_death()`` once it is gone.
+
+    ``holder``: the process that holds the original's memory; 0 for none.
+    """
+
+    def __init__(self, pid: int, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None]) -> None:
+        self.pid, self.on_signal, self.on_death = pid, on_signal, on_death
+        self.holder = 0
+        self._in_place = asyncio.Event()
+        self._deputy: DeputyLink | None = None
+        self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
+        self._members: held_memory.Members | None = None  # of the tree that left home, while their memory is served
+
+    async def take_place(self, source: HomeSource) -> None:
+        """After the commit: the original becomes the deputy, and its descendants end.  Where that fails it stays as it is, frozen."""
+        holds = source.carrier.mode != "full"
+        served = _terminals_served(source.group.procs())
+        try:
+            await release_locks.let_go(source.group.procs(), source.home.belongings.locks)
+            await held_memory.keep_exit_writes(source)
+            await robust_locks.disown(source.group.procs(), source.carrier)
+            self._keep_members(source)
+            deputy = await self._convert(source, holds)
+            self.holder = deputy.holder or 0
+            self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
+            self._close_locked(self._deputy)
+            for fd in [*(fd for fd, _ in fifos.named(self.pid)), *sockets.descriptors(self.pid)]:
+                self._deputy.close_descriptor(fd)  # the agent has them, until the guest is at home again
+            source.leave_group()
+        except (MigError, OSError) as e:
+            if procfs.state(self.pid) in (None, "Z"):
+                self.on_death()
+                with contextlib.suppress(OSError):
+                    await asyncio.to_thread(held_memory.end_group, source.group)
+            else:
+                log.error("no deputy could be made of %d, the frozen original stays in its place: %s", self.pid, e)
+                self._frozen = source.group
+        finally:
+            self._in_place.set()
+            for fd in served:
+                os.close(fd)
+
+    async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
+        """Once more where the original is as it was: its converter may have been killed."""
+        assert source.converter is not None
+        what = self.pid, str(source.group.path), source.drop_signals
+        try:
+            return await source.converter.convert(*what, hold=holds)
+        except DeputyError as e:
+            if not e.rolled_back:
+                raise
+            log.warning("%s; another converter tries", e)
+        with Helper() as another:
+            return await another.convert(*what, hold=holds)
+
+    def _keep_members(self, source: HomeSource) -> None:
+        """The descendants run elsewhere: here they end at once, or, where their memory is still to be sent, later."""
+        descendants = procfs.tree(self.pid)[1:]
+        if needed := source.held_members() & set(descendants):
+            self._members = held_memory.Members(sorted(needed))
+        for p in set(descendants) - needed:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(p, signal.SIGKILL)
+
+    def _close_locked(self, deputy: DeputyLink) -> None:
+        """The file server has these files for the guest: their locks shall end with what the guest and others at home have open."""
+        for fd, _ in filelocks.locked(self.pid):
+            if stat.S_ISREG(os.stat(f"/proc/{self.pid}/fd/{fd}").st_mode):
+                deputy.close_descriptor(fd)
+
+    async def end_members(self) -> None:
+        """Their memory is not needed any more, or the pipes that they hold are in the way; idempotent."""
+        if self._members is not None:
+            await self._members.end()
+
+    async def let_go(self) -> None:
+        """The guest has all of its memory, or never will: nothing is held for it."""
+        try:
+            await self.end_members()
+        finally:
+            await held_memory.let_go(self.holder, self._deputy)
+            self.holder = 0
+
+    async def reach(self, to: int | bytes, kind: int) -> socket.socket:
+        """See :meth:`DeputyLink.reach`.  The guest runs, and may connect, before its deputy is made."""
+        await self._in_place.wait()
+        if self._deputy is None:
+            raise ProcessLookupError("nothing stands for the guest at home")
+        return await self._deputy.reach(to, kind)
+
+    def stopped(self) -> bool:
+        """Whether the deputy stands stopped."""
+        return self._deputy is not None and procfs.state(self.pid) == "T"
+
+    def stop(self, sig: int) -> None:
+        """The guest was stopped by ``sig``."""
+        if self._deputy is not None and procfs.state(self.pid) != "T":  # one that SIGSTOP stopped would stop again, once continued
+            self._deputy.stop(sig)
+
+    def close_descriptors(self, pids_fds: list[list[int]]) -> None:
+        """The guest holds these of a process at home no more."""
+        if self._deputy is not None:
+            for p, fd in pids_fds:
+                if p == self.pid:
+                    self._deputy.close_descriptor(fd)
+
+    async def end(self, status: int) -> None:
+        """End as the guest ended; ``status`` as from wait()."""
+        if self._deputy is not None:
+            self._deputy.end(status)
+            try:
+                await asyncio.wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
+            except TimeoutError:
+                log.warning("the deputy is not ended by status %#x; it is killed", status)
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self.pid, signal.SIGKILL)
+        elif self._frozen is not None:
+            self._frozen.kill()
+            self._frozen.remove()
+
+    def close(self) -> None:
+        """Let go of the deputy, which stays."""
+        if self._deputy is not None:
+            self._deputy.close()
+
+
+def _terminals_served(pids: list[int]) -> list[int]:
+    """Copies of the masters of pseudo terminals that these processes have.
+
+    When its last master closes, a terminal hangs up, which kills its session leader at once unless that blocks signals: the original does
+    from when it is the deputy.
+    """
+    copies = []
+    for pid in pids:
+        for fd in procfs.descriptors(pid):
+            with contextlib.suppress(OSError):
+                if os.stat(f"/proc/{pid}/fd/{fd}").st_rdev == tty_devices.DEV_PTMX:
+                    copies.append(libc.pidfd_getfd(pid, fd))
+    return copies

@@ -1,0 +1,282 @@
+"""A first move's source: the process runs at home, as itself, and is about to become a guest elsewhere.
+
+Implements :class:`mig.migration.runner.Actions`.  Undo of every step leaves the process as it was found.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from mig.agent import cgroups
+from mig.agent.listener import Switchboard
+from mig.agent.resources.externals import Gone
+from mig.agent.resources.resources import Belongings
+from mig.cpu import features, programs
+from mig.cpu.features import NOTHING, Abilities
+from mig.criu import file_offsets, images, pipe_data
+from mig.deputy.helper import Helper
+from mig.errors import CannotMove
+from mig.homefs.client import prefetch
+from mig.inspect.facts import gather
+from mig.kernel import cgroup, filelocks, hierarchies, procfs
+from mig.kernel.cgroup import Cgroup
+from mig.memory.source.lazy_memory import LazyMemory
+from mig.messages.home import TUNNEL
+from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
+from mig.migration.machine import Outcome, Step
+from mig.migration.peer import Destination
+from mig.migration.source import Changed, SourceBase
+from mig.model import NodeInfo, ProcessFacts
+from mig.tasks import all_of
+
+PLAN = [s for s in Step if s not in (Step.HOLD, Step.DRAIN)]
+"""At home nothing is in flight: the process uses home's own pipes and terminal."""
+
+
+_LOOKS = 16
+"""Looks at a process that opens and closes all the time what it shares with others."""
+
+
+@dataclass(frozen=True)
+class Home:
+    """What a first move needs of the process's home."""
+
+    pid: int
+    node: NodeInfo
+    belongings: Belongings
+    board: Switchboard
+    by_hand: bool = False
+
+
+class HomeSource(SourceBase):
+    """The actions of one first move to ``dest``.  ``request`` makes home's part of the prepare message, once home's files are served."""
+
+    def __init__(
+        self, home: Home, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]], *,
+        held: Cgroup | None = None, memory: tuple[str, int] = ("auto", 0),
+    ) -> None:  # fmt: skip
+        super().__init__(mid, dest, held or Cgroup(hierarchies.captured(home.pid)), facts, home.pid, home.node)
+        self.home, self._request = home, request
+        self.wanted, self.minds_device = memory, held is None
+        self.held = held  # mosrun -b/-N: already frozen before its first instruction, in this cgroup
+        self.old_groups: dict[int, Path] = {}
+        self.captured = False
+        self.seen: set[str] = set()
+        self.converter: Helper | None = None
+        self.drop_signals = 0
+        """Signals that travel in the images, as a mask: its deputy must not pass them on as well."""
+
+    async def do(self, step: Step) -> None:
+        """Do one step of the plan."""
+        match step:
+            case Step.ASK:
+                await self._ask()
+            case Step.CAPTURE:
+                await self._capture()
+            case Step.PRECOPY:
+                await self.precopy()
+                self.listening()  # to know its sockets takes 3 ms for 100 of them, and next to nothing once they are known
+                self.home.belongings.network.rehearse(self.inet.values())
+            case Step.FREEZE:
+                self.home.belongings.network.gate(ports := self.listening())
+                await self.let_connect(ports)
+                # its members may have forked meanwhile: children are born into the cgroup and stand still with it
+                await self.freeze()
+                self.journal.write(FROZEN, calls=[dataclasses.astuple(c) for c in self.calls])
+                self._look_again()
+                self.home.belongings.externals.leaves()
+                if self.inet and not self.facts.connected:
+                    raise Changed("it connected to the network while the move was prepared")
+                if self.inet:
+                    self.lent = True
+                    self.home.belongings.network.hold_here(self.inet)
+            case Step.DUMP:
+                await self._dump()
+                self.home.belongings.pipes.take(pipe_data.unread(self.img))
+            case Step.LOCKS:
+                if images.locks(self.img):
+                    await self.home.belongings.inherit_locks(self.group.procs())
+            case Step.SHIP:
+                if self.names:
+                    self.journal.write(NAMED, names=self.names)
+                await self.home.belongings.keep_names(self.names)
+                await self.ship({})
+            case Step.RESTORE:
+                await self.dest.ready()
+            case Step.FILL:
+                await self.fill()
+            case Step.VERIFY:
+                self.verify()
+            case _:
+                raise AssertionError(step)
+
+    async def undo(self, step: Step) -> None:
+        """Undo one step."""
+        match step:
+            case Step.ASK:
+                await self.stop_dumper()
+                await self.dest.abort()
+                self.home.board.drop(1)
+                self.home.belongings.network.drop(1)
+            case Step.SHIP:
+                await self.dest.abort()  # the copy has what only one can have: names and locks
+                await self.home.belongings.names(back=True)
+            case Step.CAPTURE:
+                if self.captured:
+                    if self.held is not None:
+                        self.group.thaw()
+                    self.leave_group()
+            case Step.DUMP:
+                await all_of(self.home.belongings.inherit_locks([]), self.undo_dump())
+            case Step.FREEZE:
+                self.home.belongings.network.stays()
+                self.thaw()
+            case _:
+                pass
+
+    # -- steps -----------------------------------------------------------------------------------------------------------------
+
+    async def _ask(self) -> None:
+        a = self.home
+        self.converter = Helper()  # its start-up costs as much CPU as the dump: over long before the freeze
+        facts = await self._look()
+        if reasons := cgroups.against_leaving(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
+            raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
+        self.journal.write(BEGIN, pid=a.pid, start=facts.start, cgroup=str(self.group.path), to=dataclasses.asdict(self.dest.node))
+        record_locks = filelocks.has_records(procfs.tree(a.pid))
+        await self.choose_carrier(a.node, lambda: {p: p for p in procfs.tree(a.pid) if _lives(p)}, record_locks=record_locks)
+        request = self._request()
+        if facts.connected:
+            if why := a.belongings.network.why_not:
+                what = f"it has network connections, and {a.node.name} cannot lend its network: {why}"
+                raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=[what])
+            a.belongings.network.open()
+        used = await asyncio.to_thread(prefetch.used, procfs.tree(a.pid))
+        await self.prepare(request, used)
+        await a.board.wait_for(1, [*(e.id for e in facts.externals), *([TUNNEL] if facts.connected else [])])
+        a.belongings.network.join(1, a.board.take(1, TUNNEL))
+
+    async def _look(self) -> ProcessFacts:
+        """The facts, with copies taken of what is shared; again where that was gone by then.  Raises :class:`CannotMove`, :class:`Gone`."""
+        a = self.home
+        for left in reversed(range(_LOOKS)):
+            self.seen = _special(procfs.targets(procfs.tree(a.pid)))
+            facts = gather(a.pid, by_hand=a.by_hand)
+            if facts.reasons:
+                if facts.passing and left:
+                    await asyncio.sleep(random.uniform(0.01, 0.05))
+                    continue
+                raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=facts.reasons)
+            try:
+                await a.belongings.open(facts, a.node.addr)
+                break
+            except Gone:
+                if not left:
+                    raise
+        if self.held is not None:
+            facts.uses = NOTHING.text  # it has asked no CPU yet
+        self.facts = facts
+        return facts
+
+    async def _capture(self) -> None:
+        self.captured = True
+        if self.held is None:
+            self.group.create()
+            for p in procfs.tree(self.pid):
+                with contextlib.suppress(ProcessLookupError):  # a member that ended meanwhile
+                    if (g := cgroup.of(p)) != self.group.path:
+                        self.old_groups[p] = g
+            self.journal.write(CAPTURED, groups=[(p, str(g)) for p, g in self.old_groups.items()])
+            self.group.capture(lambda: procfs.tree(self.pid))
+
+    def _look_again(self) -> None:
+        """Whether it shares more with others than when its cell was prepared; raises :class:`Changed`."""
+        if why := self.unfit():
+            raise Changed(why)
+        known = {e.key for e in self.facts.externals}
+        if _special(self.targets) - self.seen - known:
+            again = gather(self.pid, frozen=True, ignore=[os.getpid()], by_hand=self.home.by_hand)  # we have its shared memory open
+            if again.reasons:
+                raise Changed("it changed while the move was prepared", reasons=again.reasons)
+            # a new pipe was made by the tree itself; if nobody else has it, its other end was closed: it travels in the images
+            if {e.key for e in again.externals if not e.alone} - known:
+                raise Changed("it opened a pipe or terminal shared with others while the move was prepared")
+
+    async def _dump(self) -> None:
+        await self.dump(self.pid, str(self.group.path))
+        files = self.home.belongings.externals.files()
+        file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
+        images.mend_interrupted(self.img, self.calls)
+        self.drop_signals = images.pending_signals(self.img, self.pid)
+
+    async def meanwhile(self) -> None:
+        """As :meth:`SourceBase.meanwhile`.  Most hold no lock: then the file server need not be waited for after the dump."""
+        home, pids = self.home.belongings, list(self.targets)
+        await all_of(home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(pids))
+        await home.inherit_locks(pids, locked=False)
+
+    def uses(self) -> dict[int, Abilities]:
+        """As :meth:`SourceBase.uses`."""
+        here = features.here()
+        if here is None or self.facts.uses in (NOTHING.text, here.started.text):
+            return {}  # there is no more to be found here
+        return programs.started_here(procfs.tree(self.pid), here)
+
+    def held_members(self) -> set[int]:
+        """Members of the tree whose memory is not in the images."""
+        return {pid for _, pid, ranges in self.carrier.processes if ranges} if isinstance(self.carrier, LazyMemory) else set()
+
+    def leave_group(self) -> None:
+        """Every member back to where it was (a child born meanwhile: to where its root was), the cgroup away."""
+        if not self.group.exists():
+            return
+        leave(self.group, self.old_groups, self.pid)
+
+    def hear_of_copy(self) -> None:
+        """As :meth:`SourceBase.hear_of_copy`; who resolves the move, should we die, must know as well."""
+        super().hear_of_copy()
+        with contextlib.suppress(OSError):  # no room: then only our own death would make a difference
+            self.journal.write(ACCEPTED)
+
+    async def settled(self, outcome: Outcome) -> None:
+        """As :meth:`SourceBase.settled`; a copy that was given up takes no name any more."""
+        await self.home.belongings.names(back=outcome is not Outcome.ARRIVED, done=True)
+        await super().settled(outcome)
+
+    async def close(self) -> None:
+        """As :meth:`SourceBase.close`, and the conversion helper."""
+        if self.converter is not None:
+            self.converter.__exit__(None, None, None)
+            self.converter = None
+        await super().close()
+
+
+def _special(targets: procfs.Targets) -> set[str]:
+    """Those that are not plain files."""
+    return {to for its in targets.values() for to in its.values() if not to.startswith("/") or to.startswith("/dev/")}
+
+
+def _lives(pid: int) -> bool:
+    return procfs.state(pid) not in (None, "Z", "X")
+
+
+def leave(group: Cgroup, old_groups: dict[int, Path], root: int) -> None:
+    """Every member of ``group`` back to where it was (a child born meanwhile: to where ``root`` was), and the group away."""
+    roots = old_groups.get(root, group.path.parent)
+    while members := group.procs():
+        for p in members:
+            try:
+                Cgroup(old_groups.get(p, roots)).add(p)
+            except ProcessLookupError:
+                continue
+            except OSError:
+                Cgroup(group.path.parent).add(p)  # its old cgroup has been removed meanwhile
+    group.remove()

@@ -1,0 +1,117 @@
+"""The file server of one guest: a child process of the home agent, spoken to over a unix socket."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Awaitable, Callable
+
+from mig import progress, spawn, timeouts, wire
+from mig.errors import MigError
+from mig.homefs.guest import Guest
+from mig.messages.file_server import Failed, GivenUp, Groups, GroupsKnown, GuestKnown, Identity, Listen, Listening, LocksBack, Moved, Serve
+from mig.messages.message import M, Message, read
+
+log = logging.getLogger(__name__)
+
+
+class FileServer:
+    """Starts ``mig.agent.fileserver`` and asks it things; ``port`` is where the guest's host connects.  ``questions``: what
+    it asks us (:mod:`mig.agent.resources.fileserver_queries`)."""
+
+    def __init__(self, proc: spawn.Process, control: socket.socket, questions: socket.socket, addr: str, port: int) -> None:
+        self.proc, self.control, self.questions, self.addr, self.port = proc, control, questions, addr, port
+        self.again: Callable[[], Awaitable[FileServer]]
+        """Start another like this, in the name of who was served last."""
+        self._lock = asyncio.Lock()
+        self._exchange: asyncio.Task[wire.Map] | None = None
+
+    @classmethod
+    async def start(cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, stand_in: int, root: str = "") -> FileServer:
+        """Spawn the server on ``addr`` (any port); clients must begin with ``token``.  ``groups``: supplementary groups by uid.
+        ``guest``: in whose name it serves; ``stand_in``: the process at home in whose place the guest runs.
+        ``root``: the copy of another home's files that is served in the place of ours."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        token_r, token_w = os.pipe()
+        os.write(token_w, token)
+        os.close(token_w)
+        ours.setblocking(False)
+        questions.setblocking(False)
+        try:
+            fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno()}
+            args = [str(x) for option in [*fds.items(), ("--stand-in", stand_in)] for x in option]
+            args += ["--root", root, "--partial"] if root else []
+            proc = spawn.start("mig.agent.fileserver", "--listen", addr, *args, fds=fds.values())
+        finally:
+            os.close(token_r)
+            theirs.close()
+            its.close()
+        try:
+            hello = Listening.from_map(await progress.of(wire.arecv(ours), lambda: progress.used(proc.pid), timeouts.FILES()))
+        except (EOFError, TimeoutError) as e:
+            proc.kill()
+            raise MigError("the file server of the guest did not start", hint="its words are in the agent's log under /run/mig/log") from e
+        server = cls(proc, ours, questions, addr, hello.port)
+        await server.serve(guest)
+        server.again = lambda: cls.start(server.addr, token, groups, server._guest, stand_in, root)
+        if groups:
+            await server.ask(Groups(groups=groups), GroupsKnown)
+        return server
+
+    async def ask(self, question: Message, answer: type[M], *, wait: float = 0.0) -> M:
+        """One question, one answer, for which it has ``wait`` seconds where that is not the usual time.
+
+        Raises ``TimeoutError``, ``OSError``, ``EOFError``, and as :class:`MigError` what the server says.
+
+        Whoever gives up waiting takes only himself away: the answer is read all the same, or the next question would get it.
+        """
+        async with self._lock:
+            if self._exchange is not None and not self._exchange.done():
+                await asyncio.wait({self._exchange}, timeout=timeouts.FILES_ANSWER())
+                if not self._exchange.done():
+                    raise TimeoutError("the guest's file server does not answer")
+            self._exchange = asyncio.create_task(self._question(question))
+            self._exchange.add_done_callback(lambda t: t.cancelled() or t.exception())
+            m = await asyncio.wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
+        if failed := read(m, Failed):
+            raise MigError.from_wire(failed.error)
+        return answer.from_map(m)
+
+    async def _question(self, question: Message) -> wire.Map:
+        await wire.asend(self.control, **question.to_map())
+        return await wire.arecv(self.control)
+
+    async def serve(self, guest: Guest) -> None:
+        """In whose name the guest's host asks from now on."""
+        self._guest = guest
+        await self.ask(Serve(guest=Identity.from_map(guest.to_map())), GuestKnown)
+
+    async def move(self, addr: str) -> None:
+        """Home has another address: serve there.  Raises as :meth:`ask`."""
+        await self.ask(Listen(addr=addr), Moved)
+        self.addr = addr
+
+    async def give_up_locks(self) -> None:
+        """The move was given up: the guest has its locks as before, and its copy none."""
+        if lost := (await self.ask(GivenUp(), LocksBack)).lost:
+            log.error("%d lock(s) were taken by others while the guest stood frozen; it runs on without them", lost)
+
+    async def stop(self) -> None:
+        """End it; idempotent."""
+        with contextlib.suppress(OSError):  # it has ended already
+            self.control.shutdown(socket.SHUT_RDWR)
+        if self._exchange is not None and not self._exchange.done():
+            await asyncio.wait({self._exchange}, timeout=1)  # whoever waits for an answer hears of the end
+        self.control.close()
+        self.questions.close()
+        self.proc.terminate()
+        if self.proc.returncode is None:  # it had not ended by itself, which it does without its control socket
+            try:
+                await asyncio.wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
+            except TimeoutError:
+                self.proc.kill()
+            self.proc.wait()

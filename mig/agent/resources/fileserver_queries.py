@@ -1,0 +1,82 @@
+"""What the file server asks the home agent, over a connection of its own (:mod:`mig.messages.fileserver_queries`)."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import socket
+import threading
+from collections.abc import Callable
+
+from mig import wire
+from mig.homefs.guest import Key
+from mig.messages.fileserver_queries import Answer, Caller, Dying, Lacks, Offer, Opened, Unwritten, Used
+
+log = logging.getLogger(__name__)
+
+
+class Questions:
+    """The file server's end."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.set_inheritable(False)
+        self._sock = sock
+        self._numbers = itertools.count(1)
+        self._open: dict[int, Callable[[bool], None]] = {}
+        self._sending = threading.Lock()
+        threading.Thread(target=self._read, name="questions", daemon=True).start()
+
+    def ask(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
+        """See :class:`mig.homefs.coherence.mappings.Ask`."""
+        self._ask(Used(id=next(self._numbers), file=key, path=path, pid=pid), then)
+
+    def offer(self, number: int, kind: int, then: Callable[[bool], None]) -> None:
+        """See :class:`mig.homefs.special.service_sockets.Offer`."""
+        self._ask(Offer(id=next(self._numbers), number=number, kind=kind), then)
+
+    def lacks(self, path: str, then: Callable[[bool], None]) -> None:
+        """See :data:`mig.guard.files.partial.Lacks`."""
+        self._ask(Lacks(id=next(self._numbers), path=path), then)
+
+    def dying(self, then: Callable[[bool], None]) -> None:
+        """See :data:`mig.homefs.locks.killed_cell.AskDying`."""
+        self._ask(Dying(id=next(self._numbers)), then)
+
+    def caller(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
+        """See :class:`mig.homefs.callers.AskCaller`."""
+        self._ask(Caller(id=next(self._numbers), what=what, tid=tid, ino=ino, name=name), then)
+
+    def opened(self, key: Key, path: str, pid: int) -> None:
+        """See :class:`mig.homefs.coherence.mappings.Listener`."""
+        self._tell(Opened(file=key, path=path, pid=pid))
+
+    def unwritten(self, why: str) -> None:
+        """See :class:`mig.homefs.coherence.mappings.Listener`."""
+        self._tell(Unwritten(why=why))
+
+    def _tell(self, news: Opened | Unwritten) -> None:
+        with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends
+            wire.send(self._sock, **news.to_map())
+
+    def _ask(self, question: Used | Offer | Lacks | Dying | Caller, then: Callable[[bool], None]) -> None:
+        self._open[question.id] = then
+        try:
+            with self._sending:
+                wire.send(self._sock, **question.to_map())
+        except OSError:
+            self._answer(question.id, comes=False)  # without its agent the guest ends
+
+    def _read(self) -> None:
+        try:
+            while True:
+                m = Answer.from_map(wire.recv(self._sock))
+                self._answer(m.id, comes=m.comes)
+        except (EOFError, OSError) as e:
+            log.debug("the agent is gone: %s", e)
+        for number in list(self._open):
+            self._answer(number, comes=False)
+
+    def _answer(self, number: int, *, comes: bool) -> None:
+        if (then := self._open.pop(number, None)) is not None:
+            then(comes)

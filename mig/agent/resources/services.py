@@ -1,0 +1,110 @@
+"""The guest's connections to unix sockets of services at home.
+
+The file server finds out to which sockets the guest may connect (:mod:`mig.homefs.special.service_sockets`), the keeper has one of its
+own in the place of
+each (:mod:`mig.cell.resources.services`).  A connection of the guest is made anew here, by the deputy: so the service sees the process
+number, user
+and groups that the guest has at home.  Abstract names have no file: :mod:`mig.network.home_names`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from typing import TYPE_CHECKING
+
+from mig import wire
+from mig.kernel import libc, procfs
+from mig.messages.file_server import Service, ServiceFile
+from mig.messages.home import Hello, Reached
+from mig.tasks import Tasks
+
+if TYPE_CHECKING:
+    from mig.agent.deputy_handle import StandIn
+    from mig.agent.resources.externals import Externals
+    from mig.agent.resources.fileserver_link import FileServer
+
+log = logging.getLogger(__name__)
+
+_AGAIN_S = 0.01
+"""Seconds until a service is tried again for which too many wait."""
+
+
+class Services:
+    """Makes them, as the process that stands for the guest, and adds them to its ``externals``."""
+
+    def __init__(self, stand_in: StandIn, externals: Externals) -> None:
+        self._stand_in, self._externals = stand_in, externals
+        self._tasks = Tasks()
+        self._told = ""
+
+    def serve(self, files: FileServer, connection: socket.socket, hello: Hello) -> None:
+        """A keeper brings a connection of the guest."""
+        which = hello.name if hello.name and hello.name[0] == 0 else hello.number
+        if which is None or hello.type is None or hello.uid is None:
+            connection.close()
+            return
+        if hello.named:
+            self._tell("it sends datagrams to a unix socket at home from a socket with a name: no answer will reach it there (mosrun -h)")
+        self._tasks.spawn(self._serve(files, connection, which, hello.type, hello.uid))
+
+    async def _serve(self, files: FileServer, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
+        try:
+            self._check(uid)
+            service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
+        except (OSError, EOFError, TimeoutError) as e:
+            log.warning("unix socket %r cannot be reached for the guest: %s", which, e or type(e).__name__)
+            # its connect(2) has succeeded, and so may have a write
+            self._tell(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
+            connection.close()
+            return
+        made, end = self._externals.adopt(service)
+        try:
+            await wire.asend(connection, **Reached(id=made).to_map())
+        except OSError:
+            pass  # the end that is attached finds out
+        end.attach(connection)
+
+    def _tell(self, why: str) -> None:
+        """An event, but not for each try of a program that retries."""
+        if why != self._told:
+            self._told = why
+            self._externals.on_refused(why)
+
+    def _check(self, uid: int) -> None:
+        """Raises ``PermissionError`` unless what stands for the guest is that user's and may connect."""
+        deputy = procfs.status(self._stand_in.pid)
+        if deputy.uids[1] != uid:
+            raise PermissionError(f"user {uid} asks, and what stands for the guest at home is user {deputy.uids[1]}'s")
+        if deputy.seccomp:
+            raise PermissionError("what stands for the guest at home has its seccomp filter")
+
+    async def _reach_file(self, files: FileServer, number: int, kind: int) -> socket.socket:
+        fd = (await files.ask(Service(number=number), ServiceFile)).fd
+        if fd < 0:
+            raise OSError("it is gone")
+        file = libc.pidfd_getfd(files.proc.pid, fd)
+        try:
+            return await self._reach(file, kind)
+        except OSError as e:
+            e.filename = os.readlink(f"/proc/self/fd/{file}")
+            raise
+        finally:
+            os.close(file)
+
+    async def _reach(self, to: int | bytes, kind: int) -> socket.socket:
+        while True:
+            try:
+                return await self._stand_in.reach(to, kind)
+            except BlockingIOError:
+                await asyncio.sleep(_AGAIN_S)
+
+    def close(self) -> None:
+        """End them all."""
+        self._tasks.cancel()
+
+
+def _shown(which: int | bytes, e: Exception) -> str:
+    return "@" + os.fsdecode(which[1:]) if isinstance(which, bytes) else getattr(e, "filename", None) or "a unix socket at home"

@@ -1,0 +1,178 @@
+"""A checkpoint of the guest in a cell here: a move that is always given up at its last moment, and whose images are kept.
+
+So everything that a given-up move puts back is put back by the same code.  Memory goes home while the guest runs: what home has not got of
+it (:mod:`mig.checkpoints.receive`), then in rounds what is written meanwhile.  What is left when the guest stands still is copied within
+this node while CRIU dumps, and follows with the images while the guest runs on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import os
+import time
+from collections.abc import Coroutine
+from typing import Any
+
+from mig.cell import agent_link
+from mig.cell.host_source import Host, HostSource, look
+from mig.cell.restore import locks
+from mig.criu.io_uring import STORES
+from mig.errors import CannotMove, MigError, MoveFailed
+from mig.inspect import device_users
+from mig.kernel import pidfd
+from mig.memory.modes import LEAVING
+from mig.memory.source.carrier import FullDump
+from mig.memory.source.lazy_memory import Checkpointed
+from mig.messages import home
+from mig.messages.migration import HomesPart, PagesAhead
+from mig.migration.journal import BEGIN, Journal
+from mig.migration.machine import Step
+from mig.migration.peer import Destination
+from mig.migration.runner import Runner, as_error
+from mig.model import NodeInfo, ProcessFacts
+from mig.network import sockets as inet
+
+log = logging.getLogger(__name__)
+
+PLAN = (Step.ASK, Step.PRECOPY, Step.HOLD, Step.FREEZE, Step.DUMP, Step.DRAIN, Step.LOCKS)
+
+
+class Dumped(OSError):
+    """All is there: the guest goes on."""
+
+
+class Snapshot(HostSource):
+    """One checkpoint, ``number``, of ``keeper``'s guest, for its ``home``."""
+
+    lazy = Checkpointed
+
+    def __init__(self, keeper: Host, to: NodeInfo, order: home.Save) -> None:
+        super().__init__(keeper, Destination(to), order.request)
+        self.dest.rings = STORES
+        self.mid = f"{self.mid}-{order.number}"  # the move that brought it may still have its directory, and its journal, on this node
+        self.journal = Journal(self.mid, "source")
+        self.number, self.ahead_of_images = order.number, order.ahead
+        self.whole = False
+        self._sockets: list[dict[str, Any]] = []
+        self.thawed_at = 0.0
+        """When the guest went on, by the monotonic clock."""
+
+    async def do(self, step: Step) -> None:
+        """As :meth:`HostSource.do`, for the steps of :data:`PLAN`."""
+        match step:
+            case Step.ASK:
+                await self._ask()
+            case Step.PRECOPY:
+                await self._unless_given_up(self.precopy())
+                if self.rounds:
+                    self.facts = await self._look()  # that took a while
+            case Step.DRAIN:
+                self.facts.compares = await asyncio.to_thread(device_users.reasons, self.targets, hdf5=False)
+                ended = self.proxies.ended()
+                self.facts.externals = [dataclasses.replace(e, ended=e.id in ended) for e in self.facts.externals]
+                self.rest = await self.proxies.drain()
+                self.house.sync()
+            case Step.LOCKS:
+                await locks.into_images(self.img, self._held, self.group.procs())
+            case _:
+                await super().do(step)
+
+    async def undo(self, step: Step) -> None:
+        """As :meth:`HostSource.undo`."""
+        match step:
+            case Step.ASK:
+                await self.stop_dumper()
+            case Step.LOCKS:
+                pass
+            case _:
+                await super().undo(step)
+                self.thawed_at = time.monotonic() if step is Step.FREEZE else self.thawed_at
+
+    async def _unless_given_up(self, work: Coroutine[Any, Any, None]) -> None:
+        """Home says nothing before it has all, so what comes from there sooner is the end of the connection."""
+        assert self.dest.sock is not None
+        task, loop, sock = asyncio.ensure_future(work), asyncio.get_running_loop(), self.dest.sock.fileno()
+        loop.add_reader(sock, task.cancel)
+        try:
+            await asyncio.wait([task])
+            if task.cancelled():
+                raise MoveFailed(f"{self.dest.node.name} has given the checkpoint up")
+            await task
+        finally:
+            loop.remove_reader(sock)
+            task.cancel()
+
+    async def _look(self) -> ProcessFacts:
+        now = await look(self.keeper)
+        reasons = [*now.reasons, *await self.against_storing(now)]
+        if now.connected:
+            await self.keeper.network.join()
+        if any(e.kind == "socket" for e in now.externals):
+            reasons.append("it is connected to a service at home, which would know what it does not know any more")
+        if reasons:
+            raise CannotMove(f"no checkpoint can be taken of {now.comm} ({now.pid})", reasons=reasons)
+        return now
+
+    async def _let_finish(self) -> None:
+        """Data in a connection that it has closed is in no image, and the guest takes it for sent."""
+        if self.keeper.network.used and (closed := await asyncio.to_thread(inet.undelivered, self.pid)):
+            raise MoveFailed(f"it has closed a connection to {closed[0].remote[0]} whose data has not all arrived yet", hint="try again")
+
+    async def _ask(self) -> None:
+        self.facts = await self._look()
+        me = pidfd.identity(os.getpid())
+        self.journal.write(BEGIN, pid=self.pid, keeper=me.pid, keeper_start=me.start, to=vars(self.dest.node))
+        self.dest.sock = await agent_link.connect(self.keeper.home, HomesPart.from_map(self.request), kind="channel", id=home.IMAGES)
+        if self.ahead_of_images:
+            self.wanted = ("auto", 0)
+            await self.choose_carrier(self.keeper.node, self.guest.numbers, record_locks=False)  # all memory is there when it is restored
+            self.wanted = (LEAVING, 0)
+        else:
+            self.carrier = FullDump("its home runs an older version")
+        if isinstance(self.carrier, Checkpointed):
+            await self.dest.tell(PagesAhead(source=await self.carrier.prepare(), pids=list(self.carrier.pids.values())))
+        await self.start_dumper(self.house.cell.init_pid)
+
+    async def write_commit(self) -> None:
+        """The last moment: home notes that all of this has happened, and what comes has not.  Raises :class:`Dumped`."""
+        if self._links:
+            raise MoveFailed("it has a deleted file open that has other names still")
+        self.verify()
+        await self.keeper.ask_agent(home.Mark(number=self.number), home.Marked)
+        self._sockets = [vars(r) for _, r in self.rests]
+        self.whole = True
+        raise Dumped("the checkpoint is dumped")
+
+    async def send(self) -> int:
+        """The images to the agent, and what memory it lacks, while the guest runs; returns bytes."""
+        self.bytes += await self.dest.ship(
+            self.img, rest=self.rest, settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
+            lacking=self.carrier.lacking(), sockets=self._sockets,
+        )  # fmt: skip
+        await self.dest.ready()
+        return self.bytes + (await self.carrier.serve()).bytes
+
+
+async def take(keeper: Host, order: home.Save) -> home.Saved:
+    """Take one, and tell what came of it."""
+    facts, began = keeper.facts, asyncio.get_running_loop().time()
+    source = Snapshot(keeper, keeper.home, order)
+    try:
+        result = await Runner(source, list(PLAN)).run()
+        pause = round(((source.thawed_at or result.ended_at) - result.frozen_at) * 1e3, 1) if result.frozen_at else 0.0
+        await source.settled(result.outcome)
+        if not source.whole:
+            raise as_error(result, f"no checkpoint of {facts.comm} ({facts.pid}) was taken", keeper.node.name)
+        sent = await source.send()
+        log.info("checkpoint %d: %.1f ms, %s", order.number, pause, {k: round(v * 1e3, 1) for k, v in result.spent.items()})
+        log.info("checkpoint %d is at home after %.1f s", order.number, asyncio.get_running_loop().time() - began)
+        return home.Saved(number=order.number, pause_ms=pause, bytes=sent)
+    except MigError as e:
+        return home.Saved(number=order.number, error=e.to_wire())
+    except (OSError, EOFError, TimeoutError) as e:
+        error = MoveFailed(f"the checkpoint of {facts.comm} ({facts.pid}) did not reach {keeper.home.name}: {e or type(e).__name__}")
+        return home.Saved(number=order.number, error=error.to_wire())
+    finally:
+        await source.close()

@@ -1,0 +1,180 @@
+"""``python -m mig.cell.checkpoint_keeper --state N``: the keeper of a guest whose host is lost, and which is a checkpoint now.
+
+It is a stored guest (:mod:`mig.cell.stored`) that nobody has sent: the home agent starts it, with the images of the checkpoint.  Memory
+that is not among them follows the guest as after any move, so that it does not wait for the line.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import logging
+import os
+import shutil
+import signal
+import socket
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from mig import logs, native, timeouts, wire
+from mig.cell import agent_link
+from mig.cell.agent_link import AgentLink
+from mig.cell.held_files import add_ghosts
+from mig.cell.stored import Stored, StoredSource
+from mig.checkpoints.disk import State
+from mig.checkpoints.full_images import Pages, put_together
+from mig.criu import images
+from mig.errors import MigError, MoveFailed
+from mig.memory.checkpoint_pages import Memory
+from mig.memory.source.page_source import PageSource
+from mig.messages import home
+from mig.messages.migration import KeepersRequest, Prepared, SourcesPart
+from mig.migration import workdir
+from mig.migration.machine import Outcome
+from mig.migration.peer import Destination
+from mig.model import MoveResult, NodeInfo
+from mig.trust import links
+
+log = logging.getLogger(__name__)
+
+
+class Recovered(Stored):
+    """``img``: a directory that stays as it is.  ``old``: files that were replaced since, and copies of what they were."""
+
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, img: Path, state: State, old: dict[str, str]) -> None:
+        super().__init__(conn, request, node)
+        self._from, self._state, self._old = img, state, old
+        self.memory = img.parent / "memory"
+        """What the images lack, if it exists."""
+        self.lacking: list[Any] | None = None
+        """The same by process, as long as it can follow the guest."""
+        self._pages: dict[str, Pages] | None = None
+
+    async def _take_in(self) -> None:
+        self._begin()
+        try:
+            self._work = workdir.make_on_disk(self.mid, 0)
+        except MoveFailed:  # the disk is nearly full, and what is copied is small
+            self._work = workdir.make(self.mid, "destination", 0)
+        self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
+        for f in self._from.iterdir():
+            # memory is never written to, and may be large; the other images are changed on the way
+            (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
+        await asyncio.to_thread(add_ghosts, Path(self.img), self._old, self.facts)
+        can_follow = await asyncio.to_thread(_can_follow, self.img)
+        if can_follow and self._state.lacking:
+            self.lacking = self._state.lacking
+        else:
+            self.pages()
+        if reasons := await self.agent.refused(self.img, stores=True):
+            raise MigError("its user may not open all that it had open", reasons=reasons, hint="give the permissions back")
+        self.rest, self.settings, self.uses = self._state.rest, self._state.settings, self._state.uses
+        self.sockets = self._state.sockets
+        self.journal.forget()  # no source will ask
+
+    def pages(self) -> dict[str, Pages]:
+        """From now on the images name all memory; the contents of those that are to hold it."""
+        if self._pages is None:
+            self._pages = put_together(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
+            self.lacking = None
+        return self._pages
+
+    def _source(self, dest: Destination, request: dict[str, Any]) -> StoredSource:
+        return RecoveredSource(self, dest, request)
+
+
+class RecoveredSource(StoredSource):
+    """A move of a guest that is a checkpoint: its memory follows it where the destination has a pager, and else goes in the images."""
+
+    def __init__(self, recovered: Recovered, dest: Destination, request: dict[str, Any]) -> None:
+        super().__init__(recovered, dest, request)
+        self._recovered = recovered
+        self._pages: PageSource | None = None
+
+    async def _ask(self) -> Prepared:
+        node = self._recovered.node
+        if self._recovered.lacking is None:
+            return await super()._ask()
+        self._pages = PageSource(node.addr, node.id)
+        memory = self._pages.told(node.name, "post-copy")
+        await self.dest.ask_for_cell(self.request | SourcesPart(facts=self.stored.facts, memory_source=asdict(memory)).to_map())
+        if (answer := await self.dest.prepared()).no_pager:
+            self._close()
+        return answer
+
+    async def _ship(self, **head: Any) -> int:
+        r = self._recovered
+        if self._pages is None or r.lacking is None:
+            return await self.dest.ship(r.img, r.pages(), **head)
+        await self._pages.from_disk(str(r.memory), r.lacking)
+        return await self.dest.ship(r.img, lacking=r.lacking, **head)
+
+    def moved(self) -> MoveResult:
+        """As :meth:`StoredSource.moved`."""
+        moved = super().moved()
+        if self._pages is not None:
+            moved["mode"] = "post-copy"
+        return moved
+
+    async def settled(self, outcome: Outcome) -> None:
+        """As :meth:`StoredSource.settled`."""
+        if outcome is not Outcome.ARRIVED:
+            self._close()
+        await super().settled(outcome)
+
+    async def serve(self) -> None:
+        """Until all memory is there.  Where it cannot be, the guest is ended by its keeper, and started once more."""
+        if self._pages is None:
+            return
+        self.stored.row.state = "holding"
+        try:
+            await self.stored.tell_agent(home.Memory(bytes=self.bytes + (await self._pages.all()).bytes))
+        except MigError as e:
+            log.error("%s", e.message)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        if self._pages is not None:
+            self._pages.close()
+            self._pages = None
+
+
+def _can_follow(img: str) -> bool:
+    """Whether memory can come after the guest of these images: see :func:`mig.memory.modes.choose`."""
+    return not native.problem() and all(lock.flag & images.FL_FLOCK for lock in images.locks(img))
+
+
+def _link(file: Path, name: Path) -> None:
+    try:
+        os.link(file, name)
+    except OSError:  # checkpoints have a disk of their own
+        os.symlink(file, name)
+
+
+def main() -> int:
+    """Run one keeper until its guest has moved on, or ends."""
+    p = argparse.ArgumentParser(prog="mig-recovered", description="keeper of a guest that is started again (started by its home agent)")
+    p.add_argument("--state", type=int, required=True, help="descriptor with the request and the checkpoint's state")
+    p.add_argument("--conn", type=int, help="descriptor on which it says why it fails; an agent of an older version gives none")
+    a = p.parse_args()
+    with os.fdopen(a.state, "rb") as f:
+        f.seek(0)
+        m = wire.loads(f.read())
+    request = KeepersRequest.from_map(m["request"])
+    logs.to_stderr(who=f"keeper {request.facts.pid}")
+    logs.about(request.mid)
+    timeouts.meet(request.patience)
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    links.start()
+    conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)
+    node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
+    old = {os.fsdecode(path): str(copy) for path, copy in m.get("old", ())}
+    asyncio.run(Recovered(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

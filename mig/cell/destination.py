@@ -1,0 +1,410 @@
+"""How a keeper (:mod:`mig.cell.keeper`) takes its guest in: it prepares the cell while the process still runs at its source, restores it
+up to the barrier, and after GO lets it run.
+
+Destination's side of the promise "at most one copy runs": the copy stands in a frozen cgroup until GO; everything else (an end of the
+connection, an error, any other word) kills it and leaves a tombstone, so that it can never start late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import socket
+import time
+from functools import partial
+
+from mig import wire
+from mig.cell import agent_link
+from mig.cell.agent_link import AgentLink
+from mig.cell.cgroups import InUnit, OnHost
+from mig.cell.guest import Guest
+from mig.cell.keeper_base import KeeperBase, made
+from mig.cell.lease import Lease
+from mig.cell.namespaces.ipc import IpcPlaceholders
+from mig.cell.prepared_cell import House, cell_cgroup
+from mig.cell.resources.network import CellNetwork
+from mig.cell.resources.proxies import Proxies
+from mig.cell.resources.services import Services
+from mig.cell.restore import file_offsets
+from mig.cell.restore.file_offsets import Positions
+from mig.cell.restore.home_locks import BroughtHome
+from mig.cell.restore.lazy_memory import Arriving
+from mig.cell.restore.shared_memory import Shared
+from mig.cpu import features
+from mig.cpu.features import Abilities
+from mig.cpu.programs import Stay, together
+from mig.criu import file_offsets as marked
+from mig.criu import images, io_uring, layout, opened_paths, pipe_data, warmup
+from mig.criu.credentials import Withheld
+from mig.criu.file_offsets import Mark
+from mig.criu.process_attrs import Settings
+from mig.criu.validate import Agreement, objections, warm_up
+from mig.errors import MigError
+from mig.faults import Fault, reach
+from mig.homefs import ioctls
+from mig.homefs.client import mount
+from mig.kernel import libc, priority, procfs, robust
+from mig.kernel.cgroup_limits import Limits
+from mig.messages import home, pager
+from mig.messages.message import read
+from mig.messages.migration import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready, Taken
+from mig.messages.units import Cgroups
+from mig.migration import workdir
+from mig.migration.journal import RUNNING
+from mig.migration.peer import RESTORES, receive_images
+from mig.migration.runner import describe
+from mig.model import NodeInfo
+from mig.network import cell as cells
+from mig.network import plain, socket_state, sockets
+from mig.network.internal import Internal
+from mig.trust import links
+
+log = logging.getLogger(__name__)
+
+
+class TakingIn(KeeperBase):
+    """A keeper as the destination of its move."""
+
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
+        super().__init__(conn, request, node)
+        self.mode = request.kind
+        self.withheld = Withheld(request.withhold)
+        self.agreed = dataclasses.replace(
+            Agreement.of(self.facts, root_allowed=request.root_allowed), withheld=self.withheld.gids
+        )  # fmt: skip
+        self._house: House | None = None
+        self.proxies = Proxies(self.facts.externals, self.mode)
+        self._guest: Guest | None = None
+        self.shared = Shared()
+        self.ipc = IpcPlaceholders()
+        self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
+        self.positions: Positions | None = None
+        self._descriptions: dict[int, int] = {}  # at home: what it shares with processes here, by index in its facts
+        self._clocks = (0, 0)
+        self._to_network: socket.socket | None = None
+        self._namespace: cells.Namespace | None = None
+        self._network: CellNetwork | None = None
+        self._internal: Internal | None = None
+        self.settings = Settings()
+        self._no_network = ""
+        self._served = -1  # see mig.homefs.ioctls.hello
+        self._connects = False
+        self._stay: Stay | None = None
+        self._shelved = False  # frozen by order: this node has left the pool, and nobody took the guest
+        self.held = False
+        self._in_unit = InUnit(Cgroups())
+        self.on_host: OnHost | None = None
+
+    @property
+    def house(self) -> House:
+        """The cell, and what stands around it."""
+        return made(self._house, "cell")
+
+    @property
+    def network(self) -> CellNetwork:
+        """The cell's network."""
+        return made(self._network, "network")
+
+    @property
+    def guest(self) -> Guest:
+        """The processes in it."""
+        return made(self._guest, "guest")
+
+    # -- preparing: before the loop that serves, because the cell is forked ----------------------------------------------------
+
+    def prepare(self) -> None:
+        """Everything that can be done while the process still runs at its source; raises :class:`MigError`."""
+        self._begin()
+        libc.unshare(libc.CLONE_NEWNS)
+        libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
+        warm_up()
+        self._work = workdir.make(self.mid, "destination", self.facts.rss)
+        asyncio.run(self._connect_home())
+        files = mount.connect(*self.request.files, self.request.token, dial=self._dial) if self.mode == "remote" else None
+        self.memory.start(self.work / "img", cell_cgroup(self.mid))
+        # processes of different rights share what this kernel knows of names; an older home leaves some permissions to it
+        alike = self.facts.groups is not None and not self.facts.rights.caps
+        checked = not alike or not self.request.home_decides
+        namespace = self._namespace
+        self._house = House(
+            self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
+            network=namespace.fd if namespace is not None else -1, unit=self._in_unit.parent,
+        )  # fmt: skip
+        self._in_unit.prepare(self.house.cell, min(self.agreed.uids), min(self.agreed.gids))
+        if self.home.id != self.node.id:
+            self.on_host = OnHost(self.house.cell, self.request.limits or Limits())
+        if files is not None:
+            self._served = ioctls.hello(self.house.root, renumbered=self.house.device != self.facts.device)
+        connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
+        device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
+        join = partial(self.ask_agent, home.Speaks(), home.Joined)
+        self._network = CellNetwork(device, self.house.cell.init_pid, lent, connect, join)
+        if namespace is not None:
+            namespace.close()
+        if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
+            self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
+        self.ipc = IpcPlaceholders(self.house.cell.init_pid if self.mode == "remote" else 0, self.work)
+        self.ipc.have(self.request.taken or Taken())
+        if self._to_network is not None:
+            self._network.carry(self._to_network)
+        if lent is not None and (self.facts.connected or lent.private_ports or lent.private_addresses):
+            addresses = set(lent.private_addresses) - set(lent.addresses)
+            self._internal = Internal(self.house.cell.init_pid, lent.private_ports, addresses)
+
+    async def _connect_home(self) -> None:
+        """Connect to the agent: one link, and one connection for each external."""
+        await reach(Fault.BEFORE_PREPARE)
+        try:
+            self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
+            self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
+            for e in self.facts.externals:
+                self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
+            if self.home.id == self.node.id:
+                await self._ask_home()
+            if self.mode == "remote":
+                self._namespace, self._no_network = cells.take(self.request.network)
+            if self._namespace is not None and self.facts.connected:
+                self._to_network = await agent_link.connect(self.home, self.request, kind="channel", id=home.TUNNEL)
+        except (OSError, EOFError, TimeoutError) as e:
+            why = f"{self.node.name} cannot reach the home agent at {self.request.agent[0]}: {describe(e)}"
+            raise MigError(why, hint="is the network between the nodes cut one way?") from e
+
+    async def _ask_home(self) -> None:
+        """The real ends of what was proxied, and who the process was when it left: asked of the agent, as a host could say anything."""
+        ends = await self.agent.talk(home.AskEnds(), home.Ends)
+        self.proxies.take_real_ends(ends.pid, ends.fds)
+        if self.mode == "home":
+            self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}
+        self._in_unit = InUnit(ends.cgroups)
+        self.agreed = dataclasses.replace(
+            self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
+        )
+
+    def _dial(self, addr: str, port: int) -> socket.socket:
+        return links.dial(self.home.id, addr, port, lasting=True)
+
+    # -- the move --------------------------------------------------------------------------------------------------------------
+
+    async def _take_in(self) -> None:
+        """Say prepared, and restore the guest up to the barrier; it runs on when the source says so."""
+        cell = self.house.cell
+        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
+        shim = not layout.shim_problem()
+        # only in a network of the cell's own, of which home lets out nothing but what is the guest's, may a source name any connection
+        self._connects = shim and self.network.is_homes
+        prepared = Prepared(
+            took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
+            rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.house.device,
+            pins=True,
+            shm=True,
+        )  # fmt: skip
+        await asyncio.to_thread(self.house.read_ahead)
+        await self._say(prepared)
+        img = str(self.work / "img")
+        self._rehearse(img)
+        helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
+        head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
+        if head.connections != cell.connections:
+            raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
+        t0 = time.monotonic()
+        priority.group_high(in_cell)
+        await receive_images(self.conn, head.files, img)
+        t1 = time.monotonic()
+        await self._as_agreed()
+        t2 = time.monotonic()
+        if self.house.must_ask:
+            self.house.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
+        await reach(Fault.BEFORE_RESTORE)
+        rest = {int(k): bytes(v) for k, v in head.rest.items()}
+        self.settings = Settings.from_wire(head.settings)
+        if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
+            images.no_huge_pages(self.work / "img")
+        locks = await self._brought_home()
+        alternatives = self.proxies.settle(rest, await self._busy())
+        if self._internal is not None:
+            self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
+            self._internal.pin()
+        marks = await self._shared_positions(img) if self.facts.shared_files else {}
+        await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
+        self.shared.close()
+        if self.house.files is not None:
+            self.house.files.hold()
+        await self.memory.restored()
+        cell.guest_cgroup.freeze()  # the barrier: guest and CRIU stand still together, whatever dies now
+        self._guest = Guest(cell)
+        if self._internal is not None:
+            self._internal.release()
+        if head.sockets:
+            socket_state.apply([socket_state.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
+        await reach(Fault.AT_BARRIER)
+        await self._say(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
+        # while the source commits: what does not fail, or only with the connection to home
+        self._in_unit.restored(procfs.tree(self.guest.pid))
+        self.settings.apply(self.guest.pids(), at_home=self.mode == "home", trusted=self.agreed.root_allowed)
+        if self.house.start_times is not None:
+            self.house.start_times.tell(self.settings.starts())
+        self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
+        self.positions = Positions(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
+        self.services = Services(self.house.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
+        self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
+        word = await wire.arecv(self.conn)
+        if word.get("op") == Fill.op:
+            word = await self._fill()
+        self._due(word, Go)
+        await reach(Fault.BEFORE_RUNNING)
+        if self.request.leased:
+            await self._lease.begin(self.agent)
+        cell.check()
+        self.journal.write(RUNNING)  # accepted: from here on only its own end stops the guest
+        self.network.go()  # before home hears of it, and sends what has waited there
+        cell.dismiss()
+        await self.tell_agent(home.Accepted())  # before it does anything that cannot be done twice
+        await reach(Fault.BEFORE_THAW)
+        locks.take(self.guest.pids())
+        inside = self.settings.inner or locks.inner
+        cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
+        await self.memory.push()
+        await cell.released()
+        if inside:
+            locks.take_inside(self.guest.pids())
+            self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
+        locks.close()
+        await self._answer_go(self.guest.pid, helpers)
+
+    async def _shared_positions(self, img: str) -> dict[int, Mark]:
+        """Before the restore: the open files that will have the position of processes at home."""
+        if self.mode == "remote":
+            return await asyncio.to_thread(file_offsets.prepare, img, self.house.root, self._served)
+        found = {i: m for i, m in marked.marks(img).items() if i in self._descriptions}
+        self.house.cell.share({i: self._descriptions[i] for i in found})
+        while self._descriptions:
+            os.close(self._descriptions.popitem()[1])
+        return found
+
+    def _rehearse(self, beside: str) -> None:
+        """See :mod:`mig.criu.warmup`."""
+        with contextlib.suppress(OSError), warmup.images(beside) as img:  # without room the images will not come either
+            objections(img, self.agreed)
+            Settings.from_wire([{"tid": warmup.PID}]).starts()
+
+    async def _before_images(self, root: str, in_cell: list[int]) -> wire.Map:
+        """What comes while the process still runs at its source, or has just been frozen; returns the first word that is something else."""
+        while True:
+            match read(word := await wire.arecv(self.conn), Ahead, LookUp, Connections):
+                case Ahead() as part:
+                    await self.shared.take(self.conn, part, root)
+                case LookUp(names=names, mapped=mapped):
+                    await asyncio.to_thread(self.house.know, [*layout.OWN_FILES, *names])
+                    if self.mode == "remote" and self.request.opens_ahead:
+                        await self.house.cell.open(mapped)
+                    await self._say(LookedUp())
+                case Connections(each=each) if self._connects:
+                    priority.group_high(in_cell)
+                    await self.house.cell.connect(each)
+                    if self._internal is not None:
+                        self._internal.note((c.local, c.remote) for c in map(plain.Saved._make, each))
+                case _:
+                    return word
+
+    def _note_cpu(self, brought: dict[int, str]) -> None:
+        """It stands here as it came: from now on it may find out what this CPU can do."""
+        if (cpu := features.here()) is not None:
+            # an older source tells nothing, and was let send here what runs on the same CPU
+            all_of_it = Abilities.from_text(self.facts.uses) or cpu.started
+            self._stay = Stay(cpu)
+            self._stay.arrived({p: Abilities.from_text(brought.get(n, "")) or all_of_it for p, n in self.guest.numbers().items()})
+            self.used()
+
+    def uses(self) -> dict[int, Abilities]:
+        """What each process of the guest may use of a CPU by now; empty where that cannot be found out."""
+        return self._stay.uses(self.guest.pids()) if self._stay is not None else {}
+
+    def used(self) -> str:
+        """The same of all of them together, as it is told; "" where that cannot be found out."""
+        if uses := self.uses():
+            self.row.uses = together(uses).text
+        return self.row.uses
+
+    async def _brought_home(self) -> BroughtHome:
+        """Its locks, where they are to be those of processes of this node."""
+        img = str(self.work / "img")
+        if self.mode != "home" or not images.locks(img):
+            return BroughtHome()
+        return BroughtHome(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks)
+
+    async def _fill(self) -> wire.Map:
+        """Fetch all memory while the copy stands at the barrier; returns the source's next word, which may come before that."""
+        word = asyncio.ensure_future(wire.arecv(self.conn))
+        if await self.memory.fill(word):
+            await self._say(Filled())
+        return await word
+
+    async def _as_agreed(self) -> None:
+        """Raises :class:`MigError` when the images are not what was admitted: then CRIU does not see them."""
+        reasons = objections(self.work / "img", self.agreed)
+        if self.mode == "home" and not reasons and not self.agreed.root_allowed:
+            reasons = await self.agent.refused(self.work / "img")
+        if reasons:
+            raise MigError(f"{self.node.name} does not restore what it was sent: it is not what was agreed", reasons=reasons)
+        self.withheld.take(self.work / "img")
+
+    def _memory_whole(self, report: pager.All) -> None:
+        self._tasks.spawn(self.tell_agent(home.Memory(**vars(report))))
+
+    def _memory_lost(self, why: str) -> None:
+        """What has not arrived never will: a guest that went on would read zeros, so it ends."""
+        if self.over.is_set() or self._house is None:
+            return
+        if self.row.state == "moving" and not self.row.host_pid:
+            log.error("before the resume: %s", why)
+            self._house.end()  # the restore, or the barrier, ends with it, and the move is given up
+            self.conn.close()
+            return
+        log.error("memory is lost: %s; the guest is ended", why)
+        self._tasks.spawn(self._end_lost(why))
+
+    async def _end_lost(self, why: str) -> None:
+        await self.tell_agent(home.Lost(why=why))
+        await self.watchers.event(
+            t=time.time(), kind="lost", pid=self.facts.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
+        )
+        self.over.set()
+
+    async def _busy(self) -> list[int]:
+        """At home: outputs of which the agent still holds bytes that a slow reader has not taken.  It hears what comes in named pipes."""
+        if self.mode != "home":
+            return []
+        answer = await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)
+        self.shared.take_originals(str(self.work / "img"), answer.originals)
+        return answer.busy
+
+    def _end_copy(self) -> None:
+        try:
+            for pid in self._guest.pids() if self._guest is not None else ():  # its robust mutexes stay locked for the original
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    robust.empty(pid, robust.in_use(pid))
+            if self.mode == "home" and self._guest is not None:  # its connections go on elsewhere
+                for s in sockets.of_tree(self._guest.pids()).values():
+                    s.silence()
+        finally:
+            if self._house is not None:
+                self._house.end()
+
+    def close(self) -> None:
+        """Leave nothing behind but the journal."""
+        self.proxies.close()
+        if self.positions is not None:
+            self.positions.close()
+        self.memory.close()
+        self.shared.close()
+        self._in_unit.sentinel.close()
+        if self._network is not None:
+            self._network.close()
+        if self._internal is not None:
+            self._internal.close()
+        if self._house is not None:
+            self._house.close()
+        super().close()

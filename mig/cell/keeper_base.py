@@ -1,0 +1,224 @@
+"""What every keeper has and does alike, with a cell or without: its row and journal, and what it says to the source that the guest comes
+from, to the guest's home agent, and to omdiscd.
+
+:mod:`mig.cell.keeper` adds the cell, :mod:`mig.cell.stored` images on disk in its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import socket
+import time
+from collections.abc import Awaitable, Iterable
+from pathlib import Path
+from typing import TypeVar
+
+from mig import paths, wire
+from mig.cell.agent_link import AgentLink
+from mig.control_socket import Reply, Watchers
+from mig.errors import BadInput, MigError
+from mig.faults import Fault, reach
+from mig.kernel import pidfd, procfs, reserve
+from mig.messages import home, watch
+from mig.messages.message import Message
+from mig.messages.migration import Abort, Aborted, Failed, Go, KeepersRequest, Known, Running
+from mig.migration.journal import ABORTED, PREPARED, Journal
+from mig.model import GuestState, NodeInfo
+from mig.os_errors import failure, in_words, shortage
+from mig.tasks import Tasks, lasting
+from mig.trust import links
+
+log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+
+_FOLLOW_S = 2.0
+"""Seconds between two looks whether home or this node has another address."""
+
+
+class GivenUp(Exception):
+    """The move ended before GO; the reason is the message."""
+
+
+def made(part: T | None, what: str) -> T:
+    """A part of a keeper that a step of the move makes; raises :class:`MigError` for what somebody says before that step."""
+    if part is None:
+        raise MigError(f"the keeper has no {what} yet")
+    return part
+
+
+class KeeperBase:
+    """Keeper of one guest during one stay.  ``conn``: the source's connection; ``request``: its prepare message; ``node``: this one."""
+
+    def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
+        self.conn, self.request, self.node = conn, request, node
+        self.mid, self.epoch, self.home, self.facts = request.mid, request.epoch, request.home, request.facts
+        self.journal = Journal(self.mid, "destination")
+        self._work: Path | None = None
+        self._agent: AgentLink | None = None
+        self.over = asyncio.Event()
+        self._told_to_abort = False
+        self.committed = False
+        """Whether the guest has moved on."""
+        self._tasks = Tasks(self._report_error)
+        known = request.deputy or self.facts.pid
+        self.row = GuestState(
+            role="keeper", pid=known, home=self.home.name, where=node.name, state="moving", uid=self.facts.uid,
+            comm=self.facts.comm, start=self.facts.start, since=time.time(), helper=os.getpid(), rss=self.facts.rss, cpu_s=self.facts.cpu_s,
+            nmigs=request.nmigs,
+        )  # fmt: skip
+        self.watchers = Watchers(paths.KEEPERS / f"{self.home.id}-{known}-{self.epoch}.sock", lambda: self.row, self._order)
+
+    @property
+    def work(self) -> Path:
+        """Its directory on this node, where the images lie."""
+        return made(self._work, "directory")
+
+    @property
+    def agent(self) -> AgentLink:
+        """The connection to the guest's home agent."""
+        return made(self._agent, "connection to the home agent")
+
+    async def serve(self) -> None:
+        """Follow the source up to GO or abort; then look after the guest until it ends or has moved on."""
+        self.conn.setblocking(False)
+        self._tasks.spawn(lasting(self._follow_addresses))
+        reserve.hold_back()
+        try:
+            await self._take_in()
+        except Exception as e:  # whatever it is: what was not accepted must never run
+            reserve.release()
+            await self._abort(e)
+            return
+        await self._keep()
+        self.close()
+
+    async def _take_in(self) -> None:
+        """Do what the source says, up to RUNNING in the journal and the answer to GO.  What it raises ends the move here."""
+        raise NotImplementedError
+
+    async def _keep(self) -> None:
+        """The guest is ours: returns when it has ended or moved on."""
+        raise NotImplementedError
+
+    def _end_copy(self) -> None:
+        """The move is given up: kill what could run."""
+
+    # -- the source ------------------------------------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        """The first record of the journal: which process owns the copy, and which node may ask about it."""
+        me = pidfd.identity(os.getpid())
+        self.journal.write(PREPARED, keeper=me.pid, start=me.start, boot=me.boot, source=self.request.source)
+
+    async def _say(self, m: Message) -> None:
+        """Tell the source."""
+        await wire.asend(self.conn, **m.to_map())
+
+    def _due(self, m: wire.Map, due: type[M]) -> M:
+        """The source's word ``m``, if it is the one that is due; raises :class:`GivenUp`."""
+        if m.get("op") != due.op:
+            self._told_to_abort = m.get("op") == Abort.op
+            raise GivenUp(f"the source said {m.get('op')!r}")
+        if due is Go:
+            reserve.release()
+        return due.from_map(m)
+
+    async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:
+        """Say that the guest is ours now, in which process, and what CPU the move has cost us and our ``helpers``."""
+        try:
+            await reach(Fault.AFTER_GO)
+            cpu = procfs.cpu_s_of({os.getpid(), *helpers})
+            await self._say(Running(host_pid=host_pid, cpu_ms=round(cpu * 1e3)))
+        except Exception as e:  # whatever it is, we have accepted: the source asks our omdiscd for the answer that it did not get
+            log.warning("the answer to GO is lost: %s", e)
+            self.conn.close()
+
+    async def _source_knows(self) -> None:
+        """Once the source has our answer nobody asks about this move any more, and its journal may go."""
+        with contextlib.suppress(OSError, EOFError):
+            if (await wire.arecv(self.conn)).get("op") == Known.op:
+                self.journal.forget()
+
+    async def _abort(self, why: BaseException) -> None:
+        """Kill the copy, then leave the tombstone: in this order, so that ``aborted`` is only ever said of a copy that is gone."""
+        log.info("aborted: %s", why, exc_info=None if isinstance(why, (GivenUp, MigError, EOFError)) else why)
+        self._end_copy()
+        if self._told_to_abort:
+            self.journal.forget()  # its source knows, and has not committed: nobody will ask
+        else:
+            self.journal.conclude(ABORTED)
+        with contextlib.suppress(OSError):
+            if not isinstance(why, (GivenUp, EOFError, OSError)) or shortage(why):
+                await self._say(Failed(error=in_words(why).to_wire()))
+            await self._say(Aborted())
+        self.close()
+
+    async def _follow_addresses(self) -> None:
+        """Our connections to the home agent are made anew where home is now; and where we are now may be another place, too."""
+        while True:
+            await asyncio.sleep(_FOLLOW_S)
+            links.follow()
+            self.node.addr = links.addresses().of(self.node.id) or self.node.addr
+
+    # -- the home agent and omdiscd --------------------------------------------------------------------------------------------
+
+    async def tell_agent(self, m: Message) -> None:
+        """Send one message; a lost agent is noticed by whoever reads from it."""
+        await self.agent.tell(m)
+
+    async def ask_agent(self, question: Message, answer: type[M]) -> M:
+        """Send a question, wait for its answer."""
+        return await self.agent.ask(question, answer)
+
+    def _report_error(self, e: BaseException) -> None:
+        """Make an error that nobody handles an event of this node."""
+        error = failure(f"the keeper of {self.facts.comm} ({self.row.pid}) on {self.node.name} met an error", e)
+        about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+        self._tasks.spawn(self.watchers.event(**about, outcome="failed", error=error.message, reason="; ".join(error.reasons)))
+
+    async def _order(self, m: wire.Map, reply: Reply) -> None:
+        """An order of this node's omdiscd.  Moves go through the home agent, which coordinates all of its guest."""
+        await reply(watch.Failed(error=BadInput("orders go to the home agent").to_wire()))
+
+    # -- as the source of the next move ----------------------------------------------------------------------------------------
+
+    def _progress(self, step: str) -> None:
+        self._tasks.spawn(self.tell_agent(home.Progress(step=step)))
+
+    def _doubt(self, error: str) -> None:
+        self.row.state = "in-doubt"
+        self._tasks.spawn(self.tell_agent(home.Doubt(error=error)))
+
+    async def _answered(self, order: home.Move | home.Save, work: Awaitable[None]) -> None:
+        """Home waits for an answer to its order, whatever the work on it runs into."""
+        try:
+            await work
+        except Exception as e:
+            log.exception("the order '%s' failed", order.op)
+            error = failure(f"{self.node.name} could not {order.op} {self.facts.comm} ({self.facts.pid})", e, "it is still there")
+            if isinstance(order, home.Save):
+                await self.tell_agent(home.Saved(number=order.number, error=error.to_wire()))
+            elif self.committed:
+                self.over.set()  # ours must never run again; home hears of the copy from its keeper
+            else:
+                self.row.state = "running" if self.row.state == "moving" else self.row.state
+                await self._not_moved(error)
+
+    async def _not_moved(self, error: MigError) -> None:
+        await self.tell_agent(home.Moved(ok=False, error=error.to_wire()))
+
+    def close(self) -> None:
+        """Leave nothing behind but the journal."""
+        self._tasks.cancel()
+        self.watchers.close()
+        if self._agent is not None:
+            self._agent.close()
+        self.conn.close()
+        if self._work is not None:
+            shutil.rmtree(self._work, ignore_errors=True)

@@ -1,0 +1,154 @@
+"""The mounts of a cell: home's tree with its own /proc, /dev and /.cell on a host; only /proc (and a terminal's /dev/pts) at home.
+
+All this happens in the mount namespace of the cell, so it ends with the cell's last process.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+
+from mig import paths
+from mig.cell.namespaces.spec import CellError, CellSpec
+from mig.kernel import libc, syscalls
+
+KDAT = "/run/criu.kdat"
+"""CRIU's cache of what the kernel can do: without it each restore looks again (22 ms)."""
+
+TOOLBOX = "/.cell"
+"""On a host: ``criu/``, ``cg/`` (the cgroup of the guest), ``tmp/``, ``dev/`` (home's) and ``shm/`` (:mod:`mig.criu.unlinked`).  Home's
+file server hides it from listings."""
+
+_NODES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
+_LINKS = (
+    ("ptmx", "pts/ptmx"),
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+)
+_HIDDEN = ("kcore", "kmsg", "keys", "sysrq-trigger", "timer_list", "kpagecount", "kpageflags", "kpagecgroup", "mtrr", "slabinfo")
+_READ_ONLY = ("sys", "irq", "bus", "fs", "driver")
+_DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
+
+
+def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
+    """Mount everything; the caller is pid 1 of the cell in a new mount namespace.  Returns the future root (``""`` at home)."""
+    libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # at home the guest gets what is mounted later
+    if spec.mode == "home":
+        libc.mount("proc", "/proc", "proc")
+        _homes_boot_id("/proc", spec)
+        if spec.terminals or spec.facts.terminals != 0:
+            # an instance of its own: only there a terminal can have the number that the real one has outside
+            libc.mount("devpts", "/dev/pts", "devpts", 0, _DEVPTS)
+        return ""
+    root = spec.root
+    if not os.path.ismount(root):
+        raise CellError("mounts", f"{root} is not a mount point: home's files are not there")
+    shm = _homes_shm(root)
+    libc.mount("proc", root + "/proc", "proc")
+    if any(e.x11 for e in spec.facts.externals):
+        _no_segments(root + "/proc")
+    _hide(root + "/proc")
+    _homes_boot_id(root + "/proc", spec)
+    _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
+    _devices(root + "/dev", root + TOOLBOX)
+    os.mkdir(root + paths.CELL_SHM, 0o700)
+    if shm is not None:
+        libc.mount(f"/proc/self/fd/{shm}", root + "/dev/shm", None, libc.MS_BIND)
+        os.close(shm)
+    if os.path.exists(KDAT):  # CRIU makes it only where /run is a tmpfs
+        libc.mount(KDAT, root + KDAT, None, libc.MS_BIND)
+    # pid 1 works with the cell's processes before the root changes
+    libc.mount("proc", "/proc", "proc")
+    return root
+
+
+def enter(root: str) -> None:
+    """Make ``root`` the root of every process of this mount namespace, CRIU's worker included, and let go of the node's tree.
+
+    pivot_root moves the root and working directory of those whose root and working directory are the old root.
+    """
+    os.chdir(root)
+    libc.pivot_root(".", f".{TOOLBOX}/old")
+    os.chdir("/")
+    libc.umount2(TOOLBOX + "/old", libc.MNT_DETACH)
+    os.rmdir(TOOLBOX + "/old")
+
+
+def _devices(dev: str, toolbox: str) -> None:
+    log = _system_log(dev, toolbox)
+    libc.mount("tmpfs", dev, "tmpfs", libc.MS_NOSUID, "mode=755")
+    if log:
+        os.symlink(log, f"{dev}/log")
+    for name, major, minor in _NODES:
+        os.mknod(f"{dev}/{name}", stat.S_IFCHR | 0o666, os.makedev(major, minor))
+        os.chmod(f"{dev}/{name}", 0o666)  # mknod's mode goes through the umask
+    for name, target in _LINKS:
+        os.symlink(target, f"{dev}/{name}")
+    os.mkdir(dev + "/pts")
+    os.mkdir(dev + "/shm")
+    libc.mount("devpts", dev + "/pts", "devpts", libc.MS_NOSUID | libc.MS_NOEXEC, _DEVPTS)
+
+
+def _homes_shm(root: str) -> int | None:
+    """A descriptor of home's /dev/shm, None if it has none.  Call it before anything is mounted below ``root``: then no symbolic link of
+    home's leads to a directory of this node."""
+    top = os.open(root, os.O_PATH | os.O_CLOEXEC)
+    try:
+        return syscalls.open_in_root(top, "/dev/shm", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    finally:
+        os.close(top)
+
+
+def _system_log(dev: str, toolbox: str) -> str:
+    """Where ``/dev/log`` shall lead, so that the guest's messages are in home's log; "" for nowhere."""
+    try:
+        if stat.S_ISLNK(os.lstat(f"{dev}/log").st_mode):
+            return os.readlink(f"{dev}/log")  # systemd has its socket below /run
+    except OSError:
+        return ""
+    os.mkdir(f"{toolbox}/dev")
+    libc.mount(dev, f"{toolbox}/dev", None, libc.MS_BIND)
+    return f"{TOOLBOX}/dev/log"
+
+
+def _no_segments(proc: str) -> None:
+    """No System V shared memory in this cell, whose guest was offered MIT-SHM by its X server at home.
+
+    It would tell the number of a segment of the cell, and the server would read and write the one that has this number at home.  Toolkits
+    send their pictures by the connection when ``shmget`` fails.
+    """
+    Path(f"{proc}/sys/kernel/shmmni").write_text("0")
+
+
+def _homes_boot_id(proc: str, spec: CellSpec) -> None:
+    """Lock files record the boot id (Qt's QLockFile does), and one with another id than the reader's counts as stale."""
+    file = spec.work / "boot_id"
+    file.write_text(f"{spec.facts.boot}\n")
+    file.chmod(0o444)
+    libc.mount(file, f"{proc}/sys/kernel/random/boot_id", None, libc.MS_BIND)
+
+
+def _hide(proc: str) -> None:
+    """What root could do harm with to this node: CRIU opens a guest's files as root, and a link of home's may lead anywhere."""
+    for name in _HIDDEN:
+        if os.path.exists(f"{proc}/{name}"):
+            libc.mount("/dev/null", f"{proc}/{name}", None, libc.MS_BIND)
+    for name in _READ_ONLY:
+        if os.path.exists(f"{proc}/{name}"):
+            libc.mount(f"{proc}/{name}", f"{proc}/{name}", None, libc.MS_BIND | libc.MS_REC)
+            libc.mount("none", f"{proc}/{name}", None, libc.MS_BIND | libc.MS_REMOUNT | libc.MS_RDONLY | libc.MS_NOSUID)
+
+
+def _toolbox(at: str, criu_dir: Path, guest_cgroup: Path) -> None:
+    """What a dump from inside needs and home's tree may lack: CRIU with its libraries, the guest's freezer, a scratch directory."""
+    libc.mount("tmpfs", at, "tmpfs", libc.MS_NOSUID | libc.MS_NODEV, "mode=711")
+    for name in ("criu", "cg", "tmp", "old"):
+        os.mkdir(f"{at}/{name}")
+    libc.mount(criu_dir, f"{at}/criu", None, libc.MS_BIND | libc.MS_REC)
+    # CRIU takes any directory with the files of a v2 cgroup for one
+    libc.mount(guest_cgroup, f"{at}/cg", None, libc.MS_BIND)

@@ -1,0 +1,165 @@
+"""A guest's network in its cell.  Home has nothing to do with it before the guest uses it; what it says first waits so long."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Awaitable, Callable
+
+from mig import timeouts
+from mig.cell.resources.placeholders import Placeholders
+from mig.cell.resources.ports import CellPorts, Tell
+from mig.messages.migration import HomesNetwork
+from mig.network import cell, oversized, sockets, used_ports
+from mig.network.cell_rules import Inside
+from mig.tasks import all_of, lasting
+from mig.trust import links
+
+log = logging.getLogger(__name__)
+
+_LOOK_S = 0.2
+"""Seconds between two looks whether it has a socket at which others may reach it, as long as it has said nothing."""
+_AGAIN_S = 1.0
+
+
+class CellNetwork:
+    """Of the cell whose first process is ``pid`` and whose packets come and go by ``device`` (-1: it has its host's network).
+
+    ``connect``: makes a channel for packets to home; ``join``: has home use it.
+    """
+
+    def __init__(
+        self, device: int, pid: int, lent: HomesNetwork | None, connect: Callable[[], Awaitable[socket.socket]],
+        join: Callable[[], Awaitable[object]],
+    ) -> None:  # fmt: skip
+        self._device, self._pid, self._lent, self._connect, self._join = device, pid, lent, connect, join
+        self.placeholders = Placeholders(pid if device >= 0 else 0)
+        self._tunnel = 0
+        self._inside: Inside | None = None
+        self._ports: CellPorts | None = None
+        self._joined = False
+        self._joining = asyncio.Lock()
+
+    @property
+    def is_homes(self) -> bool:
+        """Whether it is home's network."""
+        return self._device >= 0
+
+    @property
+    def used(self) -> bool:
+        """Whether home takes part in it."""
+        return self._tunnel > 0
+
+    def carry(self, channel: socket.socket) -> None:
+        """Packets go by this channel once :meth:`go` says so.  Blocking, for a moment."""
+        assert self._lent is not None
+        with channel:
+            self._inside = self._inside or Inside(self._pid, self._lent)
+            self._tunnel = links.carry_tun(channel, self._device)
+
+    def go(self) -> None:
+        """What the guest's sockets have to say has waited in the device."""
+        if self._tunnel:
+            links.pause(self._tunnel, False)
+            self._joined = True
+
+    def begin(self, tell: Tell) -> None:
+        """The guest runs; ``tell`` sends a message to home."""
+        if self._lent is not None:
+            self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, tell)
+
+    async def watch(self) -> None:
+        """Join home when the guest uses its network, and keep home informed of its ports."""
+        if self._ports is None or self._lent is None:
+            return
+        if not self._lent.pool:  # a home of version 0.1 has fixed ports
+            await self._first_use()
+            return
+        await all_of(lasting(self._ports.report), self._supply(self._ports))
+
+    async def _supply(self, ports: CellPorts) -> None:
+        await self._first_use()
+        try:
+            await ports.supply()
+        except OSError as e:
+            log.warning("the guest gets more ports only once a second, and may run out of them in between: %s", e)
+
+    def who_has(self, protocol: str, local: tuple[str, int]) -> str:
+        """See :meth:`mig.cell.resources.ports.CellPorts.who_has`."""
+        return self._ports.who_has(protocol, local) if self._ports is not None else ""
+
+    async def _first_use(self) -> None:
+        if self._joined:
+            return
+        loop, says = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._device, says.set)
+        try:
+            while not says.is_set() and sum(used_ports.counts(self._pid)) <= len(self.placeholders.datagrams):
+                try:
+                    await asyncio.wait_for(says.wait(), _LOOK_S)
+                except TimeoutError:
+                    continue
+        finally:
+            loop.remove_reader(self._device)
+        await self.join()
+        while not self._joined:
+            await asyncio.sleep(_AGAIN_S)
+            await self.join()
+
+    async def join(self) -> None:
+        """Have home take part, if it does not yet."""
+        async with self._joining:
+            if self.is_homes and not self._joined:
+                try:
+                    if not self.used:
+                        await asyncio.to_thread(self.carry, await self._connect())
+                    await self._join()
+                    self.go()
+                except (OSError, EOFError, TimeoutError) as e:
+                    log.error("the guest cannot use its home's network yet: %s", e or type(e).__name__)
+
+    def change(self, lent: HomesNetwork) -> None:
+        """Home has other addresses or ways, or keeps other ports for the guest."""
+        if self._lent is None:
+            return
+        try:
+            cell.change(self._pid, self._lent, lent)
+            self._lent = lent
+            if self._inside is not None:
+                self._inside.keep(lent)
+            if self._ports is not None:
+                self._ports.change(lent)
+        except OSError as e:  # the keeper would take it for the end of its link, and end the guest
+            log.error("the cell could not follow a change of home's network: %s", e)
+
+    def deliver(self, packet: bytes) -> None:
+        """See :mod:`mig.network.oversized`."""
+        try:
+            oversized.deliver(self._device, packet)
+        except OSError as e:
+            log.warning("a datagram for the guest is lost: %s", e)
+
+    def deafen(self, on: bool) -> None:
+        """See :meth:`mig.network.cell_rules.Inside.deafen`."""
+        if self._inside is not None:
+            self._inside.deafen(on)
+
+    async def finish(self) -> None:
+        """Connections that the guest had closed have still something to say; returns when they have said it, or were given time enough."""
+        log.info("closed connections are still being sent to their end")
+        deadline = time.monotonic() + timeouts.LAST_WORDS()
+        busy = True
+        while busy and time.monotonic() < deadline:
+            await asyncio.sleep(0.5)
+            busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
+
+    def close(self) -> None:
+        """Idempotent."""
+        self.placeholders.close()
+        if self._ports is not None:
+            self._ports.close()
+        if self._inside is not None:
+            self._inside.close()
+            self._inside = None

@@ -1,0 +1,175 @@
+"""The ports of a guest in its cell: the keeper reports to home which are in use, and asks for more before the guest runs out of them.
+
+Home's side is :mod:`mig.network.lease` and :mod:`mig.network.ports`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Container
+from pathlib import Path
+
+from mig import timeouts
+from mig.kernel import netlink
+from mig.messages import home
+from mig.messages.message import Message
+from mig.messages.migration import HomesNetwork
+from mig.network import groups, nft, portset, used_ports
+from mig.network.queue import ACCEPT, Queue, way_in
+from mig.network.rules import SYN
+from mig.network.used_ports import Bound, Census
+
+log = logging.getLogger(__name__)
+
+Tell = Callable[[Message], Awaitable[object]]
+
+_POLL_S, _RECOUNT_S, _SHARE = 0.2, 1.0, 0.01
+"""Seconds between two looks at listening sockets, and between two counts of connections; more if that exceeds this share of a CPU."""
+_EVERY = 16
+"""One SYN of so many waits until the keeper has checked that enough ports are left."""
+_TIME_WAIT_S = 60.0
+_BEFORE_DEAF = -450
+_TW_BUCKETS = Path("/proc/sys/net/ipv4/tcp_max_tw_buckets")
+
+
+def wanted(used: int, *, connecting: bool) -> int:
+    """How many ports a guest needs that uses so many.  One that is ``connecting`` may not wait for its connections, and needs more room."""
+    return min(4 * used + 4 * _EVERY, max(12288, used + 2048)) if connecting else used + used // 16
+
+
+class CellPorts:
+    """Of the cell whose first process is ``pid``.  ``ignore``: inodes of our own sockets there.  Raises ``OSError``."""
+
+    def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], tell: Tell) -> None:
+        self._pid, self._lent, self._tell = pid, lent, tell
+        self._census = Census(pid, ignore)
+        self._pool = portset.of(lent.pool)
+        self._parts = contextlib.ExitStack()
+        self._bound: set[Bound] = set()
+        self._groups: list[str] = []
+        self._counted = (0, 0)
+        """Sockets of TCP and UDP at the last report."""
+        self._foreign = 0
+        """Of those of TCP, how many had no ephemeral port."""
+        self._dirty, self._lingering, self._wanted, self._recount = True, False, 0, 0.0
+        self._samples: collections.deque[float] = collections.deque()
+        """When the sampled SYNs of the last minute were sent."""
+        self._answered = asyncio.Event()
+        self._buckets = self._default_buckets = 0
+
+    def change(self, lent: HomesNetwork) -> None:
+        """The cell's settings are now those of ``lent``."""
+        self._dirty |= lent.pool != self._lent.pool
+        lost = [(protocol, address, port) for protocol, address, port in lent.lost]
+        self._lent, self._pool = lent, portset.of(lent.pool)
+        self._answered.set()
+        for place in lost:
+            self._census.abort(place)
+
+    def who_has(self, protocol: str, local: tuple[str, int]) -> str:
+        """The address to which the guest has bound this port, if it can be reached at ``local``; "" if not."""
+        bound = self._census.bound(protocol, connected=True)
+        found = next((a for a in (local[0], "::" if ":" in local[0] else "0.0.0.0") if (protocol, a, local[1]) in bound), "")
+        self._dirty |= bool(found)  # home keeps the port now, and must hear when it is closed
+        return found
+
+    async def report(self) -> None:
+        """Tell home of each change; does not return."""
+        while True:
+            began = time.thread_time()
+            self._limit_time_wait()
+            news = self._news()
+            pause = max(_POLL_S, (time.thread_time() - began) / _SHARE if news is None else 0)
+            if news is not None:
+                self._recount = time.monotonic() + max(_RECOUNT_S, (time.thread_time() - began) / _SHARE)
+                await self._tell(news)
+            await asyncio.sleep(pause)
+
+    def _news(self) -> home.PortsUsed | None:
+        counts = tcp, udp = used_ports.counts(self._pid)
+        datagrams = self._census.bound("udp", connected=True) if udp else set()
+        bound = (self._census.bound("tcp") if tcp else set()) | {p for p in datagrams if self._groups or not self._pool >> p[2] & 1}
+        joined = groups.joined(self._pid) if udp else []
+        self._dirty, self._groups = self._dirty or joined != self._groups, joined
+        connecting = bool(self._samples) and time.monotonic() < self._samples[-1] + _RECOUNT_S
+        stale = counts != self._counted or self._lingering or self._wanted > wanted(max(counts), connecting=connecting)
+        if not self._dirty and bound == self._bound and not (stale and time.monotonic() >= self._recount):
+            return None
+        connections = self._census.connections() if tcp or self._dirty or self._lingering or bound != self._bound else []
+        ports = set(connections)
+        closed = {p for protocol, _, p in self._bound - bound if protocol == "tcp"}
+        self._lingering = bool(ports) and (self._lingering or not closed.isdisjoint(ports))  # FIN_WAIT2 does not show in the counts
+        own = sum(self._pool >> p & 1 for p in ports)
+        self._dirty, self._bound, self._counted, self._foreign = False, bound, counts, max(0, tcp - own)
+        self._wanted = wanted(max(own, 2 * sum(self._pool >> p[2] & 1 for p in datagrams)), connecting=connecting)
+        return home.PortsUsed(
+            pool=self._lent.pool, wanted=self._wanted, bound=sorted(bound), groups=joined,
+            tcp=portset.ranges(portset.of_ports(ports | {p for protocol, _, p in bound if protocol == "tcp"})),
+            udp=portset.ranges(portset.of_ports(p for _, _, p in datagrams)),
+        )  # fmt: skip
+
+    async def supply(self) -> None:
+        """Ask home for more ports as the guest makes connections; does not return.  Raises ``OSError`` where this kernel cannot."""
+        await self._ask_for_more()  # it may have begun before home took part
+        queue = self._sample()
+        loop, arrived = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(queue.sock, arrived.set)
+        self._parts.callback(loop.remove_reader, queue.sock)
+        try:
+            while await arrived.wait():
+                packets = queue.take()
+                self._samples.extend([time.monotonic()] * len(packets))
+                self._limit_time_wait()
+                loop.remove_reader(queue.sock)
+                await self._ask_for_more()
+                for packet in packets:
+                    queue.judge(packet, ACCEPT)
+                arrived.clear()
+                loop.add_reader(queue.sock, arrived.set)
+        finally:
+            self._parts.close()  # a SYN must not wait for a reader that has ended
+
+    def _sample(self) -> Queue:
+        with netlink.within(self._pid):
+            queue = self._parts.enter_context(contextlib.closing(Queue()))
+            table = self._parts.enter_context(contextlib.closing(nft.Table("mig-ports")))
+        put = way_in(table)
+        table.make([table.chain("out", nft.OUTPUT, _BEFORE_DEAF), table.rule("out", *SYN, *nft.every(_EVERY), put(queue.number))])
+        return queue
+
+    async def _ask_for_more(self) -> None:
+        used, have = used_ports.counts(self._pid)[0] - self._foreign, self._pool.bit_count()
+        count = wanted(used, connecting=True)
+        if count > have and count > self._wanted * 9 // 8:
+            self._wanted = count
+            self._answered.clear()
+            await self._tell(home.PortsWanted(count=count))
+            if 2 * used + 2 * _EVERY > have:
+                try:
+                    await asyncio.wait_for(self._answered.wait(), timeouts.ASKED())
+                except TimeoutError:
+                    log.warning("home does not answer a request for more ports")
+
+    def _limit_time_wait(self) -> None:
+        """A connection in TIME_WAIT holds its port for a second at least, and for a minute if the peer sends no timestamps.  While the
+        guest connects fast enough to run out of ports that way, only a quarter of its free ports may be in that state."""
+        while self._samples and self._samples[0] < time.monotonic() - _TIME_WAIT_S:
+            self._samples.popleft()
+        if not self._samples and not self._buckets:
+            return
+        room = max(1, (self._pool.bit_count() - self._counted[0] + self._foreign) // 4)
+        buckets = room if len(self._samples) * _EVERY > room else 0
+        if buckets != self._buckets:
+            with netlink.within(self._pid):
+                self._default_buckets = self._default_buckets or int(_TW_BUCKETS.read_text())
+                _TW_BUCKETS.write_text(str(buckets or self._default_buckets))
+            self._buckets = buckets
+
+    def close(self) -> None:
+        """Idempotent."""
+        self._parts.close()
+        self._census.close()

@@ -1,0 +1,177 @@
+"""The keeper's side of open files whose position the guest shares with processes at home (``{ job; echo end; } > out``).
+
+On a host the guest's open file is bound to the real description, which home's file server has (:mod:`mig.homefs.special.file_offsets`).
+At home the
+guest gets that description itself.  Either way we keep a duplicate, by which the guest's descriptors are found at its next freeze.
+
+Images that an older version has made have no marks.  The guest then has a position of its own, which home is told when it ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import logging
+import os
+import socket
+import threading
+from collections.abc import Iterable, Mapping
+
+from mig.criu import file_offsets as marked
+from mig.criu.file_offsets import Mark, Shared
+from mig.errors import MoveFailed
+from mig.homefs import ioctls
+from mig.homefs.inode_numbers import may_be
+from mig.kernel import libc, procfs
+from mig.model import SharedFile
+
+_AT_ONCE = 200
+"""Descriptors in one message; the kernel takes 253."""
+log = logging.getLogger(__name__)
+
+
+def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
+    """Before a restore on a host, whose mount is at ``root``: the marked files that are to be bound.  ``served``: see :func:`ioctls.hello`.
+
+    After home's restart nobody has the descriptions any more.  Output that others have written to as well is appended to from then on.
+    """
+    marks = marked.marks(img)
+    if marks and served > 0:
+        marked.add_flags(img, dict.fromkeys(marks, ioctls.TO_BE_BOUND))
+        return marks
+    if appended := [i for i, m in marks.items() if m.at_end and m.flags & os.O_ACCMODE == os.O_WRONLY and _has_others(root, m)]:
+        marked.add_flags(img, dict.fromkeys(appended, os.O_APPEND))
+    return {}
+
+
+def _path(fd: int) -> str | None:
+    """Its name, if that still leads to it."""
+    path = os.readlink(f"/proc/self/fd/{fd}")
+    return path if os.path.lexists(path) and os.path.samestat(os.lstat(path), os.fstat(fd)) else None
+
+
+def _has_others(root: str, m: Mark) -> bool:
+    with contextlib.suppress(OSError):  # CRIU will report it
+        return m.contended or os.lstat(root + m.name).st_size > m.position
+    return False
+
+
+class Positions:
+    """Duplicates of the guest's descriptors, by index in ``shared``.  Taken while the guest is frozen after its restore.
+
+    ``marks``: the files that have the real position; ``bind``: they are on a host, and get it now.
+    """
+
+    def __init__(self, shared: list[SharedFile], pids: Iterable[int], marks: Mapping[int, Mark] = {}, *, bind: bool = False) -> None:
+        here = {procfs.inner(p): p for p in pids} if shared else {}
+        self._fds: dict[int, int] = {}
+        self._real, self._bound = set(marks), bind
+        self._numbers: tuple[int, ...] = ()
+        self._queue: tuple[socket.socket, socket.socket] | None = None
+        self._lock = threading.Lock()
+        self.mounts: set[int] = set()
+        """At home the descriptions belong to these mounts, outside the cell's namespace."""
+        self.external: dict[str, int] = {}
+        """So CRIU has to take them for external: its names of them, and their indexes."""
+        for i, m in marks.items():
+            self._fds[i] = libc.pidfd_getfd(here[m.pid], m.fd)
+            if bind:
+                self._bind(i, m)
+            else:
+                d = procfs.descriptor(os.getpid(), self._fds[i])
+                self.mounts.add(d.mnt_id)
+                self.external[f"file[{d.mnt_id:x}:{os.fstat(d.fd).st_ino:x}]"] = i
+        for i, f in enumerate(() if marks else shared):
+            if f.pid not in here:
+                continue
+            try:
+                fd = libc.pidfd_getfd(here[f.pid], f.fd)
+            except OSError as e:
+                log.info("descriptor %d of %d is closed: %s", f.fd, f.pid, e)
+                continue
+            if may_be(os.fstat(fd).st_ino, f.ino):
+                self._fds[i] = fd
+            else:
+                os.close(fd)  # the number has been used for another file since it left home
+
+    def _bind(self, index: int, m: Mark) -> None:
+        fcntl.fcntl(self._fds[index], fcntl.F_SETFL, m.flags)
+        try:
+            ioctls.bind(self._fds[index], index)
+        except FileNotFoundError:
+            log.warning("%s is another file now, whose position the guest shares with nobody", m.name)
+            os.close(self._fds.pop(index))
+            self._real.remove(index)
+
+    def mark(self, img: str, targets: procfs.Targets) -> None:
+        """The guest, with these descriptors, is frozen and dumped.  Blocking; raises :class:`MoveFailed`."""
+        if not self._real:
+            return
+        try:
+            with self._lock:
+                self._take_out()
+                if self.external:
+                    marked.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
+                marked.mark(img, {i: self._settle(self._fds[i]) for i in self._real}, targets)
+        except OSError as e:
+            raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e
+        finally:
+            self.put_away()
+
+    def _settle(self, fd: int) -> Shared:
+        return Shared(fd, *ioctls.settle(fd)) if self._bound else Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
+
+    def put_away(self) -> None:
+        """Keep them in the queue of a socket from now on.  Blocking: each is closed, which home hears of.
+
+        A process that is killed waits for an answer at each file of home's that it has open.  If those who would get it are killed as well,
+        it waits for ever, because we have the device of the mount, too.  What is in a queue is dropped without a word.
+        """
+        with self._lock:
+            if self._fds and self._queue is None:
+                self._queue = socket.socketpair()
+                order = list(self._fds.items())
+                for i in range(0, len(order), _AT_ONCE):
+                    socket.send_fds(self._queue[0], [b"."], [fd for _, fd in order[i : i + _AT_ONCE]])
+                self._close()
+
+    def read(self) -> dict[int, int]:
+        """The guest has ended.  The positions that were its own, in bytes from the start; home has the others when this returns."""
+        with self._lock:
+            self._take_out()
+            for i in self._real:
+                try:
+                    self._settle(self._fds[i])
+                except OSError as e:
+                    log.error("home was not told where the guest has left off in a file: %s", e)
+            return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
+
+    def _take_out(self) -> None:
+        if self._queue is not None:
+            left = list(self._numbers)
+            while left:
+                _, fds, _, _ = socket.recv_fds(self._queue[1], 1, _AT_ONCE, socket.MSG_CMSG_CLOEXEC)
+                if not fds:
+                    raise OSError(errno.EMFILE, "the keeper has no descriptors left")
+                self._fds |= dict(zip(left, fds, strict=False))
+                del left[: len(fds)]
+            self._drop_queue()
+
+    def close(self) -> None:
+        """Let go; idempotent."""
+        with self._lock:
+            self._close()
+            self._drop_queue()
+
+    def _close(self) -> None:
+        self._numbers = tuple(self._fds)
+        for fd in self._fds.values():
+            with contextlib.suppress(OSError):  # home is gone, and its files; the descriptor is closed all the same
+                os.close(fd)
+        self._fds.clear()
+
+    def _drop_queue(self) -> None:
+        for s in self._queue or ():
+            s.close()
+        self._queue = None

@@ -1,0 +1,177 @@
+"""Locks that a guest brings home: home's file server has had them for it, and the processes that were restored here shall have them.
+
+Others at home may have waited for them, and must not get in between.  So they pass over when the move cannot be given up any more, from the
+file server's open file descriptions, of which we have duplicates, while the guest stands still yet.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+
+from mig import timeouts
+from mig.criu import images, opened_paths
+from mig.criu.images import FL_FLOCK, FL_POSIX
+from mig.deputy import own_flock
+from mig.deputy.release_locks import OwnLocks
+from mig.deputy.remote_syscalls import lent
+from mig.homefs.locks import handover
+from mig.kernel import filelocks, libc, procfs
+from mig.kernel import syscalls as sc
+from mig.kernel.filelocks import Lock
+from mig.kernel.flock_passing import pass_flock
+from mig.kernel.ptrace import Tracee, TraceeDied
+from mig.model import HeldLock
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.0005
+
+
+@dataclass(frozen=True)
+class Passing:
+    """One lock.  ``fd``: our duplicate of the file server's description that has it; ``taker``: pid in the cell, and descriptor."""
+
+    fd: int
+    lock: Lock
+    flag: int
+    taker: tuple[int, int]
+
+
+class BroughtHome:
+    """Those of one guest.  Without arguments: none."""
+
+    def __init__(self, img: str = "", rows: Collection[HeldLock] = ()) -> None:
+        """``img``: its images, of which CRIU shall take none of these.  ``rows``: the locks as the file server tells them."""
+        self._passing: list[Passing] = []
+        if rows := [r for r in rows if "at" in r]:  # an older agent has let go of them
+            self._match(img, list(rows))
+
+    def _match(self, img: str, rows: list[HeldLock]) -> None:
+        files, left = opened_paths.descriptors(img), list[images.Lock]()
+        for e in images.locks(img):
+            file = files.get((e.pid, e.fd))
+            row = next((r for r in rows if file is not None and _same(r, e, file.name)), None)
+            if row is None:
+                left.append(e)
+                continue
+            rows.remove(row)
+            lock = (e.type, e.start, handover.last(e.start, e.length))
+            self._passing.append(Passing(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
+        images.write_locks(img, left)
+        for r in rows:
+            log.warning("a lock of the guest's has no descriptor any more: %s", r)
+            fd = libc.pidfd_getfd(*r["at"])
+            handover.release(fd, flock=r["kind"] == "flock")  # CRIU may have to take another one of that file
+            os.close(fd)
+
+    @property
+    def inner(self) -> bool:
+        """Whether :meth:`take_inside` has anything to do."""
+        return any(p.flag in (FL_POSIX, FL_FLOCK) for p in self._passing)
+
+    def take(self, pids: Iterable[int]) -> None:
+        """Those of open files.  ``pids``: the processes, which stand still, as this node numbers them."""
+        for pid, mine in self._by_process(pids):
+            for p in mine:
+                if p.flag != FL_POSIX:
+                    _lost_if_it_fails(p, partial(_pass, p, pid))
+
+    def take_inside(self, pids: Iterable[int]) -> None:
+        """Record locks (fcntl) belong to a process, which has to take them itself; so it must to be named as the owner of a flock.
+
+        They stand frozen, and CRIU has left them.
+        """
+        for pid, mine in self._by_process(pids):
+            records, flocks = [p for p in mine if p.flag == FL_POSIX], [p for p in mine if p.flag == FL_FLOCK]
+            if records or flocks:
+                try:
+                    with lent(pid) as (thread, room):
+                        for p in records:
+                            _lost_if_it_fails(p, partial(_pass_record, p, OwnLocks(thread, room, p.taker[1])))
+                        for p in flocks:
+                            _lost_if_it_fails(p, partial(_name_owner, p, thread))
+                except (OSError, TraceeDied) as e:
+                    log.error("process %d %s: %s", pid, "has lost its record locks" if records else "is not named as owner of its locks", e)
+
+    def _by_process(self, pids: Iterable[int]) -> list[tuple[int, list[Passing]]]:
+        here = [(pid, procfs.status(pid).nspid[-1]) for pid in pids] if self._passing else []
+        return [(pid, [p for p in self._passing if p.taker[0] == inner]) for pid, inner in here]
+
+    def close(self) -> None:
+        """Idempotent."""
+        for p in self._passing:
+            os.close(p.fd)
+        self._passing.clear()
+
+
+def _lost_if_it_fails(p: Passing, work: Callable[[], None]) -> None:
+    try:
+        work()
+    except OSError as e:
+        log.error("descriptor %d of %d has lost its lock: %s", p.taker[1], p.taker[0], e)
+
+
+def _pass(p: Passing, pid: int) -> None:
+    theirs = libc.pidfd_getfd(pid, p.taker[1])
+    try:
+        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
+            return  # it shares this description with processes at home, and has got it back with its lock
+        if p.flag != FL_FLOCK:
+            handover.pass_record(p.lock, p.fd, theirs)
+        elif not pass_flock(p.fd, theirs, p.lock[0]):
+            _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))
+    finally:
+        os.close(theirs)
+
+
+def _name_owner(p: Passing, thread: Tracee) -> None:
+    theirs = libc.pidfd_getfd(thread.tid, p.taker[1])
+    try:
+        if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
+            return  # the lock never changed hands
+        try:
+            if p.lock[0] == sc.F_WRLCK:
+                own_flock.exclusive(thread, p.taker[1], theirs)
+            else:
+                own_flock.shared(thread, p.taker[1], p.fd)
+        except OSError as e:
+            log.warning("process %d is not named as the owner of the lock of descriptor %d: %s", *p.taker, e)
+        _wait_for(p, lambda: handover.take(theirs, *p.lock, flock=True))  # changes nothing unless that has failed half-way
+    finally:
+        os.close(theirs)
+
+
+def _pass_record(p: Passing, heir: OwnLocks) -> None:
+    both = heir.reads and filelocks.may_read("self", p.fd)
+    filelocks.pass_on(p.lock, lambda k: handover.take(p.fd, *k), lambda k: _wait_for(p, lambda: heir.set(k)), reads=both)
+
+
+def _wait_for(p: Passing, take: Callable[[], None]) -> None:
+    """Take it as soon as nobody else has it."""
+    deadline = 0.0
+    while True:
+        try:
+            return take()
+        except OSError as e:
+            if e.errno not in (errno.EAGAIN, errno.EACCES) or 0 < deadline < time.monotonic():
+                raise
+        if not deadline:
+            log.warning("somebody else has got the lock of descriptor %d of %d: it stands still until that is over", p.taker[1], p.taker[0])
+            deadline = time.monotonic() + timeouts.LOCK_LOST()
+        time.sleep(POLL_S)
+
+
+def _same(row: HeldLock, e: images.Lock, path: str) -> bool:
+    try:
+        file = os.stat(path)
+    except OSError:
+        return False  # deleted: the guest gets a copy of its own
+    return (row["dev"], row["ino"], row["kind"] == "flock", row["type"] == "write", row["start"], row["len"]) == (
+        file.st_dev, file.st_ino, e.flag == FL_FLOCK, e.type == sc.F_WRLCK, e.start, e.length,
+    )  # fmt: skip

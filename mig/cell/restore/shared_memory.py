@@ -1,0 +1,101 @@
+"""Shared memory that has come ahead of the images (:mod:`mig.migration.shared_precopy`), and how the guest gets it.
+
+It waits in files of the kind that the guest will have.  CRIU makes one for each area and would fill it from its images; where the images
+lack an area, its shim puts ours in the place of that file (``mig/criu/shim.c``).  So nothing is copied while the guest stands still.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import socket
+from collections.abc import Iterable, Mapping
+
+from mig import paths, wire
+from mig.criu import unlinked
+from mig.kernel import syscalls
+from mig.kernel.fullio import pwrite_all
+from mig.messages.file_server import Original
+from mig.messages.migration import Ahead
+from mig.migration.shared_precopy import MOST
+
+_CHUNK = 1 << 20
+_LARGEST = 1 << 44
+_PUNCH = 0x3
+"""FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE"""
+_IMAGE = re.compile(r"pagemap-shmem-\d+\.img|ghost-file-[0-9a-f]+\.img")
+_OURS, _EMPTY = ".ours", ".lacks"
+"""For the shim: what says who has the file, as ``PID FD``, and CRIU's image, in which there is nothing."""
+
+
+class Shared:
+    """The files of one guest."""
+
+    def __init__(self) -> None:
+        self._files: dict[int, int] = {}
+        self._originals: dict[str, int] = {}
+
+    def _make(self, m: Ahead, root: str) -> int:
+        if m.file:  # CRIU gives it a name
+            at_home = not os.path.isdir(root + paths.CELL_SHM)
+            return os.open(root + (paths.SHM if at_home else paths.CELL_SHM), os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
+        return os.memfd_create(m.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+
+    async def take(self, sock: socket.socket, m: Ahead, root: str = "") -> None:
+        """Write what has come of an area; ``root``: of the guest, as seen from here.  Raises :class:`wire.WireError` for what no honest
+        source sends."""
+        if m.number not in self._files:
+            if len(self._files) == MOST:
+                raise wire.WireError(f"more than {MOST} areas of shared memory")
+            self._files[m.number] = self._make(m, root)
+        fd = self._files[m.number]
+        for start, end in [*m.parts, *m.zeros]:
+            if not 0 <= start < end <= _LARGEST:
+                raise wire.WireError(f"no part of shared memory: {start} to {end}")
+        for start, end in m.zeros:
+            syscalls.fallocate(fd, _PUNCH, start, end - start)
+        loop, view = asyncio.get_running_loop(), memoryview(bytearray(min(_CHUNK, sum(end - start for start, end in m.parts))))
+        for start, end in m.parts:
+            while start < end:
+                n = await loop.sock_recv_into(sock, view[: end - start])
+                if not n:
+                    raise EOFError("the source closed the connection in the middle of shared memory")
+                pwrite_all(fd, view[:n], start)
+                start += n
+
+    def take_originals(self, img_dir: str, originals: Iterable[Original]) -> None:
+        """At home: see :mod:`mig.criu.unlinked`."""
+        self._originals = unlinked.open_originals(img_dir, originals)
+
+    def whole(self, areas: Iterable[tuple[str, int, int]]) -> dict[str, int]:
+        """The files of ``areas`` (:attr:`mig.messages.migration.Images.shared`), by their images.  Raises :class:`wire.WireError`."""
+        files = dict(self._originals)
+        for image, number, size in areas:
+            if number not in self._files or not 0 < size <= _LARGEST or not _IMAGE.fullmatch(image):
+                raise wire.WireError(f"{size} bytes of shared memory {number} are to be here, and not in {image!r}")
+            files[image] = self._files[number]
+            os.ftruncate(files[image], size)
+        return files
+
+    def close(self) -> None:
+        """The guest has them, or needs them no more.  Idempotent."""
+        for fd in (*self._files.values(), *self._originals.values()):
+            os.close(fd)
+        self._files, self._originals = {}, {}
+
+
+def lead(img_dir: str, files: Mapping[str, int]) -> list[int]:
+    """Have CRIU, which this process has started, take these files of this process.  Without the shim it fails, as it finds no image.
+
+    Returns further descriptors, to be kept until it has.
+    """
+    opened = []
+    for image, fd in files.items():
+        if image.startswith(unlinked.ORIGINAL):
+            opened += unlinked.lead_to_original(img_dir, image, fd)
+            continue
+        os.rename(f"{img_dir}/{image}", f"{img_dir}/{image}{_EMPTY}")
+        with open(f"{img_dir}/{image}{_OURS}", "x") as f:
+            f.write(f"{os.getpid()} {fd}")
+    return opened

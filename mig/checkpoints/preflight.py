@@ -1,0 +1,31 @@
+"""What this node knows before a job starts that stands in the way of its checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from mig.checkpoints import disk
+from mig.errors import MoveFailed
+from mig.homefs.undo.writer.durable import REMOTE
+from mig.kernel import mounts
+from mig.migration import workdir
+
+
+def of(pid: int) -> list[str]:
+    """A line for each, for the user of this process.  Blocking."""
+    out = []
+    place = next(d for d in (disk.DIRECTORY, *disk.DIRECTORY.parents) if d.exists())
+    if not os.access(place, os.W_OK):
+        out.append(f"{place} cannot be written: no checkpoint is taken until it can")
+    try:
+        workdir.room_on_disk(place, 0)
+    except MoveFailed:
+        out.append(f"the disk of {place} is full: no checkpoint is taken until there is room")
+    with contextlib.suppress(OSError):  # it has ended
+        directory = Path(os.readlink(f"/proc/{pid}/cwd"))
+        above = sorted((m for m in mounts.mounted() if directory.is_relative_to(m.where)), key=lambda m: len(m.where))
+        if above and (kind := above[-1].kind).partition(".")[0] in REMOTE:
+            out.append(f"{directory} is on {kind}: if the job writes there, it waits for mosctl recover --force after a power failure")
+    return out

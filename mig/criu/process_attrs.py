@@ -1,0 +1,253 @@
+"""What a program, or who started it, told the kernel about it and CRIU does not carry (``ionice``, ``taskset``, ``setarch``, …): read where
+it stands frozen, and set again where it arrives, before it runs.
+
+Only what differs from how every process begins is carried: mostly there is nothing, and nothing is done.  Most can be set from outside; the
+rest (:attr:`Setting.inner`) only by calls that the process itself is made to make.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import field
+from pathlib import Path
+from typing import Any
+
+from mig.criu import hide_memory, images, layout
+from mig.criu import io_uring as rings
+from mig.kernel import libc, procfs
+from mig.kernel.ptrace import InjectedError, Tracee
+from mig.model import Mapped
+from mig.records import record
+
+log = logging.getLogger(__name__)
+
+SLACK, CORE = 50_000, 0x33
+"""What a process begins with: nanoseconds by which a timer may be late, what a core file contains."""
+REAL_TIME_IO, HIGHEST_IO = 1, 2 << 13
+"""The class of input and output that only root can give, and what comes next to it."""
+PR_SET_SPECULATION_CTRL, PR_SET_MEMORY_MERGE = 53, 67
+MAP_LOCKED, MLOCK_ONFAULT = 0x2000, 1
+_SPECULATION = {
+    "Speculation_Store_Bypass": (0, {"thread mitigated": 4, "thread force mitigated": 8}),
+    "SpeculationIndirectBranch": (1, {"conditional disabled": 4, "conditional force disabled": 8}),
+}
+"""Lines of /proc/PID/status: the number of what they are about, and what was asked for (PR_SPEC_DISABLE, PR_SPEC_FORCE_DISABLE)."""
+_OF_THE_KERNEL = ("[vdso]", "[vvar]", "[vvar_vclock]", "[vsyscall]")
+_NONE = "0 kB"
+_LATER = 0
+"""Instead of a thread's number: what holds for threads that are born after this."""
+
+
+@record()
+class Setting(Mapped):
+    """Of the thread ``tid``, as the guest numbers it.  What stands below ``cpus`` is its process's, and told by the first thread alone."""
+
+    tid: int
+    io: int = 0  # as ioprio_get(2) tells it
+    slack: int = SLACK  # ns
+    slice: int = 0  # ns of the scheduler's; 0: the ordinary one
+    cpus: list[int] = field(default_factory=list)  # to which it is bound at home; elsewhere it may use all
+    core: int = CORE
+    personality: int = 0
+    merges: bool = False  # equal pages with others (PR_SET_MEMORY_MERGE)
+    speculation: list[int] = field(default_factory=list)  # what prctl(2) was told to switch off, and how: which, how, …
+    on_fault: list[int] = field(default_factory=list)  # memory whose pages are locked when they are touched (mlock2(2)): start, end, …
+    sealed: list[int] = field(default_factory=list)  # memory that may not be changed any more (mseal(2)), likewise
+    rings: list[int] = field(default_factory=list)  # its io_uring (mig.criu.io_uring.Ring): one after the other
+    ring_places: list[int] = field(default_factory=list)  # where the kernel had their counters
+    start: int = 0  # of the process, in ticks as it sees it itself; 0: an older version does not tell
+
+    def to_map(self) -> dict[str, Any]:
+        """As :meth:`Mapped.to_map`, for the thousands that a large tree has in its pause: what is as usual is left out."""
+        return {name: value for name, value in vars(self).items() if name == "tid" or value != _USUAL[name]}
+
+    @property
+    def inner(self) -> bool:
+        """Whether there is something that only the process itself can set."""
+        return bool(self.personality or self.merges or self.speculation or self.on_fault or self.sealed or self.rings)
+
+
+_USUAL = vars(Setting(0))
+
+
+class Settings:
+    """Those of one guest.  ``came``: what the guest brought with it, None for a process that never left."""
+
+    def __init__(self, came: list[Setting] | None = None) -> None:
+        self.came = came
+
+    @classmethod
+    def from_wire(cls, settings: Any) -> Settings:
+        """From the message that came with the images; an older version sends none.  Raises ``ValueError``, ``TypeError``."""
+        out = []
+        for m in settings or []:
+            if not isinstance(m, dict):
+                raise TypeError(f"{type(m).__name__} instead of a map")
+            checked: dict[str, Any] = {k: [int(i) for i in v] if isinstance(v, list) else int(v) for k, v in m.items() if k in _USUAL}
+            out.append(Setting(**checked))
+        return cls(out)
+
+    # -- the source ------------------------------------------------------------------------------------------------------------
+
+    def read(self, pids: Iterable[int], sealed: Collection[int] = (), ringed: Collection[int] = (), *, at_home: bool) -> list[Setting]:
+        """What is to be sent along with the images of these processes (as we number them), which stand still; ``sealed``: those that have
+        sealed memory, which is slow to find out."""
+        ordinary = libc.sched_getattr(0).sched_runtime
+        everywhere = set(range(os.cpu_count() or 1))
+        brought = {s.tid: s.cpus for s in self.came or []}
+        found = []
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                for tid in procfs.threads(pid):
+                    status = procfs.status(pid, tid)
+                    s = _thread(pid, tid, status, ordinary)
+                    if tid == pid and (pid in sealed or status.fields.get("VmLck", _NONE) != _NONE):
+                        _memory(pid, s)
+                    if tid == pid and pid in ringed:
+                        s.rings, s.ring_places = rings.packed(rings.read(pid)), rings.places()
+                    bound = os.sched_getaffinity(tid)
+                    s.cpus = sorted(bound) if bound < everywhere else [] if at_home else brought.get(s.tid, brought.get(_LATER, []))
+                    found.append(s)
+        masks = {tuple(s.cpus) for s in found}
+        if masks != {()} and len(masks) == 1:
+            found.append(Setting(_LATER, cpus=found[0].cpus))
+        return [s for s in found if len(s.to_map()) > 1]
+
+    # -- the destination -------------------------------------------------------------------------------------------------------
+
+    def apply(self, pids: Iterable[int], *, at_home: bool, trusted: bool) -> None:
+        """Set what can be set from outside, while it stands still.  ``trusted``: it may have what only root can give."""
+        for s, _, tid in self._here(pids):
+            try:
+                if s.io:
+                    libc.ioprio_set(tid, s.io if trusted or s.io >> 13 != REAL_TIME_IO else HIGHEST_IO)
+                if s.slack != SLACK:
+                    Path(f"/proc/{tid}/timerslack_ns").write_text(str(s.slack))
+                if s.core != CORE:
+                    Path(f"/proc/{tid}/coredump_filter").write_text(hex(s.core))
+                if s.slice:
+                    attributes = libc.sched_getattr(tid)
+                    attributes.sched_runtime = s.slice
+                    libc.sched_setattr(tid, attributes)
+                if s.cpus and at_home:
+                    os.sched_setaffinity(tid, s.cpus)
+            except OSError as e:  # an older kernel, or CPUs that are not there any more
+                log.warning("thread %d does not have all of its settings: %s", s.tid, e)
+
+    def starts(self) -> dict[int, int]:
+        """When each process was started: see :mod:`mig.cell.namespaces.start_times`."""
+        return {s.tid: s.start for s in self.came or [] if s.start}
+
+    @property
+    def inner(self) -> bool:
+        """Whether :meth:`apply_inside` has anything to do."""
+        return any(s.inner for s in self.came or [])
+
+    def apply_inside(self, pids: Iterable[int], thaw: Callable[[], None]) -> None:
+        """The rest, by calls of the processes' own.  They stand frozen, and are thawed when each of their threads is in our hands."""
+        caught: list[tuple[Setting, Tracee]] = []
+        leaders = set(pids := list(pids))
+        try:
+            for s, pid, _ in self._here(pids):
+                for tid in procfs.threads(pid) if s.inner else ():
+                    caught.append((s, Tracee(tid)))
+                    caught[-1][1].stop()
+        except OSError as e:
+            log.warning("not all settings can be made: %s", e)
+        finally:
+            thaw()
+        for s, t in caught:
+            try:
+                if s.rings and t.tid in leaders:
+                    rings.make(t, rings.unpacked(s.rings))  # before a thread runs that may use them
+            except OSError as e:
+                log.error("process %d has lost its io_uring: %s", t.tid, e)
+        for s, t in caught:
+            try:
+                _tell(t, s)
+            except OSError as e:
+                log.warning("thread %d does not have all of its settings: %s", t.tid, e)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    t.detach()
+
+    def _here(self, pids: Iterable[int]) -> Iterator[tuple[Setting, int, int]]:
+        """Each setting with its process and thread, as we number them."""
+        wanted = {s.tid: s for s in self.came or [] if s.tid != _LATER and s != Setting(s.tid, start=s.start)}
+        for pid in pids if wanted else ():
+            with contextlib.suppress(ProcessLookupError):
+                for tid in procfs.threads(pid):
+                    if (s := wanted.get(procfs.inner(pid, tid))) is not None:
+                        yield s, pid, tid
+
+
+def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting]:
+    """The same settings, with the time at which each process was started."""
+    known = {s.tid for s in settings}
+    all_of_them = [*settings, *(Setting(pid) for pid in starts if pid not in known)]
+    for s in all_of_them:
+        s.start = starts.get(s.tid, 0)
+    return all_of_them
+
+
+def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
+    """CRIU locks what was locked by filling it: memory that was to be locked when it is touched would all be there at once."""
+    for s in settings:
+        if s.on_fault:
+            path = Path(img_dir) / f"mm-{s.tid}.img"
+            magic, (mm,) = images.read_entries(path, layout.image("mm").mm_entry)
+            starts = set(s.on_fault[::2])
+            for area in mm.vmas:
+                if area.start in starts:
+                    area.flags &= ~MAP_LOCKED
+            images.write_entries(path, magic, [mm])
+
+
+def _pairs(flat: list[int]) -> Iterator[tuple[int, int]]:
+    return zip(flat[::2], flat[1::2], strict=False)
+
+
+def _thread(pid: int, tid: int, status: procfs.Status, ordinary: int) -> Setting:
+    s = Setting(status.nspid[-1], slack=int(procfs.read(f"/proc/{tid}/timerslack_ns")))
+    if (io := libc.ioprio_get(tid)) >> 13:
+        s.io = io
+    attributes = libc.sched_getattr(tid)
+    if attributes.sched_policy in (os.SCHED_OTHER, os.SCHED_BATCH) and attributes.sched_runtime != ordinary:
+        s.slice = attributes.sched_runtime
+    if tid == pid:
+        s.core = int(procfs.read(f"/proc/{pid}/coredump_filter"), 16)
+        s.personality = int(procfs.read(f"/proc/{pid}/personality"), 16)
+        with contextlib.suppress(FileNotFoundError):  # before Linux 6.1
+            s.merges = b"ksm_merge_any: yes" in procfs.read(f"/proc/{pid}/ksm_stat")
+        for name, (which, words) in _SPECULATION.items():
+            if how := words.get(status.fields.get(name, "")):
+                s.speculation += [which, how]
+    return s
+
+
+def _memory(pid: int, s: Setting) -> None:
+    for a in hide_memory.read_areas(pid):
+        flags, where = a.flags.split(), (a.mapping.start, a.mapping.end)
+        s.on_fault += where if hide_memory.ON_FAULT in flags else ()
+        s.sealed += where if hide_memory.SEALED in flags and a.mapping.path not in _OF_THE_KERNEL else ()
+
+
+def _tell(t: Tracee, s: Setting) -> None:
+    """All threads of a process have the same personality and speculation, as each begins with those of its parent."""
+    calls: list[tuple[str, *tuple[int, ...]]] = [("personality", s.personality)] if s.personality else []
+    calls += [("prctl", PR_SET_SPECULATION_CTRL, which, how, 0, 0) for which, how in _pairs(s.speculation)]
+    calls += [("prctl", PR_SET_MEMORY_MERGE, 1, 0, 0, 0)] if s.merges else []
+    calls += [("mlock2", start, end - start, MLOCK_ONFAULT) for start, end in _pairs(s.on_fault)]
+    calls += [("mseal", start, end - start, 0) for start, end in _pairs(s.sealed)]
+    t.begin()
+    try:
+        for name, *args in calls:
+            try:
+                t.syscall(name, *args)
+            except InjectedError as e:  # another CPU cannot have its speculation switched off, an older kernel seals nothing
+                log.warning("thread %d goes on without one of its settings: %s", t.tid, e)
+    finally:
+        t.undo()

@@ -1,0 +1,130 @@
+"""``python -m mig.deputy.release_locks FD PID …``: the frozen originals of a guest that runs elsewhere let go of their record locks
+(fcntl).
+
+Only a process itself can, so one of its threads makes the calls.  Home's file server has promised these locks to the guest and waits for
+them; others at home may have waited for longer, and stay out all the same (:func:`mig.kernel.filelocks.hand_over`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterator
+
+from mig import spawn, timeouts, wire
+from mig.deputy.remote_syscalls import lent
+from mig.kernel.filelocks import F_UNLCK, LAST, Lock, hand_over, may_read, records
+from mig.kernel.libc import process_vm_readv, process_vm_writev
+from mig.kernel.ptrace import Tracee, TraceeDied
+from mig.messages.release_locks import AskTable, Table
+from mig.model import HeldLock
+
+log = logging.getLogger(__name__)
+
+F_GETLK, F_SETLK = 5, 6
+FLOCK = struct.Struct("hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
+POLL_S = 0.0002
+
+
+async def let_go(pids: Collection[int], table: Callable[[], Awaitable[list[HeldLock]]]) -> None:
+    """Have those of these frozen processes that have record locks hand them over, in a helper of its own.  ``table``: what the file server
+    has for the guest."""
+    if not (holders := [p for p in pids if records(p)]):
+        return
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    with ours:
+        with theirs:
+            helper = spawn.start(
+                "mig.deputy.release_locks", str(theirs.fileno()), *map(str, holders), fds=[theirs.fileno()], own_group=True
+            )
+        with contextlib.suppress(EOFError, OSError):  # it has ended, or cannot be told more
+            while await wire.arecv(ours):
+                await wire.asend(ours, **Table(locks=await table()).to_map())
+    await spawn.ended(helper.pid)
+    if status := helper.wait():
+        log.error("record locks of %s may have gone to others: the helper that hands them over ended with %d", holders, status)
+
+
+def give_up(pid: int, table: Callable[[], list[HeldLock]]) -> None:
+    """One process, which stands frozen in its cgroup.  Raises ``OSError``."""
+    with lent(pid) as (thread, room):
+        for fd, locks in records(pid).items():
+            hand = _Hand(OwnLocks(thread, room, fd), table)
+            for lock in locks:
+                _wait(hand_over(hand, lock))
+
+
+class OwnLocks:
+    """What a process has locked of one file, by calls that a thread of it makes; ``at``: room for their argument in its memory."""
+
+    def __init__(self, thread: Tracee, at: int, fd: int) -> None:
+        self._thread, self._at, self._fd = thread, at, fd
+        self.path = f"/proc/{thread.tid}/fd/{fd}"
+        self.reads = may_read(thread.tid, fd)
+
+    def set(self, lock: Lock) -> None:
+        """Take, change, or let go (F_UNLCK).  Raises ``OSError``: ``EAGAIN`` when somebody else has it."""
+        self._call(F_SETLK, lock)
+
+    def free(self, lock: Lock) -> bool:
+        """Whether nobody else is in the way of such a lock."""
+        return self._call(F_GETLK, lock) == F_UNLCK
+
+    def _call(self, command: int, lock: Lock) -> int:
+        kind, start, end = lock
+        length = 0 if end == LAST else end - start + 1
+        process_vm_writev(self._thread.tid, self._at, FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+        self._thread.syscall("fcntl", self._fd, command, self._at)
+        return int(FLOCK.unpack(process_vm_readv(self._thread.tid, self._at, FLOCK.size))[0])
+
+
+class _Hand:
+    """As :class:`mig.kernel.filelocks.Hand`, for the file server."""
+
+    def __init__(self, locks: OwnLocks, table: Callable[[], list[HeldLock]]) -> None:
+        self.reads, self.set, self._locks, self._table = locks.reads, locks.set, locks, table
+        st = os.stat(locks.path)
+        self._file = st.st_dev, st.st_ino
+
+    def free(self, lock: Lock) -> bool:
+        """As there.  But the guest may have unlocked it by now, and then nobody is waited for."""
+        return self._locks.free(lock) and self._wanted(*lock[1:])
+
+    def _wanted(self, start: int, end: int) -> bool:
+        rows = (r for r in self._table() if r["kind"] != "flock" and (r["dev"], r["ino"]) == self._file)
+        return any(r["start"] <= end and (not r["len"] or start < r["start"] + r["len"]) for r in rows)
+
+
+def _wait(heir: Iterator[None]) -> None:
+    deadline = time.monotonic() + timeouts.LOCKS_TAKEN()
+    for _ in heir:
+        if time.monotonic() > deadline:
+            raise TimeoutError("home's file server does not take them")
+        time.sleep(POLL_S)
+
+
+def main() -> None:
+    """For each process named."""
+    agent, status = socket.socket(fileno=int(sys.argv[1])), 0
+
+    def table() -> list[HeldLock]:
+        wire.send(agent, **AskTable().to_map())
+        return Table.from_map(wire.recv(agent)).locks
+
+    for pid in map(int, sys.argv[2:]):
+        try:
+            give_up(pid, table)
+        except (OSError, TraceeDied, EOFError) as e:
+            print(f"process {pid}: its record locks are not handed over: {e}", file=sys.stderr)
+            status = 1
+    sys.exit(status)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,71 @@
+"""Questions to the omdiscd of another node about a job that has a guard."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from typing import Self
+
+from mig import timeouts, wire
+from mig.messages.message import M, Message
+from mig.model import NodeInfo
+from mig.trust import links
+
+SILENT = (OSError, EOFError, TimeoutError, TypeError)
+"""What is raised where there is no answer, or none of that kind."""
+
+
+def clock() -> float:
+    """Seconds for permissions, which go on while this machine sleeps."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class Line:
+    """A connection for one question after the other."""
+
+    def __init__(self, node: NodeInfo, conn: socket.socket) -> None:
+        self._node, self._conn = node, conn
+
+    @classmethod
+    async def to(cls, node: NodeInfo) -> Self:
+        """Raises :data:`SILENT`."""
+        addr = links.addresses().of(node.id) or node.addr
+        return cls(node, await links.connect(node.id, addr, node.port, timeout=timeouts.ASKED()))
+
+    async def ask(self, question: Message, answer: type[M]) -> M:
+        """What it says.  Raises :data:`SILENT`; the connection is of no use then."""
+        async with asyncio.timeout(timeouts.ASKED()):
+            await wire.asend(self._conn, **question.to_map())
+            return await self._answer(answer)
+
+    async def _answer(self, answer: type[M]) -> M:
+        m = await wire.arecv(self._conn)
+        if m.get("op") != answer.op:
+            raise wire.WireError(f"{self._node.name} answers {m.get('op')!r}: an older version runs there")
+        return answer.from_map(m)
+
+    async def hear(self, seconds: float, answer: type[M]) -> M | None:
+        """What it says without a question; None: nothing for so long.  Raises as :meth:`ask`."""
+        loop, something = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._conn, something.set)
+        try:
+            await asyncio.wait_for(something.wait(), seconds)
+        except TimeoutError:
+            return None
+        finally:
+            loop.remove_reader(self._conn)
+        async with asyncio.timeout(timeouts.ASKED()):
+            return await self._answer(answer)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._conn.close()
+
+
+async def ask(node: NodeInfo, question: Message, answer: type[M]) -> M:
+    """One question.  Raises :data:`SILENT`."""
+    async with await Line.to(node) as line:
+        return await line.ask(question, answer)

@@ -1,0 +1,147 @@
+"""Home is back, and has a job that it had given a guard: may it go on here?  The same is asked by a guard that was away."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+from collections.abc import AsyncIterator, Callable
+
+from mig import timeouts, wire
+from mig.checkpoints.disk import About, Kept
+from mig.errors import CannotMove
+from mig.guard import state
+from mig.guard.client import SILENT, ask
+from mig.guard.state import Guarded
+from mig.messages import nodes
+from mig.model import NodeInfo
+
+_AGAIN_S = 0.5
+
+
+class Refused(CannotMove):
+    """``final``: another node has the job, and has said so."""
+
+    final = False
+
+
+async def refused(kept: Kept, about: About) -> Refused | None:
+    """Why the job must not go on here; None: it may, and the guard knows that home is back."""
+    if about.root:
+        return await _refused_at_guard(about)
+    if (g := state.of(about)) is None:
+        return None
+    what, guard = f"{about.comm} ({about.pid})", g.node(g.guard)
+    try:
+        answer = await _back(kept, g)
+    except SILENT:
+        why = f"it has a guard, {guard.name}, which does not answer, and may have taken it over"
+        hint = f"get {guard.name} back; if it stays switched off: mosctl recover --force {kept.name}"
+        return Refused(f"{what} does not go on by itself", reasons=[why], hint=hint)
+    if answer.ok:
+        return None
+    out = Refused(
+        f"{what} goes on at its guard {guard.name}, which has taken it over",
+        hint=f"see there: mosps -a; to go back to the checkpoint of before: mosctl recover --force {kept.name}",
+    )
+    if answer.ended is not None:
+        out = Refused(f"{what} has ended at its guard {guard.name}", hint="its results come home by themselves: mosctl events")
+    out.final = answer.taken
+    return out
+
+
+async def _back(kept: Kept, g: Guarded) -> nodes.Permit:
+    """What the guard says to a home that is back.  Raises :data:`SILENT`."""
+    return await ask(g.node(g.guard), nodes.AskPermit(job=g.job, back=max(time.time_ns(), kept.left() + 1)), nodes.Permit)
+
+
+async def _refused_at_guard(about: About) -> Refused | None:
+    """This node had taken the job over."""
+    g = state.of(state.job(state.of_tree(about.root)).about())
+    if g is None:
+        return None
+    gone = bool(state.yielded(g.job))
+    if not gone:
+        with contextlib.suppress(*SILENT):  # as when it was taken over
+            gone = not (await ask(g.node(g.home), nodes.AskWanted(job=g.job), nodes.Wanted)).yes
+    if not gone:
+        return None
+    out = Refused(f"{about.comm} ({about.pid}) goes on at its home {g.node(g.home).name}", hint="see there: mosps -a")
+    out.final = True
+    return out
+
+
+def wanted(job: str) -> bool:
+    """Whether the guard of a job of this node, which has taken it over, is to go on with it."""
+    if any(g.job == job for g in state.over()):
+        return False
+    kept = Kept.named(job)
+    return not kept.numbers() or bool(kept.about().guarded)
+
+
+@contextlib.asynccontextmanager
+async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> AsyncIterator[None]:
+    """Somebody wants the job to go on here, and it is started: with no guard, if that has taken it over or does not answer.
+
+    The guard's copy stands still first.  If the job cannot be started here, all is as before.  ``heard``: whether the pool hears the
+    guard.  Raises :class:`CannotMove` where nobody can know that only one copy would run.
+    """
+    g, elsewhere = state.of(about), kept.elsewhere
+    if g is None or not await yields(kept, about, heard=heard):
+        kept.comes_back()
+        yield
+        return
+    kept.note(dataclasses.replace(about, guarded={}))
+    kept.comes_back()
+    try:
+        yield
+    except BaseException:
+        if kept.numbers():
+            kept.note(about)
+            if elsewhere:
+                kept.goes_elsewhere(elsewhere)
+        with contextlib.suppress(*SILENT):
+            await ask(g.node(g.guard), nodes.Yield(job=g.job, back=True), nodes.Yielded)
+        raise
+    state.note_over(g)
+
+
+async def yields(kept: Kept, about: About, *, heard: Callable[[], bool]) -> bool:
+    """Returns when the guard's copy does not run any more, or nobody hears the guard; whether the job has lost its guard by that.  Raises
+    as :func:`insisting`."""
+    if (g := state.of(about)) is None:
+        return False
+    until = time.monotonic() + timeouts.RECOVERED()  # the pool may be about to notice that the guard is gone, or is back
+    while True:
+        try:
+            return await _has_yielded(kept, about, g)
+        except SILENT as e:
+            if isinstance(e, wire.WireError) or (heard() and time.monotonic() > until):
+                raise _unsure(f"{about.comm} ({about.pid})", g.node(g.guard), e) from e
+            if not heard():
+                return True
+        await asyncio.sleep(_AGAIN_S)
+
+
+async def _has_yielded(kept: Kept, about: About, g: Guarded) -> bool:
+    """As :func:`yields`, by the guard's own word.  Raises :data:`SILENT`."""
+    answer = await _back(kept, g)
+    if answer.ok:
+        return False
+    guard = g.node(g.guard)
+    if answer.ended is not None:
+        hint = f"its results come home by themselves; to do without them: mosctl checkpoints drop {g.job} on {guard.name}"
+        raise CannotMove(f"{about.comm} ({about.pid}) has ended at its guard {guard.name}; nothing was done", hint=hint)
+    async with asyncio.timeout(timeouts.SAVED()):
+        while not (await ask(guard, nodes.Yield(job=g.job), nodes.Yielded)).done:
+            await asyncio.sleep(_AGAIN_S)
+    return True
+
+
+def _unsure(what: str, guard: NodeInfo, e: BaseException) -> CannotMove:
+    why = f"{guard.name} is up, but does not answer this node"
+    if isinstance(e, wire.WireError):
+        why = f"{guard.name} does not end its copy: {e}"
+    hint = f"mend the network, or switch {guard.name} off, and try again"
+    return CannotMove(f"{what} does not go on here: two copies would run", reasons=[why], hint=hint)

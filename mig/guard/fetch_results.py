@@ -1,0 +1,124 @@
+"""``python -m mig.guard.fetch_results --kept DIR WHAT``: a helper of home's omdiscd for a job that its guard has taken over.
+
+``--to N``: home's files go back to the checkpoint from which the guard went on, so that people at home find them whole.  ``--fetch``: the
+job has ended there, and what it has done comes home.  ``--supply``: it waits there for files that only home has.  ``--complete``: it has
+not taken the job over, which is to go on here, and home's checkpoints may be damaged.  What came of it is printed as JSON.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from mig import logs, timeouts, wire
+from mig.checkpoints import home_files
+from mig.checkpoints.disk import About, Kept
+from mig.errors import MigError
+from mig.guard import fetch_checkpoint, replicate, state
+from mig.guard.files import results, send
+from mig.guard.files.as_user import as_user
+from mig.guard.job_output import open_output
+from mig.kernel.fullio import write_all
+from mig.messages import nodes
+from mig.messages.guard import Output, Ready
+from mig.os_errors import in_words
+from mig.trust import links
+
+
+def put_back(kept: Kept, number: int) -> dict[str, Any]:
+    """Home's files are as they were at that checkpoint; ``conflicts``: why they are not."""
+    undone = home_files.put_back(kept, number)
+    if not undone.conflicts:
+        kept.drop(n for n in kept.numbers() if n > number)  # their files are gone
+    return {"files": undone.files, "conflicts": undone.conflicts}
+
+
+def fetch(kept: Kept) -> dict[str, Any]:
+    """Take the results; ``conflicts``: paths that others have changed, of which the job's version lies below ``apart``."""
+    about = kept.about()
+    with _connected(about, lacks=False) as conn:
+        apart = f"{about.directory}/mosrun-{about.pid}.apart"
+        taken = results.take(conn, str(kept.directory), apart=apart)
+        size = replicate.expect(conn, Output).size
+        out = as_user(str(kept.directory), lambda: _write(about, _parts(conn, size))) if size else ""
+    return {"files": taken.files, "bytes": taken.bytes, "conflicts": taken.conflicts, "apart": apart, "output": out}
+
+
+def supply(kept: Kept) -> dict[str, Any]:
+    """Send files for which the job waits there."""
+    with _connected(kept.about(), lacks=True) as conn:
+        return {"bytes": send.supply(conn, str(kept.directory)).bytes}
+
+
+def complete(kept: Kept) -> dict[str, Any]:
+    """There is a checkpoint that can be used; ``fetched``: its number, if it came from the guard."""
+    if fetch_checkpoint.usable(kept) is not None:
+        return {}
+    g = state.of(kept.about())
+    assert g is not None
+    return {"fetched": fetch_checkpoint.fetch(kept, g)}
+
+
+def _connected(about: About, *, lacks: bool) -> socket.socket:
+    """With the guard, which is ready."""
+    g = state.of(about)
+    assert g is not None
+    guard = g.node(g.guard)
+    conn = links.dial(guard.id, links.addresses().of(guard.id) or guard.addr, guard.port)
+    conn.settimeout(timeouts.UNDOING())
+    wire.send(conn, **nodes.Fetch(job=g.job, lacks=lacks).to_map())
+    replicate.expect(conn, Ready)
+    return conn
+
+
+def _parts(conn: Any, size: int) -> Iterator[bytes]:
+    while size:
+        part = wire.recv_exact(conn, min(size, 1 << 20))
+        size -= len(part)
+        yield bytes(part)
+
+
+def _write(about: About, parts: Iterator[bytes]) -> str:
+    """Append the job's output, all of it or nothing, to the file to which it would go after a restart of home; returns its path."""
+    fd, path = open_output(about)
+    try:
+        size = os.fstat(fd).st_size
+        try:
+            for part in parts:
+                write_all(fd, part)
+            os.fsync(fd)
+        except (OSError, EOFError):
+            os.ftruncate(fd, size)  # the next attempt appends all of it again
+            raise
+    finally:
+        os.close(fd)
+    return path
+
+
+def main() -> int:
+    """Do one of these."""
+    p = argparse.ArgumentParser(prog="mig-coming-home", description="brings home what a job has done at its guard (started by omdiscd)")
+    p.add_argument("--kept", required=True, help="directory of the job's checkpoints here")
+    what = p.add_mutually_exclusive_group(required=True)
+    what.add_argument("--to", type=int, metavar="N", help="the checkpoint to which home's files go back")
+    what.add_argument("--fetch", action="store_true", help="take the results")
+    what.add_argument("--supply", action="store_true", help="send files for which it waits there")
+    what.add_argument("--complete", action="store_true", help="have a checkpoint that can be used")
+    a = p.parse_args()
+    logs.to_stderr(who="from the guard")
+    kept = Kept(Path(a.kept))
+    try:
+        said = fetch(kept) if a.fetch else supply(kept) if a.supply else complete(kept) if a.complete else put_back(kept, a.to)
+    except (MigError, OSError, EOFError) as e:
+        said = {"error": in_words(e).to_wire()}
+    print(json.dumps(said))
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,345 @@
+"""Puts what a job has done at its guard into home's files.
+
+Home has put them back to the checkpoint from which the guard went on.  What others have changed since stays as it is; the job's own version
+of that goes to a place apart.  Whatever was done before a crash is found done when all is done again.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+
+from mig.errors import MigError
+from mig.guard.files import disk_space, local_copies
+from mig.guard.files.changes import Changes, Link, Thing
+from mig.guard.files.file_handles import Known
+from mig.guard.files.table import BLOCK
+from mig.homefs.undo.rollback import rights
+from mig.homefs.undo.writer import durable
+from mig.kernel import syscalls
+from mig.kernel.fullio import pwrite_all
+
+_ASIDE = b".mig-back-"
+_PLACE = 1 << 62
+"""Numbers of directories in which things are put aside begin here."""
+
+
+class Putting:
+    """``root``: home's tree; ``notes``: a file by which it can go on after a crash; ``apart``: a directory, made if it is needed.  Needs
+    root.  Raises ``OSError``."""
+
+    def __init__(self, root: str, changes: Changes, notes: str, apart: str) -> None:
+        self.conflicts: list[str] = []
+        """Paths, as the job knows them."""
+        self._changes, self._apart = changes, os.fsencode(apart)
+        self._root = os.fsencode(os.path.realpath(root)).rstrip(b"/")
+        self._known = Known(notes)
+        self._paths = {number: thing.origin for number, thing in changes.things.items() if thing.origin}
+        self._apart_of: dict[int, int] = {}
+        self._begun = self._known.is_again
+        """Whether anything at home may have been changed."""
+        self._renamed_only = set[int]()
+        """Files whose contents the job has not changed, and others have: they stay as they are."""
+        self._aside: dict[int, tuple[int, bytes]] = {}
+        gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
+        self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
+        """By directory: the one above it that stays, where things are put aside."""
+        if not self._known.is_again:
+            for number, path in self._paths.items():
+                self._known.look(number, self._root + path)
+            for n, path in enumerate(sorted(set(self._places.values())), 1):
+                self._known.look(_PLACE + n, self._root + path)
+            self._known.sync()
+        numbers = {path: _PLACE + n for n, path in enumerate(sorted(set(self._places.values())), 1)}
+        self._place_of = {directory: self._fds.get(numbers[path], -1) for directory, path in self._places.items()}
+
+    @property
+    def _fds(self) -> dict[int, int]:
+        return self._known.fds
+
+    def there(self) -> Iterator[tuple[int, int]]:
+        """Regular files whose contents the job may have changed: their number, and a descriptor for reading (-1: home has none)."""
+        for number, thing in self._changes.things.items():
+            if thing.changed and thing.is_here:
+                with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
+                    yield number, fd
+
+    def check_room(self, blocks: Iterable[tuple[int, int, int]]) -> None:
+        """See :func:`mig.guard.files.disk_space.check`; before :meth:`put_names`."""
+        disk_space.check(self._changes, self._fds, blocks)
+
+    # -- names -----------------------------------------------------------------------------------------------------------------------
+
+    def put_names(self) -> None:
+        """Take away, rename and make."""
+        self._begun = True
+        wanted = {link.thing for link in self._changes.new}
+        for link in self._changes.gone:
+            try:
+                self._take_away(link, wanted)
+            except PermissionError:
+                self._conflict(link.thing)
+        for link in self._changes.new:
+            try:
+                self._put(link)
+            except PermissionError:
+                self._set_apart(link.thing, self._changes.things[link.thing])
+        for number, thing in self._changes.things.items():
+            if not (thing.origin and thing.changed) or number in self._apart_of:
+                continue
+            if number not in self._fds:  # others have deleted it
+                if stat.S_ISREG(thing.mode) and not _is_unchanged(thing):
+                    self._set_apart(number, thing)
+                else:
+                    self._renamed_only.add(number)
+            elif not self._may_change(number, thing):
+                self._set_apart(number, thing)
+            elif _is_unchanged(thing) and number not in self._known.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
+                self._renamed_only.add(number)
+
+    def _is(self, number: int, st: os.stat_result | None) -> bool:
+        return st is not None and number in self._fds and os.path.samestat(st, os.fstat(self._fds[number]))
+
+    def _take_away(self, link: Link, wanted: set[int]) -> None:
+        number, thing, directory = link.thing, self._changes.things[link.thing], self._fds.get(link.above, -1)
+        place, aside = self._place_of[link.above], b"%s%d" % (_ASIDE, link.thing)
+        if self._is(number, _look(place, aside)):
+            self._aside[number] = place, aside
+        if not self._is(number, st := _look(directory, link.name)) or st is None:
+            return  # that was done before, or others have done it
+        if not self._may_change(number, thing, deletes=number not in wanted):
+            self.conflicts.append(os.fsdecode(self._paths[link.above].rstrip(b"/") + b"/" + link.name))
+        elif number in wanted and number not in self._aside:
+            os.rename(link.name, aside, src_dir_fd=directory, dst_dir_fd=place)
+            self._aside[number] = place, aside
+        elif stat.S_ISDIR(st.st_mode):
+            try:
+                os.rmdir(link.name, dir_fd=directory)
+            except OSError as e:
+                if e.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY):  # others have put something into it
+                    raise
+                self.conflicts.append(os.fsdecode(thing.origin))
+        else:
+            os.unlink(link.name, dir_fd=directory)
+
+    def _put(self, link: Link) -> None:
+        number, thing, directory = link.thing, self._changes.things[link.thing], self._fds.get(link.above, -1)
+        path = self._paths[number] = self._paths.get(link.above, b"").rstrip(b"/") + b"/" + link.name
+        st = _look(directory, link.name)
+        if self._is(number, st):
+            return  # that was done before
+        if st is not None and stat.S_ISDIR(st.st_mode) and stat.S_ISDIR(thing.mode) and number not in self._fds:
+            fd = os.open(link.name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+            self._known.add(number, fd, self._root + path)
+        elif directory < 0 or st is not None:
+            self._set_apart(number, thing)
+        elif number in self._aside:
+            place, name = self._aside.pop(number)
+            os.rename(name, link.name, src_dir_fd=place, dst_dir_fd=directory)
+        elif number in self._fds and not stat.S_ISDIR(thing.mode):
+            os.link(f"/proc/self/fd/{self._fds[number]}", link.name, src_dir_fd=directory, dst_dir_fd=directory, follow_symlinks=True)
+        elif thing.origin:
+            self._set_apart(number, thing)  # others have deleted or moved it
+        else:
+            self._known.add(number, _make(thing, link.name, directory), self._root + path)
+
+    # -- what others have changed, too ---------------------------------------------------------------------------------------------------
+
+    def _may_change(self, number: int, thing: Thing, *, deletes: bool = False) -> bool:
+        """Whether nobody else has changed it, or the job has not."""
+        st = os.stat(self._fds[number])
+        return number in self._known.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
+
+    def _conflict(self, number: int) -> bytes:
+        path = self._paths.get(number, b"")
+        self.conflicts.append(os.fsdecode(path))
+        return path
+
+    def _set_apart(self, number: int, thing: Thing) -> None:
+        """The job's version goes to the place apart, if the guard has one."""
+        path = self._conflict(number)
+        if stat.S_ISDIR(thing.mode) or not (thing.is_here or stat.S_ISLNK(thing.mode)) or number in self._apart_of:
+            return
+        place = self._apart + path
+        os.makedirs(self._apart, mode=0o700, exist_ok=True)
+        if os.lstat(self._apart).st_uid != syscalls.setfsuid(-1):
+            raise MigError(f"{os.fsdecode(self._apart)} is another user's", hint="have it removed: the job's version of a file goes there")
+        os.makedirs(os.path.dirname(place), mode=0o755, exist_ok=True)
+        with suppress(FileNotFoundError):
+            os.unlink(place)
+        directory = os.open(os.path.dirname(place), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            made = _make(thing, os.path.basename(place), directory)
+        finally:
+            os.close(directory)
+        there = self._fds.get(number, -1)
+        with _Opened(there, os.O_RDONLY) as source, _Opened(made, os.O_RDWR) as to:
+            if source >= 0 and stat.S_ISREG(thing.mode):
+                local_copies.copy(source, to, os.fstat(source).st_size)  # only what is different there has come
+        self._apart_of[number] = made
+
+    # -- contents and attributes -----------------------------------------------------------------------------------------------------
+
+    def write(self, number: int, data: bytes | bytearray, offset: int) -> None:
+        """A block of its contents, empty for zeros; after :meth:`put_names`."""
+        if number not in self._renamed_only and (data or offset < os.fstat(self._file(number)).st_size):  # else it stays a hole
+            with self._writable(number) as fd:
+                pwrite_all(fd, data or bytes(BLOCK), offset)
+
+    def _writable(self, number: int) -> _Opened:
+        if number not in self._apart_of:
+            try:
+                syscalls.access(f"/proc/self/fd/{self._file(number)}", os.W_OK)
+            except PermissionError:
+                self._set_apart(number, self._changes.things[number])
+            else:
+                self._known.changes(number)
+        return _Opened(self._file(number), os.O_WRONLY)
+
+    def _file(self, number: int) -> int:
+        return self._apart_of.get(number, self._fds.get(number, -1))
+
+    def _written(self) -> Iterator[tuple[int, Thing]]:
+        """What is to become as the job has left it."""
+        for number, thing in self._changes.things.items():
+            if thing.changed and self._file(number) >= 0 and number not in self._renamed_only:
+                yield number, thing
+
+    def verify(self, digests: Mapping[int, bytes], root: str) -> None:
+        """Give files their sizes, sync them, and compare what the disk has with the ``digests`` of the guard's blocks.  After the last
+        :meth:`write`; raises :class:`MigError`."""
+        files = [(number, thing) for number, thing in self._written() if thing.is_here]
+        for number, thing in files:
+            if os.fstat(self._file(number)).st_size != thing.size:
+                with self._writable(number) as fd:
+                    os.ftruncate(fd, thing.size)
+        self.sync(root)
+        for number, thing in files:
+            with _Opened(self._file(number), os.O_RDONLY) as fd:
+                if fd < 0:
+                    continue  # another user's, and write-only
+                os.fsync(fd)  # on NFS; it also reports a failed writeback
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                if local_copies.digests(fd, os.fstat(fd).st_size) != digests[number]:
+                    raise MigError(
+                        f"{os.fsdecode(self._paths[number])} differs from the guard's copy of {thing.size} bytes after it was written",
+                        hint="the guard keeps its copy, and it is tried again",
+                    )
+
+    def finish(self) -> None:
+        """Attributes; those of directories last, as they may forbid access to what is in them."""
+        for directories in (False, True):
+            for number, thing in self._written():
+                fd = self._file(number)
+                keeps_mode = thing.mode == thing.was[0] and number not in self._apart_of  # others may have changed it
+                if stat.S_ISDIR(thing.mode) == directories and not _set_attributes(fd, thing, keeps_mode=keeps_mode):
+                    is_shared = directories and not thing.origin  # somebody else has made it, too
+                    if thing.mode not in (os.fstat(fd).st_mode, thing.was[0]) and not is_shared:
+                        self._conflict(number)  # its times do not matter: the user may write, but does not own it
+
+    def sync(self, root: str) -> None:
+        """Returns when all is on home's own disks.  Other machines store names and attributes at once."""
+        devices = set()
+        for fd in [*self._fds.values(), *self._apart_of.values()]:
+            try:
+                devices.add(os.fstat(fd).st_dev)
+            except OSError as e:
+                if e.errno != errno.ESTALE:  # only a file of another machine is stale, such as one that was just deleted on NFS
+                    raise
+        with syscalls.as_root():
+            durable.write_out(durable.local(devices), root)
+
+    def close(self, *, over: bool) -> None:
+        """``over``: all is done, and on the disk."""
+        self._known.close(over=over or not self._begun)
+        for fd in self._apart_of.values():
+            os.close(fd)
+
+
+def _surviving(path: bytes, gone: set[bytes]) -> bytes:
+    while path in gone:
+        path = os.path.dirname(path)
+    return path
+
+
+class _Opened:
+    """An O_PATH descriptor of a regular file, opened for a while; -1 for none, or one that the user may not read."""
+
+    def __init__(self, fd: int, flags: int) -> None:
+        self._from, self._flags, self._fd = fd, flags, -1
+
+    def __enter__(self) -> int:
+        if self._from >= 0 and stat.S_ISREG(os.fstat(self._from).st_mode):
+            try:
+                with rights.permitted((self._from, os.R_OK if self._flags == os.O_RDONLY else os.W_OK)):
+                    self._fd = os.open(f"/proc/self/fd/{self._from}", self._flags | os.O_CLOEXEC)
+            except PermissionError:
+                if self._flags != os.O_RDONLY:
+                    raise
+        return self._fd
+
+    def __exit__(self, *_: object) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+
+
+def _look(directory: int, name: bytes) -> os.stat_result | None:
+    if directory < 0:
+        return None
+    try:
+        return os.stat(name, dir_fd=directory, follow_symlinks=False)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
+
+
+def _is_as_it_was(st: os.stat_result, thing: Thing) -> bool:
+    """At the checkpoint."""
+    mode, size, mtime = thing.was
+    if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode):
+        return False
+    return not stat.S_ISREG(mode) or (st.st_size, st.st_mtime_ns) == (size, mtime)
+
+
+def _is_as_now(st: os.stat_result, thing: Thing) -> bool:
+    """As the job has left it: that was done before."""
+    return (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)
+
+
+def _is_unchanged(thing: Thing) -> bool:
+    """By the job."""
+    return (thing.mode, thing.size, thing.mtime) == thing.was
+
+
+def _make(thing: Thing, name: bytes, directory: int) -> int:
+    if stat.S_ISDIR(thing.mode):
+        os.mkdir(name, 0o700, dir_fd=directory)
+    elif stat.S_ISLNK(thing.mode):
+        os.symlink(thing.target, name, dir_fd=directory)
+    else:
+        os.mknod(name, stat.S_IFMT(thing.mode) | 0o600, thing.rdev, dir_fd=directory)
+    return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+
+
+def _set_attributes(fd: int, thing: Thing, *, keeps_mode: bool) -> bool:
+    """What is different; False where the job's user may not do that."""
+    path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
+    try:
+        if (st.st_uid, st.st_gid) != (thing.uid, thing.gid):
+            os.chown(path, thing.uid, thing.gid)
+        if stat.S_ISREG(thing.mode) or stat.S_ISDIR(thing.mode):
+            there = {os.fsencode(name): os.getxattr(path, name) for name in os.listxattr(path)}
+            for name in there.keys() - thing.xattrs.keys():
+                os.removexattr(path, name)
+            for name, value in thing.xattrs.items():
+                if there.get(name) != value:
+                    os.setxattr(path, name, value)
+        if not (stat.S_ISLNK(thing.mode) or keeps_mode) and os.fstat(fd).st_mode != thing.mode:
+            os.chmod(path, thing.mode & 0o7777)
+        if os.fstat(fd).st_mtime_ns != thing.mtime:
+            os.utime(path, ns=(thing.atime, thing.mtime))
+    except PermissionError:
+        return False
+    return True

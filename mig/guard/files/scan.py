@@ -1,0 +1,218 @@
+"""Home's directories that a job uses, with all names in them, as they are found while the job goes on.
+
+:mod:`mig.guard.files.tree_at_mark` makes of it what they were at a mark.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections import deque
+from collections.abc import Iterable, Sequence, Set
+from dataclasses import dataclass, field
+
+from mig.guard.files.table import Key
+from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
+from mig.kernel import openers, syscalls
+from mig.os_errors import shortage
+
+PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")
+"""Of programs that load more of their kind later, from the same directory and those below it."""
+BESIDE = {True: 8_000, False: 1_000}
+"""Names at the most that are looked at although their directories have not been used yet, below parts of programs and below others.  Each
+takes 30 us of CPU time, at each checkpoint."""
+SMALL = 1 << 20
+"""Bytes of a file that the guard gets before the job has used it, if it is a part of a program, or below the job's working directory."""
+MOST_NAMES = 1_000_000
+_QUICK = 100
+"""Tries that take some microseconds."""
+_PROC = 0x9FA0
+_MADE_UP = {0x62656572, 0x63677270, 0x27E0EB, 0x64626720, 0x74726163, 0x73636673}
+"""sysfs, cgroups and others, whose files are made when they are read: their sizes mean nothing."""
+_MADE_UP_MOST = 1 << 16
+
+
+@dataclass(slots=True)
+class Fact:
+    """What was found of a file."""
+
+    st: os.stat_result
+    path: bytes
+    target: bytes = b""
+    xattrs: dict[bytes, bytes] = field(default_factory=dict)
+    text: bytes | None = None
+    """What is in a file that is made up when it is read."""
+
+
+@dataclass
+class Seen:
+    """All that was found."""
+
+    root: Key
+    names: dict[Key, dict[bytes, Key]] = field(default_factory=dict)
+    """By directory."""
+    facts: dict[Key, Fact] = field(default_factory=dict)
+    named: dict[Key, list[tuple[Key, bytes]]] = field(default_factory=dict)
+    """By file: the directories and names in which it was."""
+    parts: list[Key] = field(default_factory=list)
+    """Files that the job may want soon."""
+
+
+class TooMany(Exception):
+    """There are more than :data:`MOST_NAMES`."""
+
+
+class Look:
+    """At the tree below ``root``.  Needs root's rights.  Raises :class:`TooMany`."""
+
+    def __init__(self, root: str, used: Set[Key], near: Set[Key] = frozenset(), user: User = ROOT) -> None:
+        """``used``: directories and files; ``near``: directories whose files the job may want soon; ``user``: the job's."""
+        top = os.fsencode(os.path.realpath(root))
+        fact = look_at(top)
+        self.seen = Seen((fact.st.st_dev, fact.st.st_ino))
+        self.seen.facts[self.seen.root] = fact
+        self.used, self._near, self.user = used, near, user
+        self._below: deque[tuple[Key, bool]] = deque()
+        """Directories that are not used, and whether they are parts of a program."""
+
+    def at(self, directories: Iterable[tuple[Key, bytes]]) -> None:
+        """At these, which are used, by their present paths; and at those below them that are."""
+        waiting = deque(directories)
+        while waiting:
+            key, path = waiting.popleft()
+            if (names := self._list(key, path)) is not None:
+                is_part = key in self._near or any(name.endswith(PARTS) for name in names)
+                waiting.extend(
+                    (its, self.seen.facts[its].path) for its in self._directories(key, names, is_part=is_part) if its in self.used
+                )
+
+    def find(self, directory: Key, paths: Sequence[bytes]) -> None:
+        """At a used directory that is renamed between these paths, perhaps all the time."""
+        for _ in range(_QUICK):
+            self.at((directory, path) for path in paths)
+            if directory in self.seen.names or not paths:
+                return
+
+    def beside(self) -> None:
+        """At directories that are not used yet: parts of programs first, then what is below others."""
+        for parts, most in BESIDE.items():
+            end = len(self.seen.facts) + most
+            waiting = deque(key for key, is_part in self._below if is_part == parts)
+            while waiting and len(self.seen.facts) < end:
+                key = waiting.popleft()
+                if (names := self._list(key, self.seen.facts[key].path)) is not None:
+                    waiting.extend(self._directories(key, names, is_part=parts))
+
+    def _directories(self, above: Key, names: dict[bytes, Key], *, is_part: bool) -> list[Key]:
+        out, seen = [], self.seen
+        for key in names.values():
+            st = seen.facts[key].st
+            if stat.S_ISDIR(st.st_mode):
+                out.append(key)
+                if above in self.used and key not in self.used and key[0] == above[0] and not seen.facts[above].st.st_mode & stat.S_ISVTX:
+                    self._below.append((key, is_part))
+            elif is_part and stat.S_ISREG(st.st_mode) and 0 < st.st_size <= SMALL:
+                seen.parts.append(key)
+        return out
+
+    def _list(self, key: Key, path: bytes) -> dict[bytes, Key] | None:
+        """None: it is known already, or not there any more."""
+        seen = self.seen
+        if key in seen.names:
+            return None
+        try:
+            try:
+                names = self._read(key, path, os.O_NOATIME)
+            except PermissionError:  # root is nobody on NFS with root_squash
+                with acting_as(self.user):
+                    names = self._read(key, path, 0)
+        except OSError as e:
+            if shortage(e):
+                raise
+            return None
+        if names is None:
+            return None
+        seen.names[key] = names
+        for name, its in names.items():
+            seen.named.setdefault(its, []).append((key, name))
+        if len(seen.facts) > MOST_NAMES:
+            raise TooMany
+        return names
+
+    def _read(self, key: Key, path: bytes, flags: int) -> dict[bytes, Key] | None:
+        fd = syscalls.open_directly(path, flags | os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            st = os.fstat(fd)
+            return self._names(fd, path) if (st.st_dev, st.st_ino) == key else None
+        finally:
+            os.close(fd)
+
+    def _names(self, fd: int, above: bytes) -> dict[bytes, Key]:
+        kind, out = openers.filesystem(fd), dict[bytes, Key]()
+        if kind == _PROC:
+            return out  # each node has its own
+        syscalls.access(f"/proc/self/fd/{fd}", os.X_OK)
+        with os.scandir(fd) as entries:
+            listed = [(os.fsencode(e.name), e.inode()) for e in entries]
+        for name, inode in listed:
+            path = above.rstrip(b"/") + b"/" + name
+            try:
+                fact = look_at(name, fd, path)
+            except FileNotFoundError:
+                continue  # taken away just now
+            except OSError as e:
+                if e.errno not in (errno.EACCES, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN):
+                    raise
+                fact = _closed(path, (os.fstat(fd).st_dev, inode))
+            key = fact.st.st_dev, fact.st.st_ino
+            if kind in _MADE_UP and key in self.used and stat.S_ISREG(fact.st.st_mode):
+                fact.text = _text(name, fd)
+            self.seen.facts[key] = fact
+            out[name] = key
+        return out
+
+
+def look_at(name: bytes, directory: int | None = None, path: bytes = b"") -> Fact:
+    """At one file."""
+    st = os.stat(name, dir_fd=directory, follow_symlinks=False)
+    fact = Fact(st, path or name)
+    if stat.S_ISLNK(st.st_mode):
+        fact.target = os.readlink(name, dir_fd=directory)
+    elif stat.S_ISREG(st.st_mode) or stat.S_ISDIR(st.st_mode):
+        fact.xattrs = _xattrs(name if directory is None else b"/proc/self/fd/%d/%s" % (directory, name))
+    return fact
+
+
+def _closed(path: bytes, key: Key) -> Fact:
+    """A mount point that cannot be examined: a user's FUSE mount (sshfs, rclone), or one whose server is gone.  The guard gets a directory
+    that nobody may enter, so that a job which tries gets an error."""
+    times = {"st_atime_ns": 0, "st_mtime_ns": 0, "st_ctime_ns": 0, "st_rdev": 0}
+    return Fact(os.stat_result((stat.S_IFDIR, key[1], key[0], 2, 0, 0, 0, 0, 0, 0), times), path)
+
+
+def _xattrs(path: bytes) -> dict[bytes, bytes]:
+    try:
+        names = os.listxattr(path, follow_symlinks=False)
+    except OSError:
+        return {}  # it has gone, or there are none here
+    out = {}
+    for name in names:
+        with contextlib.suppress(OSError):
+            out[os.fsencode(name)] = os.getxattr(path, name, follow_symlinks=False)
+    return out
+
+
+def _text(name: bytes, directory: int) -> bytes | None:
+    """None: it cannot be read."""
+    try:
+        fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
+    except OSError:
+        return None
+    try:
+        return b"".join(iter(lambda: os.read(fd, _MADE_UP_MOST), b""))[:_MADE_UP_MOST]
+    except OSError:
+        return None
+    finally:
+        os.close(fd)

@@ -1,0 +1,325 @@
+"""Home's end: a job's guard gets the files that the job uses, as they were at the mark of a checkpoint, while the job goes on."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import logging
+import os
+import socket
+import stat
+import time
+from collections.abc import Iterable, Iterator, Set
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from mig import wire
+from mig.checkpoints.disk import Kept
+from mig.checkpoints.home_files import user_of
+from mig.errors import MigError
+from mig.guard.files import contents, scan
+from mig.guard.files.as_user import as_user, readable
+from mig.guard.files.scan import Fact, Look, Seen, TooMany, look_at
+from mig.guard.files.table import BLOCK, DIGEST, MOST, Content, Key, Table, blocks
+from mig.guard.files.tree_at_mark import Log, tree_then
+from mig.homefs import access_log
+from mig.homefs.undo.old_contents import Past
+from mig.homefs.undo.records import Found
+from mig.homefs.undo.rollback.rights import acting_as
+from mig.kernel import ready, syscalls
+from mig.messages import replicas
+from mig.messages.message import M, read
+
+log = logging.getLogger(__name__)
+
+_TRIES = 20
+"""While others rename what we look at."""
+PARTS_MOST = 256 << 20
+"""Bytes at the most of files that the job has not used yet, for each checkpoint."""
+_AT_ONCE = 16
+"""Blocks that are read together."""
+
+
+@dataclass
+class Sent:
+    """``files``: of which something went; ``bytes``: that did."""
+
+    names: int = 0
+    files: int = 0
+    bytes: int = 0
+
+
+class Then(Log, Protocol):
+    """What is needed of :class:`Past`."""
+
+    now: dict[Key, bytes]
+    kept: dict[Key, str]
+
+    @property
+    def began(self) -> int: ...
+    def read(self) -> None: ...
+    def read_made(self) -> None: ...
+    def read_names(self) -> None: ...
+    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None: ...
+
+
+def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = (), near: Iterable[str] = (), root: str = "/") -> Sent:
+    """Send what has changed since the tree that the guard has; returns when the new one is whole on its disk.
+
+    ``kept``: the directory of the job's checkpoints, whose undo log has to keep ``mark`` until then.  ``extra``: paths that the job needs,
+    whether it has used them or not.  ``near``: directories with files that it may use soon, such as the one where it was started.  Needs
+    root.
+
+    Raises :class:`MigError`, ``OSError`` and ``EOFError``; ``conn`` is of no use then.
+    """
+    past = Past(f"{kept}/undo", mark)
+    try:
+        with access_log.copying(f"{kept}/used"):
+            return _send(conn, kept, past, mark, extra, near, root)
+    finally:
+        past.close()
+
+
+def _send(conn: socket.socket, kept: str, past: Past, mark: int, extra: Iterable[str], near: Iterable[str], root: str) -> Sent:
+    have = replicas.Have.from_map(wire.recv(conn))
+    old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
+    # the host may have written anything into the images from which these paths are
+    used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
+    look = Look(root, used, access_log.used_by_name(near, ways=False), user_of(Kept(Path(kept))))
+    table = _tree(past, mark, look, kept, old.contents.keys())
+    before = _before(kept, old.mark, mark)
+    try:
+        return _Sending(conn, past, table, look, before).run(old)
+    finally:
+        if before is not None:
+            before.close()
+
+
+def _before(kept: str, mark: int, until: int) -> Past | None:
+    """What has changed since the mark that the guard has, if home still knows that."""
+    if not 0 <= mark < until:
+        return None
+    past = Past(f"{kept}/undo", mark)
+    try:
+        past.read()
+    except MigError:
+        past.close()
+        return None
+    return past
+
+
+class Present:
+    """Home's files as they are: nobody changes them for the job."""
+
+    def __init__(self) -> None:
+        self.found: dict[Key, Found] = {}
+        self.made: set[Key] = set()
+        self.removed: set[Key] = set()
+        self.names: dict[Key, dict[bytes, Key]] = {}
+        self.now: dict[Key, bytes] = {}
+        self.kept: dict[Key, str] = {}
+        self.began = time.time_ns()
+
+    def read(self) -> None:
+        """Nothing."""
+
+    read_made = read_names = read
+
+    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
+        """Nothing."""
+
+
+def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
+    """Send what the guard asks for of the job's files, which it has taken over: the other end of :meth:`Store.fetch`.
+
+    Home's files have been put back to the checkpoint from which it went on.  ``kept`` and the rest as for :func:`send`.
+    """
+    wanted = replicas.Wanted.from_map(wire.recv(conn)).paths
+    have = replicas.Have.from_map(wire.recv(conn))
+    wire.recv_exact(conn, _within(have.size))
+    used = as_user(kept, lambda: access_log.used_by_name((root.rstrip("/") + path for path in wanted), may=os.R_OK))
+    look = Look(root, used, user=user_of(Kept(Path(kept))))
+    return _Sending(conn, Present(), _tree(Present(), 0, look, kept), look).run(Table())
+
+
+def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozenset()) -> Table:
+    """``had``: what the guard says that it has already, parts of programs that the job has not used among it."""
+    seen, lacking = look.seen, set[Key]()
+    try:
+        look.at([(seen.root, seen.facts[seen.root].path)])
+        for n in range(_TRIES):
+            if n == 1:
+                look.beside()
+                had &= seen.facts.keys()
+                may_read = readable(kept, ((key, seen.facts[key].path) for key in had.union(seen.parts)))
+                seen.parts = [key for key in seen.parts if key in may_read]
+                look.used |= may_read & had
+            past.read_names()
+            table, lacking = tree_then(mark, past.began, seen, past, look.used, _gone(past))
+            if not lacking and n:
+                return table
+            for key in lacking:
+                look.find(key, list(places(key, seen, past)))
+    except TooMany as e:
+        raise MigError(f"there are more than {scan.MOST_NAMES:,} names in the directories that the job uses") from e
+    raise MigError("directories that the job uses are renamed all the time", reasons=[_name(past, key) for key in list(lacking)[:5]])
+
+
+def _gone(past: Then) -> dict[Key, Fact]:
+    """What has no name any more."""
+    gone = {}
+    for key, path in past.kept.items():
+        with contextlib.suppress(FileNotFoundError):
+            gone[key] = look_at(os.fsencode(path))
+    return gone
+
+
+def places(key: Key, seen: Seen, past: Then) -> Iterator[bytes]:
+    """Where a file may be now, as far as is known; directories above it may have been renamed since it was seen."""
+    if now := past.now.get(key):
+        yield now
+    elif key == seen.root:
+        yield seen.facts[key].path
+    for directory, name in seen.named.get(key, ()):
+        yield from (path.rstrip(b"/") + b"/" + name for path in itertools.islice(places(directory, seen, past), 1))
+
+
+def _name(past: Then, key: Key) -> str:
+    found = past.found.get(key)
+    return os.fsdecode(found.path) if found else f"inode {key[1]}"
+
+
+class _Sending:
+    def __init__(self, conn: socket.socket, past: Then, table: Table, look: Look, before: Past | None = None) -> None:
+        self._conn, self._past, self._table, self._seen, self._before = conn, past, table, look.seen, before
+        self._user = look.user
+        self._buffer = memoryview(bytearray(_AT_ONCE * BLOCK))
+        self._sent = Sent(names=len(table.entries))
+
+    def run(self, old: Table) -> Sent:
+        changed, self._old = dict[Key, bytes](), old
+        for key, content in self._table.contents.items():
+            before = old.contents.get(key)
+            if before is not None and before.is_same(content):
+                self._table.contents[key] = before
+            else:
+                changed[key] = before.digests if before else b""
+        packed = self._table.pack()
+        wire.send(self._conn, **replicas.Tree(size=len(packed)).to_map())
+        self._conn.sendall(packed)
+        answer = self._answer(replicas.Own)
+        own = wire.unpack(wire.recv_exact(self._conn, _within(answer.size)))
+        for device, inode, digests in own.get("own", ()):
+            changed[device, inode] = digests
+        lacks, room = {(device, inode) for device, inode in own.get("lacks", ())}, PARTS_MOST
+        for key in self._table.parts:
+            room -= self._table.contents[key].size if key in lacks else 0
+            if key not in lacks or room < 0:
+                changed.pop(key, None)
+        for key, digests in changed.items():
+            self._one(key, self._table.contents[key], digests)
+        contents.end(self._conn)
+        self._answer(replicas.Arrived)
+        return self._sent
+
+    def _answer(self, kind: type[M]) -> M:
+        m = wire.recv(self._conn)
+        if refused := read(m, replicas.Refused):
+            raise MigError.from_wire(refused.error)
+        return kind.from_map(m)
+
+    def _one(self, key: Key, content: Content, there: bytes) -> None:
+        fact, before = self._seen.facts.get(key), self._sent.bytes
+        if fact is not None and fact.text is not None and key not in self._past.found:
+            self._blocks(key, memoryview(fact.text), 0, there)
+        elif (fd := self._open(key)) < 0:
+            contents.gone(self._conn, key)
+        else:
+            try:
+                for at, end in self._parts(key, content):
+                    buffer = self._buffer[: end - at]
+                    self._read(fd, key, buffer, at)
+                    self._blocks(key, buffer, at // BLOCK, there)
+            finally:
+                os.close(fd)
+        self._sent.files += self._sent.bytes > before
+
+    def _parts(self, key: Key, content: Content) -> Iterator[tuple[int, int]]:
+        """What has to be read, some blocks at a time: all, unless it is known what the job has changed."""
+        was, changed = self._old.contents.get(key), None
+        if self._before is not None and was is not None:
+            changed = self._before.changed(key, was[:3], self._table.mark, content.ctime)
+        for at in range(0, content.size, len(self._buffer)):
+            end = min(at + len(self._buffer), content.size)
+            if changed is None or changed.is_in(at, end):
+                yield at, end
+
+    def _read(self, fd: int, key: Key, buffer: memoryview, at: int) -> None:
+        """As it was at the mark."""
+        done = 0
+        while done < len(buffer) and (n := os.preadv(fd, [buffer[done:]], at + done)):
+            done += n
+        buffer[done:] = bytes(len(buffer) - done)
+        self._past.read()
+        self._past.put_back(key, buffer, at)
+
+    def _blocks(self, key: Key, data: memoryview, first: int, there: bytes) -> None:
+        for n in range(blocks(len(data))):
+            block, number = data[n * BLOCK : (n + 1) * BLOCK], first + n
+            its = contents.digest(block)
+            if its != there[number * DIGEST : (number + 1) * DIGEST]:
+                self._sent.bytes += contents.send(self._conn, key, number, block, its)
+        if ready.readable(self._conn, seconds=0):
+            self._answer(replicas.Arrived)  # it says why it takes no more
+            raise MigError("the guard says that it has all before it has")
+
+    def _open(self, key: Key) -> int:
+        """Wherever it is now; -1: nobody has it any more."""
+        for _ in range(_TRIES):
+            for path in () if key in self._past.made else places(key, self._seen, self._past):
+                try:
+                    fd = self._open_at(key, path, os.O_NOATIME)
+                except PermissionError:  # root is nobody on NFS with root_squash
+                    with acting_as(self._user):
+                        fd = self._open_at(key, path, 0)
+                if fd >= 0:
+                    self._past.read_made()  # the number may be another file's by now, but no more as long as this one is open
+                    if key not in self._past.made:
+                        return fd
+                    os.close(fd)
+            if kept := self._past.kept.get(key):
+                with contextlib.suppress(FileNotFoundError):
+                    return os.open(kept, os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC)
+            self._past.read_names()
+        return -1
+
+    @staticmethod
+    def _open_at(key: Key, path: bytes, flags: int) -> int:
+        """Nothing else is opened that a user may have put there, such as a link to a device."""
+        if (found := _opened(path)) < 0:
+            return -1
+        try:
+            st = os.stat(found)
+            if (st.st_dev, st.st_ino) != key or not stat.S_ISREG(st.st_mode):
+                return -1
+            return os.open(f"/proc/self/fd/{found}", flags | os.O_RDONLY | os.O_CLOEXEC)
+        finally:
+            os.close(found)
+
+
+def _opened(path: bytes) -> int:
+    """O_PATH; -1: there is nothing."""
+    try:
+        return syscalls.open_directly(path, os.O_PATH | os.O_CLOEXEC)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE):
+            raise
+        return -1
+
+
+def _within(size: int) -> int:
+    if not 0 <= size <= MOST:
+        raise MigError(f"the guard announces {size} bytes")
+    return size

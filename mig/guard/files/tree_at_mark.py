@@ -1,0 +1,91 @@
+"""The tree of home's files as it was at a mark: what was found later, put right by what the undo log tells.  No I/O."""
+
+from __future__ import annotations
+
+import stat
+from collections import deque
+from collections.abc import Mapping, Set
+from typing import Protocol
+
+from mig.guard.files.scan import Fact, Seen
+from mig.guard.files.table import Content, Entry, Key, Table
+from mig.homefs.undo.records import Found
+
+SETTLE_NS = 20_000_000
+"""The clock of file systems stands still for up to 10 ms (CONFIG_HZ)."""
+_NOTHING = (0, 0)
+
+
+class Log(Protocol):
+    """What is needed of :class:`mig.homefs.undo.old_contents.Past`."""
+
+    found: dict[Key, Found]
+    made: set[Key]
+    removed: set[Key]
+    names: dict[Key, dict[bytes, Key]]
+
+
+def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone: Mapping[Key, Fact]) -> tuple[Table, set[Key]]:
+    """The tree, and the files of which too little is known: of those that have lost their names since, ``gone`` must tell.
+
+    ``began``: when the mark was made, ns since 1970.
+    """
+    table, lacking, parts = Table(mark), set[Key](), set(seen.parts)
+    root = _entry(-1, b"", seen.root, seen.facts.get(seen.root), log.found.get(seen.root), used, known=True)
+    assert root is not None
+    table.entries.append(root)
+    done, waiting = {seen.root}, deque([(0, seen.root)])
+    while waiting:
+        above, directory = waiting.popleft()
+        for name, key in sorted(names_then(seen, log, directory).items()):
+            found = log.found.get(key)
+            fact = gone.get(key) if key in log.made or key in gone else seen.facts.get(key)
+            mode = found.mode if found else fact.st.st_mode if fact else 0
+            is_listed = stat.S_ISDIR(mode) and key not in done and (key in seen.names or key in log.removed)
+            if stat.S_ISDIR(mode) and key in used and not is_listed and key not in done:
+                lacking.add(key)  # it, or what it is in, was renamed while we looked
+                continue
+            entry = _entry(above, name, key, fact, found, used, known=is_listed)
+            if entry is None:
+                lacking.add(key)
+                continue
+            if is_listed:
+                done.add(key)
+                waiting.append((len(table.entries), key))
+            elif stat.S_ISREG(entry.mode) and entry.size and (entry.known or key in parts):
+                if not entry.known:
+                    table.parts.append(key)
+                ctime = found.ctime if found else fact.st.st_ctime_ns if fact else 0
+                table.contents[key] = Content(entry.size, entry.mtime, ctime, ctime + SETTLE_NS < began, b"")
+            table.entries.append(entry)
+    return table, lacking
+
+
+def names_then(seen: Seen, log: Log, directory: Key) -> dict[bytes, Key]:
+    """All names in a directory."""
+    found = {} if directory in log.removed else seen.names.get(directory, {})
+    # a neighbour's new file may have the inode of one that the job has made and deleted since the mark
+    names = {name: key for name, key in found.items() if key not in log.made}
+    names.update(log.names.get(directory, {}))
+    return {name: key for name, key in names.items() if key != _NOTHING}
+
+
+def _entry(above: int, name: bytes, key: Key, fact: Fact | None, found: Found | None, used: Set[Key], *, known: bool) -> Entry | None:
+    """None: too little is known."""
+    if found is None and fact is None:
+        return None
+    mode = found.mode if found else fact.st.st_mode if fact else 0
+    if fact is None and not (stat.S_ISREG(mode) or stat.S_ISDIR(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)):
+        return None
+    target, rdev = (fact.target, fact.st.st_rdev) if fact else (b"", 0)
+    if found:
+        size, uid, gid, atime, mtime, xattrs = found.size, found.uid, found.gid, found.atime, found.mtime, found.xattrs
+    else:
+        assert fact is not None
+        st = fact.st
+        size, uid, gid, atime, mtime, xattrs = st.st_size, st.st_uid, st.st_gid, st.st_atime_ns, st.st_mtime_ns, fact.xattrs
+    if stat.S_ISREG(mode):
+        if fact is not None and fact.text is not None:
+            size = len(fact.text)
+        known = not size or key in used
+    return Entry(above, name, key, mode, uid, gid, size, atime, mtime, rdev, target, known, xattrs)

@@ -1,0 +1,82 @@
+"""``python -m mig.guard.receive_checkpoint --conn N --about N``: takes one checkpoint from a job's home, for the guard; started by
+omdiscd."""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import logging
+import os
+import shutil
+import socket
+
+from mig import logs, wire
+from mig.checkpoints.disk import KEPT, About, Kept
+from mig.errors import MigError, MoveFailed
+from mig.guard import replicate, state
+from mig.guard.files.store import Store
+from mig.messages.guard import Counts, Ready, Refused
+
+log = logging.getLogger(__name__)
+
+
+def take(conn: socket.socket, about: About) -> int:
+    """Take the checkpoint that comes; returns its number.  Raises :class:`MigError`, ``OSError``, ``EOFError``."""
+    g = state.of(about)
+    assert g is not None
+    kept = state.job(g.job)
+    kept.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(kept.directory / state.LOCK, "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # until one that came before is over
+        if state.claims(g.job).taken:
+            raise MoveFailed(f"{about.comm} ({about.pid}) was taken over here")
+        kept.note(about)
+        wire.send(conn, **Ready().to_map())
+        store = Store(kept.directory / "files")
+        _settle(store, kept)
+        store.receive(conn)
+        number = replicate.receive(conn, kept, _room(kept))
+        store.settle(number)
+        kept.drop(n for n in kept.numbers() if n < kept.needed(KEPT))
+        return number
+
+
+def _settle(store: Store, kept: Kept) -> None:
+    """Finish what a crash broke off: a checkpoint counts when its memory is whole, too."""
+    for number in reversed(kept.numbers()):
+        if number == store.mark:
+            return
+        if (store.directory / str(number)).exists():
+            store.settle(number)
+            return
+
+
+def _room(kept: Kept) -> int:
+    return shutil.disk_usage(kept.directory).total
+
+
+def main() -> int:
+    """Take it, and answer."""
+    p = argparse.ArgumentParser(prog="mig-guard", description="takes a checkpoint for a job that this node guards (started by omdiscd)")
+    p.add_argument("--conn", type=int, required=True, help="descriptor of the connection")
+    p.add_argument("--about", type=int, required=True, help="descriptor of what is told of the job")
+    a = p.parse_args()
+    with os.fdopen(a.about, "rb") as f:
+        about = About.from_map(wire.loads(f.read()))
+    logs.to_stderr(who=f"guard {about.pid}")
+    with socket.socket(fileno=a.conn) as conn:
+        conn.setblocking(True)
+        try:
+            number = take(conn, about)
+            wire.send(conn, **Counts().to_map())
+            log.info("checkpoint %d of %s (%d) is here", number, about.comm, about.pid)
+        except (MigError, OSError, EOFError) as e:
+            error = e if isinstance(e, MigError) else MoveFailed(str(e) or type(e).__name__)
+            log.error("no checkpoint of %s (%d): %s", about.comm, about.pid, "; ".join(error.lines()))
+            wire.send(conn, **Refused(error=error.to_wire()).to_map())
+            return 1
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,79 @@
+"""``python -m mig.guard.send_results --conn N --job NAME``: gives a job's home what it has done here.
+
+Or gets from there what the job waits for, or gives it a checkpoint that home has lost.  Started by omdiscd.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import socket
+import stat
+
+from mig import logs, timeouts, wire
+from mig.guard import replicate, state
+from mig.guard.files import results
+from mig.guard.files.store import Store
+from mig.messages.guard import Output, Ready
+
+
+def give(conn: socket.socket, job: str) -> None:
+    """Files first, then what it has said."""
+    kept = state.job(job)
+    wire.send(conn, **Ready().to_map())
+    results.give(conn, Store(kept.directory / "files"), str(state.tree(job)))
+    fd = _output(state.taken(job).output, kept.about().uid)
+    size = os.fstat(fd).st_size if fd >= 0 else 0
+    wire.send(conn, **Output(size=size).to_map())
+    if fd >= 0:
+        with open(fd, "rb") as f:
+            conn.sendfile(f, 0, size)
+
+
+def give_checkpoint(conn: socket.socket, job: str) -> None:
+    """The last one."""
+    kept = state.job(job)
+    with open(kept.directory / state.LOCK, "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # until one that comes is whole
+        wire.send(conn, **Ready().to_map())
+        replicate.send(conn, kept, kept.numbers()[-1])
+
+
+def _output(path: str, uid: int) -> int:
+    """Opened, if it is still the job's own; -1: there is none."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        return -1
+    st = os.fstat(fd)
+    if stat.S_ISREG(st.st_mode) and st.st_uid == uid and st.st_size:
+        return fd
+    os.close(fd)
+    return -1
+
+
+def main() -> int:
+    """Give it."""
+    p = argparse.ArgumentParser(prog="mig-handing-back", description="gives a job's home what it has done here (started by omdiscd)")
+    p.add_argument("--conn", type=int, required=True, help="descriptor of the connection")
+    p.add_argument("--job", required=True, help="its name")
+    p.add_argument("--lacks", action="store_true", help="get files for which it waits instead")
+    p.add_argument("--checkpoint", action="store_true", help="give the last checkpoint instead")
+    a = p.parse_args()
+    logs.to_stderr(who=f"guard {a.job}")
+    with socket.socket(fileno=a.conn) as conn:
+        conn.setblocking(True)
+        conn.settimeout(timeouts.UNDOING())
+        if a.lacks:
+            wire.send(conn, **Ready().to_map())
+            Store(state.tree(a.job).parent).fetch(conn)
+        elif a.checkpoint:
+            give_checkpoint(conn, a.job)
+        else:
+            give(conn, a.job)
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

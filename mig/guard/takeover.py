@@ -1,0 +1,76 @@
+"""A job that this node guards becomes one of its own: its checkpoint, and the tree of home's files, are laid out as if it had begun here.
+
+Each step can be done again after a crash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+
+from mig.checkpoints import disk
+from mig.checkpoints.disk import DIRECTORY, Damaged, Kept
+from mig.checkpoints.files import marks
+from mig.errors import MoveFailed
+from mig.guard import state
+from mig.guard.files.store import Store
+from mig.homefs.undo.writer.generation import Generation
+from mig.kernel import pidfd
+from mig.model import ProcessId
+
+
+def lacks(name: str) -> bool:
+    """Whether a job that was taken over waits for a file that only its home has."""
+    return (state.tree(name).parent / marks.LACKING).exists()
+
+
+def stand_in(name: str) -> ProcessId | None:
+    """The process that stands here for a job that was taken over, while it runs."""
+    tree = str(state.tree(name))
+    for kept in disk.everything():
+        with contextlib.suppress(Damaged):
+            about = kept.about()
+            if about.root == tree and pidfd.still(who := ProcessId(about.pid, about.start, about.boot)):
+                return who
+    return None
+
+
+def forget(name: str) -> None:
+    """All that this node has of a job of another one, its own checkpoints too; it does not run here."""
+    tree = str(state.tree(name))
+    for kept in disk.everything():
+        with contextlib.suppress(Damaged):
+            if kept.about().root == tree:
+                kept.forget()
+    state.forget(name)
+
+
+def over(name: str, groups: list[int], output: str = "") -> Kept:
+    """Returns where its checkpoint lies now; blocking.  Whoever calls has noted that it is taken over.  ``groups``: in which the process
+    may be that stands for it here; ``output``: as in :class:`mig.guard.state.Taken`.  Raises :class:`MigError`."""
+    kept, here = state.job(name), Kept(DIRECTORY / name)
+    with open(kept.directory / state.LOCK, "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # a checkpoint may still be coming, until its connection is given up
+        return _over(name, kept, here, groups, output)
+
+
+def _over(name: str, kept: Kept, here: Kept, groups: list[int], output: str) -> Kept:
+    store = Store(kept.directory / "files")
+    whole = [n for n in kept.numbers() if n == store.mark or (store.directory / str(n)).exists()]
+    if not whole and not here.numbers():
+        raise MoveFailed(f"the copy of job {name} is not whole", reasons=["its files and its memory do not belong together"])
+    tree = state.tree(name)
+    if whole:
+        store.settle(whole[-1])
+        store.lay_out(tree)
+        here.undo.mkdir(mode=0o700, parents=True, exist_ok=True)
+        here.leave()
+        Generation(str(here.undo), whole[-1]).close()  # nothing was changed since
+        kept.memory(whole[-1]).parent.rename(here.directory / str(whole[-1]))
+    mark = store.mark
+    kept.drop(kept.numbers())
+    about = kept.about()
+    about.root, about.guarded, about.groups = str(tree), {}, groups
+    here.note(about)
+    state.note_taken(name, state.Taken(-1 if mark is None else mark, output))
+    return here

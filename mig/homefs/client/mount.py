@@ -1,0 +1,246 @@
+"""The host's side of home's files: connect to the server, mount /dev/fuse, start the pumps.
+
+The mount is ``nosuid,nodev``: what is a device or set-id at home is a plain file here.  Home checks every access.  Where that is not enough
+this kernel checks mode bits before, with the process's own credentials (``default_permissions``).  Once a connection is lost every access
+fails (ENOTCONN, ECONNABORTED or EIO) instead of waiting for ever; but not those of a guest that runs (:meth:`FuseMount.hold`), which would
+go on with what it takes for an error of its files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import logging
+import os
+import random
+import signal
+import socket
+import time
+from collections.abc import Callable, Sequence
+
+from mig import timeouts, wire
+from mig.errors import MigError
+from mig.homefs import protocol as p
+from mig.homefs.client import pump
+from mig.kernel import anon_devices, libc
+from mig.kernel.ready import readable
+from mig.trust import links
+
+log = logging.getLogger(__name__)
+
+FUSE_DEV_IOC_CLONE = 0x8004E500
+CHANNELS = 2
+"""More do not help: the server's threads share one interpreter lock."""
+MINORS = range(256, 768)
+"""Of the device numbers that mounts get.  The kernel hands out the lowest first, so these are likely to be free on the next host too."""
+
+
+class MountError(MigError):
+    """Home's files could not be mounted; nothing is left of the attempt."""
+
+
+Connections = tuple[list[socket.socket], socket.socket]
+Dial = Callable[[str, int], socket.socket]
+
+
+def _bare(addr: str, port: int) -> socket.socket:
+    """Without encryption: for a server on this machine."""
+    return socket.create_connection((addr, port), timeout=timeouts.MOUNTED())
+
+
+def connect(
+    addr: str, port: int, token: bytes, *, channels: int = CHANNELS, mount_id: bytes | None = None, dial: Dial = _bare
+) -> Connections:
+    """Connections of one new mount to the server at ``addr``: those for requests, and the one for notifications; blocking.
+    ``dial`` makes one connection: :func:`mig.trust.links.dial` where the server is another node's.
+
+    Raises :class:`MountError` when nobody answers, or the server does not accept ``token``.
+    """
+    mount_id = os.urandom(p.MOUNT_ID_SIZE) if mount_id is None else mount_id
+    made: list[socket.socket] = []
+    try:
+        for kind in [p.REQUESTS] * channels + [p.NOTIFICATIONS]:
+            s = dial(addr, port)
+            made.append(s)
+            s.settimeout(timeouts.MOUNTED())
+            wire.tune(s)
+            s.sendall(p.GREETING.pack(token, kind, mount_id))
+            if wire.recv_exact(s, len(p.ACCEPTED)) != p.ACCEPTED:
+                raise MountError(f"what listens on {addr} port {port} is no server of home's files")
+            s.settimeout(None)
+    except BaseException as e:
+        for s in made:
+            s.close()
+        if isinstance(e, (EOFError, ConnectionError)) and made:
+            raise MountError(f"the server of home's files on {addr} port {port} did not accept us") from e
+        if isinstance(e, OSError):
+            raise MountError(f"the server of home's files on {addr} port {port} cannot be reached: {e.strerror or e}") from e
+        raise
+    return made[:-1], made[-1]
+
+
+class FuseMount:
+    """Home's files at ``mountpoint`` in our mount namespace, served over connections made by :func:`connect`.
+
+    Takes the sockets over (they are closed here).  Blocking, for a few milliseconds.  ``pids`` are the pumps, children of ours: they end
+    with us.  ``down`` is an eventfd that becomes readable when the mount can no longer be served: add a reader, do not read it.
+    Raises :class:`MountError`.
+
+    ``checked``: this kernel checks permissions too.  That is needed where processes with different rights use the mount, as names that one
+    of them has looked up are known here to all; but it knows no ACLs, and only those groups that the guest has here.
+
+    ``wanted``: the device number (``st_dev``) by which the guest knows its files, which the mount gets if it is free, in so many
+    ``tries``; ``device`` is what it has got.
+    """
+
+    def __init__(
+        self, mountpoint: str | os.PathLike[str], connections: Sequence[socket.socket], notify: socket.socket, *, checked: bool = True,
+        wanted: int = 0, tries: int = 1,
+    ) -> None:  # fmt: skip
+        self.mountpoint = os.fspath(mountpoint)
+        self.pids: list[int] = []
+        self._carried: list[int] = []
+        self._numbers: list[int] = []
+        """Of the device and its clones, in the pump that carries notifications."""
+        self._devices: list[int] = []
+        """The same as ours, while a guest runs."""
+        self._held = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self.down = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        devices: list[int] = []
+        mounted = False
+        try:
+            fuse, self.device = _mount(self.mountpoint, ",default_permissions" * checked, wanted, tries)
+            devices.append(fuse)
+            mounted = True
+            # alone: a clone cannot read before the connection is initialised
+            _initialise(devices[0], connections[0])
+            for _ in connections[1:]:
+                clone = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
+                devices.append(clone)
+                fcntl.ioctl(clone, FUSE_DEV_IOC_CLONE, devices[0].to_bytes(4, "little"))
+            self._numbers = [*devices]
+            self.pids.append(pump.spawn(devices[0], notify, self.down, notified=self.mountpoint, held=self._held, clones=devices[1:]))
+            for device, connection in zip(devices, connections, strict=True):
+                if connection.family == socket.AF_UNIX:  # our end of an encrypted connection: no process more than its relay is needed
+                    self._carried.append(links.carry_fuse(connection, device, self.down))
+                else:
+                    self.pids.append(pump.spawn(device, connection, self.down))
+        except (OSError, EOFError) as e:
+            if mounted:
+                libc.umount2(self.mountpoint, libc.MNT_DETACH)
+            self.abort()
+            os.close(self.down)
+            os.close(self._held)
+            raise MountError(f"home's files cannot be mounted at {self.mountpoint}: {e}") from e
+        finally:
+            # the pumps' copies alone keep the mount alive: when they are gone, the kernel fails what waits
+            for device in devices:
+                os.close(device)
+            for s in (*connections, notify):
+                s.close()
+
+    def hold(self) -> None:
+        """A guest is about to run: nothing fails any more when the mount is down, but waits for :meth:`abort`, before which the guest must
+        be killed.  Raises :class:`MountError` when it is down already."""
+        os.eventfd_write(self._held, 1)  # in this order: the pump looks whether we hold it when it has seen that the mount is down
+        try:
+            for number in self._numbers:  # each: the kernel fails the requests that were read from one when that is closed
+                self._devices.append(libc.pidfd_getfd(self.pids[0], number))
+        except OSError as e:
+            raise MountError(f"the connection to home's files has ended: {e.strerror}") from e
+        if readable(self.down, seconds=0):
+            raise MountError("the connection to home's files has ended")
+
+    def wait_down(self) -> None:
+        """Returns when the mount can no longer be served, or was aborted."""
+        down = os.dup(self.down)  # that number may soon be another's
+        try:
+            readable(down)
+        finally:
+            os.close(down)
+
+    def release(self) -> None:
+        """Whoever waits for home's files gets an error; from any thread."""
+        pump.abort(self.mountpoint)
+
+    def abort(self) -> None:
+        """End the pumps, and with them every access to the mount, now and from now on.  Idempotent."""
+        if self.pids:
+            pump.abort(self.mountpoint)
+        for device in self._devices:
+            os.close(device)
+        self._devices = []
+        for number in self._carried:
+            links.end(number)
+        self._carried = []
+        for pid in self.pids:
+            try:
+                os.kill(pid, signal.SIGKILL)
+            except ProcessLookupError:
+                continue  # reaped by somebody else
+        for pid in self.pids:
+            try:
+                os.waitpid(pid, 0)
+            except ChildProcessError:
+                continue
+        self.pids = []
+        if self.down >= 0:
+            os.eventfd_write(self.down, 1)
+
+    def close(self) -> None:
+        """Unmount (from our namespace: what is mounted on top, or in use, goes with its users) and end the pumps.  Idempotent."""
+        if self.down < 0:
+            return
+        try:
+            libc.umount2(self.mountpoint, libc.MNT_DETACH)
+        except OSError as e:
+            if e.errno not in (errno.EINVAL, errno.ENOENT):  # not mounted any more
+                raise
+        self.abort()
+        os.close(self.down)
+        os.close(self._held)
+        self.down = -1
+
+
+def _mount(mountpoint: str, options: str, wanted: int, tries: int) -> tuple[int, int]:
+    """The descriptor of /dev/fuse, and the device number.  Another keeper that is doing the same takes all low numbers for a moment."""
+    keeps = not os.major(wanted) and os.minor(wanted) in MINORS
+    minor = os.minor(wanted) if keeps else random.choice(MINORS)
+    left = tries + 2
+    while True:
+        left -= 1
+        with contextlib.ExitStack() as unless:
+            fuse = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
+            unless.callback(os.close, fuse)
+            with contextlib.ExitStack() as taken:
+                try:
+                    free = taken.enter_context(anon_devices.next_is(minor))
+                except OSError as e:
+                    log.warning("the device number of the guest's files cannot be chosen: %s", e)
+                    left = free = 0
+                options_here = f"fd={fuse},rootmode=40000,user_id=0,group_id=0,allow_other{options}"
+                libc.mount("homefs", mountpoint, "fuse.homefs", libc.MS_NOSUID | libc.MS_NODEV, options_here)
+                device = libc.identity(mountpoint)[0]
+            got = os.minor(device)
+            if not left or got == minor or (got == free and got in MINORS and (not keeps or left <= 2)):
+                unless.pop_all()
+                return fuse, device
+            libc.umount2(mountpoint, libc.MNT_DETACH)
+        if left <= 2 and got == free:  # it is taken for good
+            keeps, minor = False, random.choice(MINORS)
+        time.sleep(random.uniform(0.005, 0.05))
+
+
+def _initialise(device: int, connection: socket.socket) -> None:
+    """Carry INIT and its answer."""
+    buffer = bytearray(p.MAX_MESSAGE)
+    n = os.readv(device, [buffer])
+    connection.settimeout(timeouts.MOUNTED())
+    connection.sendall(memoryview(buffer)[:n])
+    header = wire.recv_exact(connection, p.OUT_HEADER.size)
+    length, error, _ = p.OUT_HEADER.unpack(header)
+    if error or not p.OUT_HEADER.size < length <= 4096:
+        raise OSError(-error or errno.EPROTO, "home does not want to serve this kernel")
+    os.write(device, header + wire.recv_exact(connection, length - p.OUT_HEADER.size))
+    connection.settimeout(None)

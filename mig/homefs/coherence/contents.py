@@ -1,0 +1,436 @@
+"""Who else at home uses the files that the guest has open.
+
+What the guest's host has read of a file it may keep as long as nobody at home can change it.  Home's kernel guarantees that: a program that
+opens the file in a way that matters waits until the host has dropped what it kept (:data:`Revoke`).  From then on the file is shared, and
+the host asks before each read, until the file is the guest's alone again.
+
+While the guest only reads a file, a read lease tells of writers.  While it writes, home's readers matter as well (they would not see what
+the guest wrote into mapped memory), and permission events tell of both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files have
+permission events beside it, which come first; programs and libraries, which everybody opens and nobody rewrites, have only the lease.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import select
+import threading
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+
+from mig import timeouts
+from mig.homefs.coherence.dir_watch import MOUNT_TABLE, Changes
+from mig.homefs.coherence.file_state import UNKNOWN, Standing, Use
+from mig.homefs.coherence.find_openers import Found, Looker
+from mig.homefs.guest import Key
+from mig.kernel import openers
+
+log = logging.getLogger(__name__)
+
+SETTLE_S = 0.05
+"""After a file was closed at home, until it is looked who still has it; after it was opened, until it is looked who maps it."""
+GATHER_S = 0.2
+"""Until it is looked who had it open before the guest, unless somebody waits to know: one look serves for many files."""
+BRIEF_S = 1.0
+"""For so long an access to a mapping waits for a program at home that reads the file.  One that stays longer shares its memory."""
+FEW = 64
+"""Open files of the guest among which the one whose lease somebody breaks is looked for; of more the kernel has to tell which it is, and
+each is asked to."""
+BETWEEN_S = 0.005
+"""Between two looks at what home has changed that nobody asks for: each write of the guest's is a change too, of one file mostly."""
+DOUBT_S = 10.0
+"""A file that is shared as far as is known is looked at again after so long: a program may have failed to open it."""
+REMOTE = {
+    0x6969: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
+    0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
+}  # fmt: skip
+"""File systems that other machines change too, of which this kernel hears nothing (statfs(2), f_type)."""
+_INSTALLED = re.compile(r"/(usr|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
+"""Paths of programs and libraries."""
+
+Revoke = Callable[[Key, Callable[[], None]], None]
+"""Have every host drop what it kept of a file; the second argument is called when all have, in any thread."""
+
+
+class Once:
+    """A call that is made once, whoever makes it first."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self._call, self._lock = call, threading.Lock()
+        self.made = False
+
+    def __call__(self) -> None:
+        with self._lock:
+            made, self.made = self.made, True
+        if not made:
+            self._call()
+
+
+class Sharing:
+    """The files that the guest has open, by their inodes; safe to use from the threads of all its mounts.
+
+    ``openers.block_signals`` must have been called in the main thread.
+    """
+
+    def __init__(
+        self, revoke: Revoke, changes: Changes, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
+    ) -> None:
+        """``changes``: listened to in the same thread.  ``guest``: see :class:`Looker`.  ``copies``: whether a process reads only what was
+        there at a mark, for which no host has to drop anything.  ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`."""
+        self._revoke, self._changes, self._opened = revoke, changes, opened
+        self._uses: dict[Key, Use] = {}
+        self._fds: dict[int, tuple[Use, bool]] = {}
+        self._remote: dict[int, bool] = {}
+        self._lock = threading.RLock()
+        self._waiting: list[tuple[float, Once]] = []  # until when (monotonic) somebody at home waits for hosts
+        self._pid, self._copies = os.getpid(), copies
+        self._looker = Looker(guest)
+        self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._signals = openers.signals()
+        self._events: openers.Openers | None = None
+        try:
+            self._events = openers.Openers()
+        except OSError as e:
+            log.warning("what the guest writes is read anew each time, as nobody can tell who else opens those files: %s", e)
+        self._thread = threading.Thread(target=self._listen, name="sharing", daemon=True)
+        self._thread.start()
+
+    # -- for the guest ---------------------------------------------------------------------------------------------------------------
+
+    def open(self, key: Key, path: str, flags: int) -> int:
+        """As ``os.open`` of an existing regular file."""
+        writes = bool(flags & (os.O_ACCMODE | os.O_TRUNC))
+        use = self._begin(key, writes=writes)
+        try:
+            if writes and use.writers == 1:
+                self._about_to_write(use, path)
+            fd = os.open(path, flags)  # without the lock: our own thread has to allow it
+        except BaseException:
+            self._gone(use, writes=writes)
+            raise
+        self._have(use, fd, writes=writes)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._may_be_mapped(use, fd)
+        return fd
+
+    def created(self, key: Key, fd: int, flags: int) -> None:
+        """``fd`` was opened by a call that may have made the file."""
+        writes = bool(flags & os.O_ACCMODE)
+        use = self._begin(key, writes=writes)
+        if writes and use.writers == 1:
+            self._watch(use, fd, maybe_others=lambda: not openers.is_only_one(fd))
+        self._have(use, fd, writes=writes)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._may_be_mapped(use, fd)
+
+    def close(self, fd: int, duplicated: bool) -> None:
+        """As ``os.close`` of a descriptor from :meth:`open` or :meth:`created`; ``duplicated``: there may be others of its description."""
+        with self._lock:
+            use, writes = self._fds.pop(fd)
+            use.readers.discard(fd)
+            use.mappers.discard(fd)
+            if use.lease == fd:
+                use.lease = -1
+                if use.users > 1:
+                    self._settle(use)  # another one gets it first
+                if duplicated:
+                    openers.drop_lease(fd)  # it does not end with this descriptor
+            if use.users == 1:
+                self._forget(use, fd)
+        os.close(fd)
+        self._gone(use, writes=writes)
+
+    def standing(self, key: Key) -> Standing | None:
+        """What hosts may do with a file; None when the guest does not have it open."""
+        use = self._uses.get(key)
+        if use is None:
+            return None
+        if use.undisturbed:
+            return Standing.ALONE
+        now = time.monotonic()
+        if not use.sole and use.knowable and now - use.looked > DOUBT_S:
+            use.looked = now
+            self._look(use)
+        return use.standing(now)
+
+    def shared(self, key: Key) -> bool:
+        """Whether hosts ask before each read."""
+        use = self._uses.get(key)
+        return use is not None and not use.undisturbed and self.standing(key) is Standing.SHARED
+
+    def untouched(self, key: Key) -> bool:
+        """Whether nobody, not even the guest, can have written to it for as long as the guest has had it open."""
+        use = self._uses.get(key)
+        return use is not None and use.undisturbed and not use.written
+
+    def peace(self, key: Key) -> int:
+        """The same number as before: since then the guest has had the file open, and nobody else could change it.  0: somebody can."""
+        use = self._uses.get(key)
+        return use.peace if use is not None and use.sole else 0
+
+    def who_shares(self, key: Key, found: Found) -> None:
+        """``found`` is called, in any thread, with a process at home that writes the file, or has it mapped and shared; with UNKNOWN for
+        somebody, with 0 for nobody.  Where the guest may have it mapped writable, a process that goes on reading it counts too."""
+        use = self._uses.get(key)
+        if use is not None and use.reading and not use.writing and time.monotonic() < use.read_at + BRIEF_S:
+            again = threading.Timer(SETTLE_S, self.who_shares, (key, found))
+            again.daemon = True
+            again.start()
+        elif use is not None and use.uncertain:
+            self._look(use, then=found)
+        else:
+            found(0 if use is None else use.other)
+
+    def others(self, keys: Collection[Key], readers: Collection[Key]) -> dict[Key, int]:
+        """See :meth:`Looker.now`."""
+        return self._looker.now(keys, readers)
+
+    def end(self) -> None:
+        """Whoever waits at home goes on."""
+        os.eventfd_write(self._end, 1)
+        self._thread.join(timeouts.DROPPED())
+        self._looker.close()
+
+    # -- our own descriptors ---------------------------------------------------------------------------------------------------------
+
+    def _begin(self, key: Key, *, writes: bool) -> Use:
+        with self._lock:
+            use = self._uses.get(key)
+            if use is None:
+                use = self._uses[key] = Use(key)
+            use.users += 1
+            use.writers += writes
+            use.written |= writes
+            return use
+
+    def _about_to_write(self, use: Use, path: str) -> None:
+        """Opening for writing ends leases: hear of others by events from now on, and find out who was there before."""
+        try:
+            probe = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        except OSError:
+            return  # the guest may write but not read: there is nothing to keep
+        try:
+            self._watch(use, probe, maybe_others=lambda: not self._has_no_writer(probe))
+            with self._lock:
+                self._give_up_lease(use)  # or we would wait for ourselves
+        finally:
+            os.close(probe)
+
+    @staticmethod
+    def _give_up_lease(use: Use) -> None:
+        """Where somebody waits for it already, :meth:`_broken` does that."""
+        if use.lease >= 0 and openers.has_lease(use.lease):
+            openers.drop_lease(use.lease)
+            use.lease = -1
+
+    @staticmethod
+    def _has_no_writer(fd: int) -> bool:
+        if taken := openers.take_lease(fd):
+            openers.drop_lease(fd)
+        return taken
+
+    def _watch(self, use: Use, fd: int, maybe_others: Callable[[], bool]) -> None:
+        """Hear of whoever opens the file that is open as ``fd``; ``maybe_others`` then tells whether somebody had it open before."""
+        with self._lock:
+            # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
+            if use.watched or self._events is None or openers.filesystem(fd) in REMOTE:
+                return
+            try:
+                self._events.watch(f"/proc/self/fd/{fd}")
+                use.watched, use.writing, use.found = True, 0, UNKNOWN if maybe_others() else 0
+            except OSError as e:
+                log.debug("who else uses this file cannot be told: %s", e)
+        if use.found:
+            use.looked = time.monotonic()  # not in doubt meanwhile, which would have all of /proc read in the pause of a restore
+            self._look(use, after_s=GATHER_S)
+
+    def _may_be_mapped(self, use: Use, fd: int) -> None:
+        """Readers at home matter from now on: find out whether there are any already."""
+        with self._lock:
+            unknown = not use.mappers and use.watched and not use.found and not openers.is_only_one(fd)
+            use.mappers.add(fd)
+            if unknown:
+                use.found, use.looked = UNKNOWN, time.monotonic()
+        if unknown:
+            self._look(use, after_s=GATHER_S)
+
+    def _forget(self, use: Use, fd: int) -> None:
+        if use.watched and self._events is not None:
+            self._events.forget(f"/proc/self/fd/{fd}")
+            use.watched = False
+
+    def _have(self, use: Use, fd: int, *, writes: bool) -> None:
+        with self._lock:
+            self._fds[fd] = use, writes
+            if not writes:
+                use.readers.add(fd)
+            device = use.key[0]
+            if device not in self._remote:
+                self._remote[device] = openers.filesystem(fd) in REMOTE
+            if self._remote[device]:
+                use.knowable = False
+            self._settle(use)
+
+    def _gone(self, use: Use, *, writes: bool) -> None:
+        with self._lock:
+            was_sole = use.sole
+            use.users -= 1
+            use.writers -= writes
+            if use.users:
+                self._settle(use)
+            else:
+                self._uses.pop(use.key, None)
+                self._looker.forget(use.key)
+        if was_sole and use.users and not use.sole:
+            self._revoke(use.key, lambda: None)
+
+    def _settle(self, use: Use) -> None:
+        """While the guest only reads: a lease if it is to be had, else events."""
+        if use.lease >= 0 or use.writers or not use.readers or not use.knowable:
+            return
+        fd = next(iter(use.readers))
+        try:
+            if openers.take_lease(fd, named=len(self._fds) > FEW):
+                use.lease = fd
+                if _INSTALLED.match(os.readlink(f"/proc/self/fd/{fd}")):
+                    self._forget(use, fd)
+                else:
+                    use.writing = use.found = 0
+                    self._watch(use, fd, maybe_others=lambda: False)
+            else:
+                self._watch(use, fd, maybe_others=lambda: True)
+        except OSError as e:
+            log.debug("no leases here: %s", e)
+            use.knowable = False
+
+    # -- what home does --------------------------------------------------------------------------------------------------------------
+
+    def _look(self, use: Use, then: Found = lambda pid: None, after_s: float = 0.0) -> None:
+        """Find out who has the file, of those that had it before events told of them."""
+
+        def found(pid: int) -> None:
+            was_sole = use.sole
+            with self._lock:
+                use.seen(pid, time.monotonic())
+            if was_sole and not use.sole:
+                self._revoke(use.key, lambda: None)
+            then(pid)
+
+        self._looker.look(use.key, found, after_s=after_s, readers=bool(use.mappers))
+
+    def _may_map(self, use: Use, reader: int) -> None:
+        """A program at home has opened what the guest writes.  If it maps it, they share memory."""
+
+        def found(pid: int) -> None:
+            if pid:
+                with self._lock:
+                    use.found = pid
+                self._revoke(use.key, lambda: None)
+
+        self._looker.look(use.key, found, after_s=SETTLE_S, among=reader)
+
+    def _listen(self) -> None:
+        poll = select.poll()
+        for fd in (self._end, self._signals, self._events.fd if self._events else -1, self._changes.fd):
+            if fd >= 0:
+                poll.register(fd, select.POLLIN)
+        poll.register(mount_table := os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)
+        deaf_until = 0.0  # to changes
+        while True:
+            self._waiting = [(until, go_on) for until, go_on in self._waiting if not go_on.made]
+            if deaf_until and deaf_until <= time.monotonic():
+                deaf_until = 0.0
+                poll.register(self._changes.fd, select.POLLIN)
+            next_up = [until for until, _ in self._waiting[:1]] + [deaf_until] * bool(deaf_until)
+            wait = min(next_up) - time.monotonic() if next_up else None
+            ready = {fd for fd, _ in poll.poll(None if wait is None else max(0.0, wait) * 1000)}
+            if self._end in ready:
+                break
+            if self._events is not None and self._events.fd in ready:
+                for e in self._events.read():
+                    self._heard(self._events, e)
+            if self._changes.fd in ready:
+                self._changes.catch_up()
+                poll.unregister(self._changes.fd)
+                deaf_until = time.monotonic() + BETWEEN_S
+            if mount_table in ready:
+                self._changes.catch_up()
+            if self._signals in ready:
+                self._broken(*openers.broken(self._signals))
+            for until, go_on in self._waiting:
+                if until <= time.monotonic() and not go_on.made:
+                    log.warning("a program at home opened a file although the guest's host did not answer: the guest may read what it was")
+                    go_on()
+        for _, go_on in self._waiting:
+            go_on()
+        os.close(self._signals)
+        os.close(mount_table)
+        if self._events is not None:
+            self._events.close()
+
+    def _drop(self, key: Key, go_on: Callable[[], None]) -> None:
+        """``go_on`` lets somebody at home open the file: when hosts have dropped what they kept of it, or do not answer."""
+        once = Once(go_on)
+        self._waiting.append((time.monotonic() + timeouts.DROPPED(), once))
+        self._revoke(key, once)
+
+    def _broken(self, fds: list[int], lost: bool) -> None:
+        """Somebody at home waits to open files for writing whose leases we have."""
+        waited_for: list[tuple[Use, int]] = []
+        with self._lock:
+            leased = {use.lease: use for use in self._uses.values() if use.lease >= 0}
+            for fd in [fd for fd in leased if not openers.has_lease(fd)] if lost else fds:
+                if (use := leased.get(fd)) is not None:
+                    use.lease = -1
+                    waited_for.append((use, os.dup(fd)))  # a duplicate: the guest may close its own meanwhile
+        for use, fd in waited_for:
+            self._watch(use, fd, maybe_others=lambda: False)
+            use.opened_for_writing(UNKNOWN, time.monotonic())
+            self._drop(use.key, partial(_let_go, fd))
+
+    def _heard(self, events: openers.Openers, e: openers.Event) -> None:
+        """Somebody opens, or has closed, a file that the guest writes, or that home wrote lately."""
+        if e.pid == self._pid or self._copies(e.pid):
+            events.allow(e.fd) if e.asks else os.close(e.fd)
+            return
+        s = os.fstat(e.fd)
+        use = self._uses.get((s.st_dev, s.st_ino))
+        if use is None or not use.watched:
+            events.allow(e.fd) if e.asks else os.close(e.fd)
+            return
+        if not e.asks:
+            os.close(e.fd)
+            with self._lock:
+                look = use.closed(wrote=e.wrote)
+            if look:
+                self._look(use, after_s=SETTLE_S)
+            return
+        writes = openers.opens_to_write(e.pid)
+        if writes:
+            with self._lock:
+                use.opened_for_writing(e.pid, time.monotonic())
+                self._give_up_lease(use)
+        if not writes and not use.writers:
+            events.allow(e.fd)  # two readers
+            return
+        if not writes and use.mappers:
+            with self._lock:
+                use.opened_for_reading(now := time.monotonic())
+                use.looked = now
+        path = os.readlink(f"/proc/self/fd/{e.fd}")
+
+        def allow() -> None:
+            events.allow(e.fd)
+            if writes and use.mappers:
+                self._opened(use.key, path, e.pid)
+
+        self._drop(use.key, allow)
+        if not writes:
+            self._may_map(use, e.pid)
+
+
+def _let_go(fd: int) -> None:
+    openers.drop_lease(fd)
+    os.close(fd)

@@ -1,0 +1,322 @@
+"""File positions that the guest shares with processes at home, as in ``xargs -P6 … > out`` or ``{ a & b; } < in``.
+
+The server has a duplicate of each such open file description, and the keeper binds the guest's open file to it.  That file bypasses the
+host's page cache, and each read(2) or write(2) is done at the real position, which it advances.
+
+The host's kernel keeps a position of its own, and tells only offsets.  A request at the offset where the previous one ended continues at
+the real position; any other follows an lseek(2), which is repeated here.  pread(2) and pwrite(2) look the same but leave the position
+alone, so the keeper is asked which call the thread is in, once for each run of consecutive requests, and for each read whose data
+would differ.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from mig.homefs import ioctls
+from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
+from mig.homefs.callers import AT_OFFSET, AT_POSITION, AskCaller
+from mig.homefs.handles import OpenFile
+from mig.homefs.operations import Later, Operations, Request
+from mig.kernel import libc
+
+log = logging.getLogger(__name__)
+
+RANDOM = 8
+"""After so many runs of pread(2) in a row the keeper is asked only about reads at the guest's own position."""
+AGAIN_S = 0.005
+"""Until the keeper is asked again about a thread that had not begun to wait yet."""
+GIVE_UP = 400
+"""Questions without an answer after which the request fails."""
+
+
+class Description:
+    """One open file description; owns ``fd``."""
+
+    def __init__(self, fd: int) -> None:
+        st = os.fstat(fd)
+        self.fd, self.key = fd, (st.st_dev, st.st_ino)
+        self.readable = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
+        self.lock = threading.Lock()
+        self.seeks = False
+        """The guest sets the position before it reads, so a request at the end of the previous one means that very offset."""
+        self.contended = False
+        """Others have moved the position between two uses by the guest."""
+        self._left: int | None = None
+        self._marks: dict[int, int | None] = {}  # by checkpoint: the position before the guest's first use since
+        self._mixed: set[int] = set()  # checkpoints since which others have moved it after the guest
+
+    @property
+    def name(self) -> str:
+        """For messages."""
+        return os.readlink(f"/proc/self/fd/{self.fd}")
+
+    def tell(self) -> int:
+        """The real position."""
+        return os.lseek(self.fd, 0, os.SEEK_CUR)
+
+    def others_moved(self) -> bool:
+        """Since the guest's last use."""
+        return self._left not in (None, self.tell())
+
+    def used(self, before: int, after: int) -> None:
+        """The guest has moved the position."""
+        moved = self._left not in (None, before)
+        self.contended |= moved
+        for number, first in self._marks.items():
+            if first is None:
+                self._marks[number] = before
+            elif moved:
+                self._mixed.add(number)
+        self._left = after
+
+    def seek(self, position: int) -> None:
+        """For the guest."""
+        self.used(self.tell(), os.lseek(self.fd, position, os.SEEK_SET))
+
+    def mark(self, number: int) -> None:
+        """A checkpoint is taken."""
+        self._marks[number] = None
+
+    def forget(self, before: int) -> None:
+        """Earlier checkpoints; -1: all."""
+        self._marks = {n: first for n, first in self._marks.items() if n >= before >= 0}
+        self._mixed &= self._marks.keys()
+
+    def can_rewind(self, to: int) -> bool:
+        """Whether what the guest has done since that checkpoint lies in one piece at the end."""
+        return self._marks.get(to) is None or not (to in self._mixed or self.others_moved())
+
+    def rewind(self, to: int) -> None:
+        """The guest restarts from that checkpoint."""
+        if (first := self._marks.get(to)) is not None:
+            self._left = os.lseek(self.fd, first, os.SEEK_SET)
+        self._marks = {n: first for n, first in self._marks.items() if n < to} | {to: None}
+        self._mixed &= self._marks.keys() - {to}
+
+
+class Descriptions:
+    """All of one guest, ``by_index`` in its facts."""
+
+    def __init__(self) -> None:
+        self.by_index: dict[int, Description] = {}
+
+    def take(self, pid: int, fds: dict[int, int]) -> None:
+        """Duplicates of these descriptors of the agent, in the place of earlier ones.  The guest runs on no mount."""
+        while self.by_index:
+            os.close(self.by_index.popitem()[1].fd)
+        self.by_index.update({index: Description(libc.pidfd_getfd(pid, fd)) for index, fd in fds.items()})
+
+    def mark(self, number: int) -> None:
+        """A checkpoint is taken."""
+        for d in self.by_index.values():
+            d.mark(number)
+
+    def forget(self, before: int) -> None:
+        """Earlier checkpoints; -1: all."""
+        for d in self.by_index.values():
+            d.forget(before)
+
+    def conflicts(self, to: int) -> list[str]:
+        """Why :meth:`rewind` cannot be done."""
+        mixed = [d.name for d in self.by_index.values() if not d.can_rewind(to)]
+        return [f"{name} was read or written in turns with another process, from one file position" for name in mixed]
+
+    def rewind(self, to: int) -> None:
+        """The guest restarts from that checkpoint."""
+        for d in self.by_index.values():
+            d.rewind(to)
+
+
+@dataclass(eq=False)
+class Cursor:
+    """An open file of the guest that is bound to a description.  Offsets are the host's."""
+
+    description: Description
+    position: int
+    read_from: int = -1
+    """Where the last request began, if it was a read at the position."""
+    runs: dict[int, tuple[int, bool]] = field(default_factory=dict)
+    """By thread: where its last request ended, and whether that used the position."""
+    random: int = 0
+
+    def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
+        """Whether this request uses the position; None: the keeper has to tell."""
+        end, at_position = self.runs.get(tid, (-1, False))
+        d = self.description
+        if at_position and end == self.position:
+            # a reader gets the same data either way, unless the real position differs; the shell's read returns a part of each block
+            goes_on = offset == end or (reads and 0 <= self.read_from < offset < end)
+            if goes_on and (not d.readable or d.seeks or d.tell() == end):
+                return True
+        elif not at_position and offset == end != self.position:
+            return False
+        return False if reads and self.random >= RANDOM and offset != self.position else None
+
+    def follow(self, offset: int) -> None:
+        """The host's position is ``offset``: repeat the lseek(2) that has made it so.  Raises ``OSError`` when it is too late for that."""
+        d = self.description
+        if offset == self.position and not d.seeks:
+            return
+        if 0 <= self.read_from < offset < self.position and not d.seeks:  # it returns what it read ahead, as the shell's read does
+            if d.others_moved():
+                log.error("the guest seeks back in %s, which another process has read on from the same position", d.name)
+                raise OSError(errno.EIO, "the file position is in use")
+            d.seek(d.tell() - (self.position - offset))
+        else:
+            d.seek(offset)
+            d.seeks = d.readable
+        self.position, self.read_from = offset, -1
+
+
+class SharedPositions:
+    """READ, WRITE and the keeper's ioctls, on one mount.  ``descriptions``: of the guest, by index in its facts."""
+
+    def __init__(self, operations: Operations, descriptions: dict[int, Description], ask: AskCaller) -> None:
+        self._o, self._descriptions, self._ask = operations, descriptions, ask
+        self._cursors: dict[int, Cursor] = {}
+        self._lock = threading.Lock()
+        self._closed = False
+
+    def close(self) -> None:
+        """No request is done after this returns."""
+        with self._lock:
+            self._closed = True
+
+    def over(self, table: Table) -> Table:
+        """``table`` with these requests."""
+        ioctl: Table = {p.IOCTL: partial(self._ioctl, inner=table[p.IOCTL])}
+        if not self._descriptions:
+            return table | ioctl
+        return table | ioctl | {op: partial(self._transfer, inner=table[op], reads=op == p.READ) for op in (p.READ, p.WRITE)}
+
+    def _ioctl(self, r: Request, inner: Do) -> bytes | int | Later:
+        fh, _, command, *_ = ioctls.IN.unpack_from(r.body)
+        if r.uid != 0 or command not in (ioctls.HELLO, ioctls.BIND, ioctls.SETTLE):
+            return inner(r)
+        first, second = ioctls.ARGUMENTS.unpack_from(r.body, ioctls.IN.size)
+        if command == ioctls.HELLO:
+            self._o.keeper_answers, self._o.databases.renumbered = True, bool(first)
+            first = len(self._descriptions)
+        elif command == ioctls.BIND:
+            d = self._descriptions.get(first)
+            if d is None or d.key != self._o.handles.file(fh).key:
+                raise OSError(errno.ENOENT, "the name leads to another file now")
+            self._cursors[fh] = Cursor(d, second)
+        else:
+            first, second = self._settle(self._cursors[fh], first)
+        return ioctls.OUT.pack(0, 0, 0, 0) + ioctls.ARGUMENTS.pack(first, second)
+
+    @staticmethod
+    def _settle(c: Cursor, offset: int) -> tuple[int, bool]:
+        """The guest is frozen or has ended, at ``offset``.  The real position, and whether others use it."""
+        d = c.description
+        with d.lock:
+            if offset != c.position:
+                c.follow(offset)
+            return offset if d.seeks else d.tell(), d.contended or d.others_moved()
+
+    def _transfer(self, r: Request, inner: Do, *, reads: bool) -> bytes | int | Later:
+        fh, offset, _, flags, *_ = p.READ_IN.unpack_from(r.body)
+        c = self._cursors.get(fh)
+        if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
+            return inner(r)
+        if (at_position := c.known(r.pid, offset, reads=reads)) is not None:
+            return self._do(r, inner, c, reads=reads, at_position=at_position)
+        later = replace(r, body=memoryview(bytes(r.body)))
+        result: bytes | OSError = OSError(errno.EIO, "the request has failed")
+
+        def work(answer: Callable[[], None]) -> None:
+            nonlocal result
+            try:
+                at_position = self._uses_position(later.pid, self._o.nodes.get(later.node).number)
+                c.random = 0 if at_position else c.random + 1
+                result = self._do(later, inner, c, reads=reads, at_position=at_position)
+            except OSError as e:
+                result = e
+            finally:
+                answer()
+
+        def reply() -> bytes:
+            if isinstance(result, OSError):
+                raise result
+            return result
+
+        # A new thread has the credentials of this one, the guest's.  This one goes on: the keeper may be waiting for a request of its own.
+        return Later(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
+
+    def _uses_position(self, tid: int, ino: int) -> bool:
+        answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        for _ in range(GIVE_UP):
+            for what in (AT_POSITION, AT_OFFSET):
+                self._ask(what, tid, ino, answers.put)
+                if answers.get():
+                    return what == AT_POSITION
+            if self._closed:
+                break
+            time.sleep(AGAIN_S)
+        log.error("the guest's keeper does not tell whether thread %d uses a shared file position", tid)
+        raise OSError(errno.EIO, "the position is not known")
+
+    def _do(self, r: Request, inner: Do, c: Cursor, *, reads: bool, at_position: bool) -> bytes:
+        fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
+        with self._lock, c.description.lock:
+            if self._closed:
+                raise OSError(errno.ENOTCONN, "the guest runs elsewhere now")
+            if at_position:
+                c.follow(offset)
+            if reads:
+                reply = self._read(self._o.handles.file(fh), c.description if at_position else None, min(size, p.MAX_WRITE), offset)
+                done = len(reply)
+            else:
+                reply = self._write(r, inner, c.description if at_position else None)
+                done = p.WRITE_OUT.unpack(reply)[0]
+            if len(c.runs) > 1024:  # threads that have ended
+                c.runs.clear()
+            c.runs[r.pid] = offset + done, at_position
+            if at_position:
+                c.position, c.read_from = offset + done, offset if reads else -1
+            return reply
+
+    @staticmethod
+    def _read(f: OpenFile, d: Description | None, size: int, offset: int) -> bytes:
+        if d is None:
+            return os.pread(f.fd, size, offset)
+        before = d.tell()
+        data = os.read(d.fd, size)
+        d.used(before, before + len(data))
+        return data
+
+    @staticmethod
+    def _write(r: Request, inner: Do, d: Description | None) -> bytes:
+        """By ``inner``, with the real offset, so that the undo log saves what is really overwritten."""
+        if d is None:
+            reply = inner(r)
+            assert isinstance(reply, bytes)
+            return reply
+        fh, _, size, *rest = p.READ_IN.unpack_from(r.body)
+        # At the end of the file write(2) is atomic against the others.  Within it the range is reserved first, to know where it lies.
+        appends = (offset := d.tell()) >= os.fstat(d.fd).st_size
+        if not appends:
+            offset = os.lseek(d.fd, size, os.SEEK_CUR) - size
+        body = p.READ_IN.pack(fh, offset, size, *rest) + r.body[p.READ_IN.size :]
+        done = 0
+        try:
+            reply = inner(replace(r, body=memoryview(body), through=d.fd if appends else -1))
+            assert isinstance(reply, bytes)
+            done = p.WRITE_OUT.unpack(reply)[0]
+            return reply
+        finally:
+            if not appends and done < size:
+                os.lseek(d.fd, done - size, os.SEEK_CUR)
+            d.used(offset, offset + done)

@@ -1,0 +1,93 @@
+"""Named pipes and locks on directories: a host's kernel handles both by itself, so they would not reach other processes.
+
+A guest that uses one comes home.  The file server sees only the lookup and the open that come before, and asks the keeper about them
+(:mod:`mig.homefs.callers`).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
+from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
+from mig.homefs.node import Node
+from mig.homefs.operations import Later, Operations, Request
+
+POLL_S = 0.2, 2.0
+"""Between two questions whether a directory that stays open is locked: at first, and at the most."""
+_TO_WALK = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK
+"""Flags that neither flock(1) nor a shell's redirection has."""
+_LOCALE = b"LC_MESSAGES"
+"""glibc tries this directory as a file in every process."""
+
+
+class HomeOnly:
+    """LOOKUP, MKNOD and OPENDIR of one mount."""
+
+    def __init__(self, operations: Operations, ask: AskCaller) -> None:
+        self._o, self._ask = operations, ask
+        self._polls = False
+        self._lock = threading.Lock()
+
+    def over(self, table: Table) -> Table:
+        """``table`` with these requests."""
+        own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir}
+        return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
+
+    def _pipe(self, reply: bytes | int | Later) -> Node | None:
+        node = self._o.nodes.by_id.get(p.U64.unpack_from(reply)[0]) if isinstance(reply, bytes) else None
+        return node if node is not None and stat.S_ISFIFO(node.passable[0]) else None
+
+    def _mknod(self, r: Request, inner: Do) -> bytes | int | Later:
+        if (node := self._pipe(reply := inner(r))) is not None:
+            self._o.nodes.own_pipes.add(node.key)
+        return reply
+
+    def _lookup(self, r: Request, inner: Do) -> bytes | int | Later:
+        node = self._pipe(reply := inner(r))
+        if node is None or node.key in self._o.nodes.own_pipes or not self._o.keeper_answers:
+            return reply
+        if r.uid == 0:  # CRIU restores one that the guest had for itself
+            self._o.nodes.own_pipes.add(node.key)
+            return reply
+        assert isinstance(reply, bytes)
+        return Later(partial(self._after, OPENS_PIPE, r.pid, node), reply)
+
+    def _opendir(self, r: Request, inner: Do) -> bytes | int | Later:
+        reply = inner(r)
+        if not self._o.keeper_answers:
+            return reply
+        with self._lock:
+            if not self._polls:
+                self._poll_later(POLL_S[0])
+        node, flags = self._o.nodes.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
+        if r.uid == 0 or flags & _TO_WALK or node.name == _LOCALE or not isinstance(reply, bytes):
+            return reply
+        return Later(partial(self._after, WILL_LOCK, r.pid, node), reply)
+
+    def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
+        """If the guest comes home for it, it is frozen before it sees the answer."""
+        self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), os.fsdecode(node.name))
+
+    def _poll_later(self, seconds: float) -> None:
+        was_open = set(self._o.handles.directories.copy())
+        self._polls = bool(was_open)
+        if was_open:
+            timer = threading.Timer(seconds, self._poll, (was_open, seconds))
+            timer.daemon = True
+            timer.start()
+
+    def _poll(self, was_open: set[int], seconds: float) -> None:
+        def again(wait: float, comes: bool = False) -> None:
+            with self._lock:
+                self._poll_later(wait)
+
+        if was_open.isdisjoint(self._o.handles.directories.copy()):
+            again(POLL_S[0])
+        else:
+            self._ask(LOCKED_DIRECTORY, 0, 0, partial(again, min(2 * seconds, POLL_S[1])))

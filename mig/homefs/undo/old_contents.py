@@ -1,0 +1,273 @@
+"""Home's files as they were at a mark, while the guest goes on changing them: what its undo log tells of them.
+
+All that the guest changes is in the log before it is done.  So whoever reads a file first, and the log afterwards, knows what to put back
+into what was read.  What others at home change is in no log: it is as it is found.
+"""
+
+from __future__ import annotations
+
+import bisect
+import os
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from mig.errors import MigError
+from mig.homefs.undo import records as r
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.history import NOTHING, History, path_of
+from mig.homefs.undo.writer.generation import CHUNK, directory_of, kept_as, numbers_in, read_seen
+from mig.kernel.fullio import pread_all
+
+_AT_ONCE = 16 << 20
+"""Bytes of the log; no record is longer."""
+_SOON = 30.0
+"""Seconds: a change may have to wait for the disk before it is done."""
+_NOBODY = r.Seen(0, 0, 0)
+
+
+class Piece(NamedTuple):
+    """Old contents of a file: ``size`` bytes from ``offset`` on, which are at ``position`` of descriptor ``fd``; -1: a hole."""
+
+    offset: int
+    size: int
+    fd: int
+    position: int
+
+
+class _Old:
+    """What a generation has saved of a file: no two pieces overlap."""
+
+    def __init__(self) -> None:
+        self.pieces: list[Piece] = []
+        """By offset; none is longer than ``CHUNK``."""
+        self.holes: list[Piece] = []
+
+    def add(self, piece: Piece) -> None:
+        if piece.fd < 0:
+            self.holes.append(piece)
+        else:
+            bisect.insort(self.pieces, piece)
+
+    def within(self, start: int, end: int) -> Iterator[Piece]:
+        """Those that have something of it."""
+        at = bisect.bisect_left(self.pieces, (start - CHUNK,))
+        while at < len(self.pieces) and self.pieces[at].offset < end:
+            yield self.pieces[at]
+            at += 1
+        yield from self.holes
+
+
+_NOTHING_OLD = _Old()
+
+
+class _Generation:
+    """Its log, as far as it was read."""
+
+    def __init__(self, directory: str, number: int) -> None:
+        self.number, self._path = number, directory_of(directory, number)
+        self._log, self._data = (os.open(f"{self._path}/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in ("log", "data"))
+        self.begun = pread_all(self._log, r.BEGINNING.size, 0)
+        self._at = r.BEGINNING.size
+        self.records: list[r.Record] = []
+        """All but old contents."""
+        self._old: dict[int, _Old] = {}
+
+    def is_there(self) -> bool:
+        """Whether it is still the same one: it begins anew when all since its mark is undone."""
+        try:
+            with open(f"{self._path}/log", "rb") as f:
+                return f.read(r.BEGINNING.size) == self.begun
+        except FileNotFoundError:
+            return False
+
+    def read_on(self) -> None:
+        """What was added since."""
+        if why := read_seen(self._path)[0]:
+            raise MigError("what was changed since the checkpoint could not be noted", reasons=[why])
+        while self._read_some():
+            pass
+
+    def _read_some(self) -> bool:
+        written, read = pread_all(self._log, _AT_ONCE, self._at), 0
+        for record, end in r.whole(bytes(r.BEGINNING.size) + written):
+            read = end - r.BEGINNING.size
+            if isinstance(record, r.Old):
+                self._keep(record, self._at + read)
+            else:
+                self.records.append(record)
+        self._at += read
+        return read > 0
+
+    def _keep(self, old: r.Old, end: int) -> None:
+        place = (-1, -1) if old.position == r.HOLE else (self._data, old.position)
+        if old.position == r.INLINE:
+            place = self._log, end - len(old.text)  # the last field of the record
+        self._old.setdefault(old.slot, _Old()).add(Piece(old.offset, old.size, *place))
+
+    def old(self, slot: int) -> _Old:
+        """The contents that it has saved of a file."""
+        return self._old.get(slot, _NOTHING_OLD)
+
+    def left(self, slot: int) -> r.Seen:
+        """How the guest has left a file."""
+        with open(f"{self._path}/seen", "rb") as f:
+            return r.Seen.at(pread_all(f.fileno(), r.SLOT_SIZE, slot * r.SLOT_SIZE), 0)
+
+    def close(self) -> None:
+        os.close(self._log)
+        os.close(self._data)
+
+
+class Past:
+    """As they were at ``mark``.  Raises :class:`MigError` when that cannot be told any more."""
+
+    def __init__(self, directory: str, mark: int) -> None:
+        """``directory``: of the undo log, which has to keep this mark."""
+        self._directory, self._mark = os.path.realpath(directory), mark
+        self._generations: dict[int, _Generation] = {}
+        self.found: dict[Key, r.Found] = {}
+        """By file: how it was, if the guest has touched it since."""
+        self._versions: dict[Key, list[tuple[_Generation, r.Found]]] = {}
+        """How a file was when each generation touched it first; the newest last."""
+        self.made: set[Key] = set()
+        """What the guest has made since; the number may have been another file's at the mark."""
+        self.removed: set[Key] = set()
+        """Directories that are gone."""
+        self.names: dict[Key, dict[bytes, Key]] = {}
+        """By directory: to what the names that were changed since had led."""
+        self.now: dict[Key, bytes] = {}
+        """Where files and directories are that have other names now."""
+        self.kept: dict[Key, str] = {}
+        """Where files are that have no name any more."""
+        self._read_of: dict[int, int] = {}
+        self._makes, self._told = False, 0
+        """Whether the guest makes something right now, of which the number is not known yet; how often it was told since."""
+
+    @property
+    def began(self) -> int:
+        """When the mark was made, ns since 1970; only after :meth:`read`."""
+        return r.begun(self._generations[self._mark].begun)
+
+    def read(self) -> None:
+        """Learn what was changed until now."""
+        for number in numbers_in(self._directory):
+            if number >= self._mark and number not in self._generations:
+                self._generations[number] = _Generation(self._directory, number)
+        generations = [g for _, g in sorted(self._generations.items())]
+        if not generations or generations[0].number != self._mark or not all(g.is_there() for g in generations):
+            raise MigError(f"home's files as they were at checkpoint {self._mark} are not known any more")
+        for g in generations:
+            g.read_on()
+            new = g.records[self._read_of.get(g.number, 0) :]
+            self._read_of[g.number] = len(g.records)
+            for record in new:
+                self._learn(g, record)
+
+    def read_made(self) -> None:
+        """As :meth:`read`; :attr:`made` has all that the guest had made before the call."""
+        self.read()
+        told, until = self._told, time.monotonic() + _SOON
+        while self._makes and self._told == told:
+            if time.monotonic() > until:
+                raise MigError("what the job has made since the checkpoint is not told")
+            time.sleep(0.001)
+            self.read()
+
+    def _learn(self, g: _Generation, record: r.Record) -> None:
+        if isinstance(record, (r.New, r.Failed)):
+            self._makes, self._told = False, self._told + 1
+        elif isinstance(record, r.Make):
+            self._makes = True
+        if isinstance(record, r.New):
+            self.made.add(record.key)
+        elif isinstance(record, r.Found) and record.key not in self.made:
+            self.found.setdefault(record.key, record)
+            self._versions.setdefault(record.key, []).append((g, record))
+
+    def read_names(self) -> None:
+        """As :meth:`read`; :attr:`names`, :attr:`now` and :attr:`kept` are of use afterwards."""
+        self.read()
+        history = History(os.fsencode(self._directory))
+        newest = max(self._generations)
+        for number, g in sorted(self._generations.items()):
+            # the last change may be under way, or may fail
+            history.add(number, list(g.records), lambda _: _NOBODY, _look if number == newest else None)
+        self.now = {key: path_of(*name) for name, key in history.names.items() if key != NOTHING and name[0].is_in(history.root)}
+        self.kept, self.removed, made = {}, set(), set[Key]()
+        for step in history.steps:
+            match step.record:
+                case r.New(key=key):
+                    made.add(key)
+                case r.Remove(key=key, kept=kept, is_directory=is_directory) if key not in made:
+                    self._gone(step.generation, key, kept, is_directory=is_directory)
+                case r.Rename(replaced=key, kept=kept, replaced_directory=is_directory, exchange=False) if key and key not in made:
+                    self._gone(step.generation, key, kept, is_directory=is_directory)
+        for step in reversed(history.steps):
+            history.take_back(step)
+        self.names = {}
+        for (place, name), key in history.names.items():
+            if place.key is not None and place.is_in(history.root):
+                self.names.setdefault(place.key, {})[name] = key
+
+    def _gone(self, generation: int, key: Key, kept: int, *, is_directory: bool) -> None:
+        if is_directory:
+            self.removed.add(key)
+        elif kept:
+            self.kept.setdefault(key, kept_as(self._directory, generation, kept))
+
+    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
+        """Into what was read of a file at ``offset``, before the last :meth:`read`, with zeros behind its end: what was there."""
+        end = offset + len(buffer)
+        for g, found in reversed(self._versions.get(key, [])):
+            if found.size < end:
+                buffer[max(0, found.size - offset) :] = bytes(end - max(found.size, offset))
+            for piece in g.old(found.slot).within(offset, end):
+                a, b = max(offset, piece.offset), min(end, piece.offset + piece.size)
+                if a < b:
+                    into = buffer[a - offset : b - offset]
+                    if piece.fd < 0:
+                        into[:] = bytes(b - a)
+                    elif len(old := pread_all(piece.fd, b - a, piece.position + a - piece.offset)) == b - a:
+                        into[:] = old
+                    else:
+                        raise MigError("the log of what was changed since the checkpoint is damaged")
+
+    def changed(self, key: Key, was: tuple[int, int, int], until: int, ctime: int) -> Changed | None:
+        """Which parts of a file have changed from this mark on ``until`` a later one; None where others may have changed it, too.
+
+        ``was``: its size, mtime and ctime at this mark; ``ctime``: at the later one.
+        """
+        versions = [(g, found) for g, found in self._versions.get(key, []) if g.number < until]
+        if key in self.made or not versions or (versions[0][1].size, versions[0][1].mtime, versions[0][1].ctime) != was:
+            return None
+        for (g, found), next_ctime in zip(versions, [*(found.ctime for _, found in versions[1:]), ctime], strict=True):
+            left = g.left(found.slot)
+            if left.others or left.shared or left.busy or next_ctime > left.done:
+                return None
+        return Changed(min(found.size for _, found in versions), [g.old(found.slot) for g, found in versions])
+
+    def close(self) -> None:
+        for g in self._generations.values():
+            g.close()
+
+
+class Changed:
+    """Parts of a file."""
+
+    def __init__(self, end: int, old: list[_Old]) -> None:
+        """``end``: from where on all has changed."""
+        self._end, self._old = end, old
+
+    def is_in(self, start: int, end: int) -> bool:
+        """Whether any of it is there."""
+        return end > self._end or any(p.offset < end and p.offset + p.size > start for old in self._old for p in old.within(start, end))
+
+
+def _look(place: Place, name: bytes) -> Key:
+    try:
+        st = os.lstat(path_of(place, name))
+    except OSError:
+        return NOTHING
+    return st.st_dev, st.st_ino

@@ -1,0 +1,160 @@
+"""Whether others have changed what the guest has changed, so that undoing would destroy their work; and whether its user may undo it."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import stat
+from collections.abc import Callable
+
+from mig.homefs.undo import checksum, files
+from mig.homefs.undo import records as r
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import rights, volatile_dirs
+from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.history import NOTHING, History, Step, path_of
+from mig.homefs.undo.rollback.progress import Checked
+from mig.homefs.undo.rollback.tree import Tree
+from mig.homefs.undo.writer.generation import kept_as
+from mig.kernel import syscalls
+
+CHANGED = "somebody else has changed it"
+_PERMISSIONS = "somebody else has changed its permissions or owner"
+
+
+class Check:
+    """Of the log in ``directory``, by a thread that acts as the guest's user.  ``data``: the descriptor of a generation's old contents.
+    ``booted``: since the guest ran, so that /tmp may have been emptied."""
+
+    def __init__(self, directory: str, history: History, tree: Tree, data: Callable[[int], int], *, booted: bool) -> None:
+        self._directory, self._history, self._tree, self._data = directory, history, tree, data
+        self._booted, self._may_stay = booted, history.may_stay()
+        self._steps: dict[Key, list[Step]] = {}
+        for step in history.steps:
+            if isinstance(step.record, r.Found) and step.version is not None:
+                self._steps.setdefault(step.record.key, []).append(step)
+        self._changed_in = {name[0] for step in history.steps for name, _ in step.named}
+        self.checked: Checked = {}
+
+    def made_directories(self) -> list[bytes]:
+        """Those for which it matters whether somebody has them open."""
+        return [place.path() for place in self._may_stay]
+
+    def conflicts(self, in_use: set[bytes]) -> list[str]:
+        """A line for each path, in plain words.  Fills ``busy`` and ``staying`` of the history; ``in_use``: as ``stayed.in_use``."""
+        history, found = self._history, dict(self._history.conflicts)
+        for (place, name), key in history.names.items():
+            if place.is_in(history.root):  # else its directory is gone
+                try:
+                    self._tree.fd(place)
+                    why = self._of_name(place, name, key)
+                except OSError as e:
+                    found.setdefault(place.path(), f"it is not where the guest knew it: {e.strerror}")
+                else:
+                    found |= {path_of(place, name): why} if why and path_of(place, name) not in found else {}
+        for key in history.kept.keys() - set(history.names.values()):
+            generation, number, path = history.kept[key]
+            if why := self._of_deleted(key, kept_as(self._directory, generation, number)):
+                found.setdefault(path, why)
+        for place in history.directories:
+            if place.is_in(history.root):
+                try:
+                    found |= self._of_directory(place)
+                except OSError as e:
+                    found[place.path()] = f"it is not where the guest knew it: {e.strerror}"
+        history.staying |= {place for place in self._may_stay if place.path() in in_use}
+        lines = [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (self._booted and volatile_dirs.is_lost(path))]
+        return lines + (volatile_dirs.moved_in(history) if self._booted else [])
+
+    def _of_name(self, place: Place, name: bytes, key: Key) -> str:
+        if (now := self._tree.key(place, name)) != key:
+            return "somebody else has taken it away" if now == NOTHING else "somebody else has put something in its place"
+        if key not in self._history.left or key in self.checked:
+            return ""
+        with self._tree.opened(place, name, key) as fd:
+            if fd < 0:
+                return CHANGED
+            st = os.stat(fd)
+            if stat.S_ISDIR(st.st_mode):
+                return ""
+            if self._history.is_changed(key, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink, st.st_size):
+                return CHANGED
+            if self._history.contents[key].state and self._has_other_attributes(key, fd):
+                return _PERMISSIONS
+            return self._of_contents(key, fd) if stat.S_ISREG(st.st_mode) else ""
+
+    def _of_deleted(self, key: Key, kept: str) -> str:
+        """Who had it open may have gone on writing."""
+        try:
+            with syscalls.as_root():
+                fd = os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return "the job has deleted it, and the undo log has lost its copy"
+        try:
+            st = os.stat(fd)
+            if stat.S_ISREG(st.st_mode) and (st.st_dev, st.st_ino) == key:
+                return self._of_contents(key, fd)
+            found = self._steps[key][0].record if key in self._steps else None
+            is_secret = isinstance(found, r.Found) and not found.mode & stat.S_IROTH and syscalls.setfsuid(-1) not in (0, found.uid)
+            if is_secret and isinstance(found, r.Found) and found.held == r.UNKNOWN:  # version 0.1 has copied it as root
+                return "it is another user's, and the undo log on another disk has only a copy"
+            return ""
+        finally:
+            os.close(fd)
+
+    def _of_contents(self, key: Key, fd: int) -> str:
+        st, versions = os.stat(fd), self._history.versions.get(key, [])
+        if all(v.is_unwritten for v in versions) and key in self._steps:
+            return ""  # the undo leaves them alone
+        self.checked[key] = st.st_size, st.st_mtime_ns
+        try:
+            if summed := list(itertools.takewhile(lambda v: v.left.state, reversed(versions)))[::-1]:
+                with files.readable(fd) as file:
+                    if not checksum.matches(file, st.st_size, summed, self._data):
+                        return CHANGED
+            for step in self._steps.get(key, ()):
+                if (v := step.version) is not None and not v.is_unwritten and not step.held & r.GRANTED:
+                    with contextlib.suppress(PermissionError), rights.permitted((fd, os.W_OK)):
+                        continue
+                    if not files.has_contents(fd, v.size, v.old, self._data(v.generation)):
+                        return "the job's user may not write to it"
+        except OSError as e:
+            return f"it cannot be checked: {e.strerror}"
+        return ""
+
+    def _has_other_attributes(self, key: Key, fd: int) -> bool:
+        st, left, xattrs = os.stat(fd), self._history.left[key], self._history.contents[key].xattrs
+        if left.busy or not left.mode:
+            return False
+        return (left.mode, left.uid, left.gid) != (st.st_mode, st.st_uid, st.st_gid) or xattrs not in (0, r.xattr_digest(files.xattrs(fd)))
+
+    def _of_directory(self, place: Place) -> dict[bytes, str]:
+        history, st = self._history, os.stat(fd := self._tree.fd(place))
+        key, may_stay = (st.st_dev, st.st_ino), place in self._may_stay
+        if place.key not in (None, key):
+            return {place.path(): "somebody else has put another directory in its place"}
+        for name in self._tree.names(place) if place in history.made else ():
+            if (place, name) not in history.names:
+                if not may_stay:
+                    return {path_of(place, name): "somebody else has made it, in a directory that the guest has renamed or replaced"}
+                history.staying.add(place)
+        if place in self._changed_in:
+            try:
+                with self._tree.changing(place):
+                    pass
+            except PermissionError:
+                return {place.path(): "the job's user may not write to it"}
+        if (left := history.left.get(key)) is None:
+            return {}
+        if self._has_other_attributes(key, fd):
+            if may_stay:
+                history.staying.add(place)
+            elif place in history.made or place in history.set_attributes:
+                return {place.path(): _PERMISSIONS}
+            else:
+                history.others_attributes.add(place)
+        if history.is_changed(key, st.st_ctime_ns, st.st_mtime_ns, left.links, 0):
+            history.busy.add(place)
+            history.staying |= {place} if may_stay else set()
+        return {}

@@ -1,0 +1,339 @@
+"""What the guest has done since a mark, as its undo log tells: each step, and how it must have left home's files.  No I/O."""
+
+from __future__ import annotations
+
+import stat
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from mig.homefs.undo import records as r
+from mig.homefs.undo.checksum import Version
+from mig.homefs.undo.records import Key, Seen
+from mig.homefs.undo.rollback.dir_paths import Place
+
+Name = tuple[Place, bytes]
+NOTHING: Key = (0, 0)
+"""There is no such name."""
+Look = Callable[[Place, bytes], Key]
+
+
+@dataclass(eq=False)
+class Step:
+    """A record, and the directories that it is about as objects."""
+
+    generation: int
+    record: r.Record
+    place: Place = field(default_factory=Place)
+    name: bytes = b""
+    into: Place | None = None
+    moved: Place | None = None
+    """The directory that was made, removed or renamed."""
+    replaced: Place | None = None
+    made: Key | None = None
+    named: list[tuple[Name, Key]] = field(default_factory=list)
+    """What names led to before it changed them."""
+    refused: bool = False
+    """Of a :class:`r.Found`: no request has changed the file, so it is none of the guest's business."""
+    version: Version | None = None
+    """Of a :class:`r.Found` of a regular file."""
+
+    @property
+    def held(self) -> int:
+        """See :attr:`r.Found.held`.  Logs of version 0.1 do not tell: there the guest may have had any file that was only appended to."""
+        assert isinstance(self.record, r.Found)
+        if self.record.held != r.UNKNOWN:
+            return self.record.held
+        return r.CLOSED | r.GRANTED if self.version is not None and not self.version.old else 0
+
+    def back(self) -> None:
+        """The directories are where they were before it."""
+        match self.record:
+            case r.Make(is_directory=True):
+                self.place.take(self.name)
+            case r.Remove() if self.moved:
+                self.place.put(self.name, self.moved)
+            case r.Rename(new_name=new_name) if self.into:
+                if self.moved:
+                    self.into.take(new_name)
+                if self.replaced and self.record.exchange:
+                    self.place.take(self.name)
+                if self.moved:
+                    self.place.put(self.name, self.moved)
+                if self.replaced:
+                    self.into.put(new_name, self.replaced)
+
+
+class History:
+    """Made of the records of each generation, oldest first."""
+
+    def __init__(self, log_directory: bytes, restored: Sequence[tuple[int, int]] = ()) -> None:
+        """``restored``: when files were put back, which changed them too."""
+        self.root = Place()
+        self.steps: list[Step] = []
+        self.names: dict[Name, Key] = {}
+        """What each name that the guest has touched must lead to now."""
+        self.left: dict[Key, Seen] = {}
+        """How the guest has left each file that has a name."""
+        self.contents: dict[Key, r.Contents] = {}
+        """Likewise."""
+        self.versions: dict[Key, list[Version]] = {}
+        """What the guest has done to the contents of each file, oldest first."""
+        self.kept: dict[Key, tuple[int, int, bytes]] = {}
+        """Generation and number under which each deleted file is kept, and its path."""
+        self.conflicts: dict[bytes, str] = {}
+        """By path: what others have changed between two changes of the guest's."""
+        self.directories: set[Place] = set()
+        """Those that the guest has changed, or in which it has changed names."""
+        self.made: set[Place] = set()
+        """Directories that the guest has made."""
+        self.busy: set[Place] = set()
+        """Directories in which others change names, too."""
+        self.staying: set[Place] = set()
+        """Directories that the guest has made, and others use."""
+        self.set_attributes: set[Place] = set()
+        """Directories whose mode, owner or extended attributes the guest may have changed."""
+        self.others_attributes: set[Place] = set()
+        """Those where only others have: they stay as they are."""
+        self.settled: r.Record | None = None
+        """To be added to the log of the newest generation, so that its last change is known to have been done, or not."""
+        self._new = set[Key]()
+        self._own, self._restored = log_directory, restored
+        self._directories: dict[int, Place] = {}
+
+    def add(
+        self,
+        generation: int,
+        records: Iterable[r.Record],
+        seen: Callable[[int], Seen],
+        look: Look | None,
+        contents: Callable[[int], r.Contents] = lambda slot: r.Contents(),
+    ) -> None:
+        """One generation.  ``seen`` and ``contents`` give the slots.  ``look``, for the newest one, tells what a name leads to: the server
+        may have been killed before it did the last change."""
+        self._directories, slots, versions, first = {}, dict[Key, int](), dict[int, Version](), len(self.steps)
+        done = without_failed(records)
+        names = [n for n, record in enumerate(done) if isinstance(record, r.NAMES)]
+        make: Step | None = None
+        for n, record in enumerate(done):
+            step = Step(generation, record)
+            if isinstance(record, r.Found):
+                step.refused = bool(seen(record.slot).unchanged and not seen(record.slot).busy)
+                if stat.S_ISREG(record.mode) and not step.refused:
+                    step.version = versions[record.slot] = Version(generation, record.size, contents(record.slot))
+                    is_same = record.key not in slots and (record.key in self.left or record.path.startswith(self._own))
+                    self.versions[record.key] = [*(self.versions.get(record.key, ()) if is_same else ()), step.version]
+            elif isinstance(record, r.Old) and record.slot in versions:
+                versions[record.slot].old.append(record)
+            if isinstance(record, r.New):
+                assert make is not None
+                self.versions[record.key] = [Version(generation, 0, contents(record.slot))]
+                self.kept.pop(record.key, None)
+                self._made(make, record.key, record.slot)
+            elif isinstance(record, r.NAMES) and look is not None and n == names[-1] and not self._was_done(record, done[n:], look):
+                self.settled = r.Failed()
+                continue
+            elif not isinstance(record, r.Old):
+                self._step(step)
+            if isinstance(record, r.Make):
+                make = step
+                if look is not None and not is_told(done[n:]):
+                    self.settled = r.New(0, look(step.place, step.name))
+                    self._made(step, self.settled.key, 0)
+                    self.versions.pop(self.settled.key, None)
+            if isinstance(record, (r.Found, r.New)) and record.slot and not step.refused:
+                slots[record.key] = record.slot
+            self.steps.append(step)
+        if isinstance(self.settled, r.New):
+            self.steps.append(Step(generation, self.settled))  # as whoever reads the log again will find it
+        for step in self.steps[first:]:
+            if isinstance(step.record, r.Found) and (step.held & r.CLOSED or step.record.path.startswith(self._own)):
+                step.place.closed.add(step.name)
+            if isinstance(found := step.record, r.Found) and r.is_directory(found.mode) and not step.refused:
+                left, was = seen(found.slot), (0, found.mode, found.uid, found.gid, r.xattr_digest(found.xattrs))
+                if (left.busy, left.mode, left.uid, left.gid, contents(found.slot).xattrs) != was:
+                    self.set_attributes.add(step.place)
+        named = set(self.names.values())
+        self.contents |= {key: contents(slot) for key, slot in slots.items()}
+        self.left |= {key: seen(slot) for key, slot in slots.items()}
+        self.left = {key: state for key, state in self.left.items() if key in named or r.is_directory(state.mode)}
+
+    def _was_done(self, change: r.Make | r.Link | r.Remove | r.Rename, rest: list[r.Record], look: Look) -> bool:
+        """``rest``: the log from there on."""
+        if is_told(rest):
+            return True
+        try:
+            now = look(self._directories[change.directory], change.name)
+        except OSError:
+            return True  # others have moved the directory: that is found out later
+        match change:
+            case r.Make():
+                return now != NOTHING
+            case r.Link(key=key):
+                return now == key
+            case r.Remove(key=key):
+                return now != key
+            case r.Rename(key=key):
+                return look(self._directories[change.new_directory], change.new_name) == key
+
+    def _step(self, step: Step) -> None:
+        match step.record:
+            case r.Found() as found:
+                self._found(step, found)
+            case r.Make(directory, name, is_directory):
+                self._at(step, directory, name, NOTHING)
+                self._lead(step, (step.place, name), NOTHING, NOTHING)
+                if is_directory:
+                    step.moved = step.place.put(name, Place())
+                    self.made.add(step.moved)
+                    self.directories.add(step.moved)
+            case r.Link(directory, name, key):
+                self._at(step, directory, name, NOTHING)
+                self._lead(step, (step.place, name), NOTHING, key)
+            case r.Remove(directory, name, key, kept, is_directory):
+                self._at(step, directory, name, key)
+                if kept:
+                    self.kept[key] = step.generation, kept, path_of(step.place, name)
+                self._lead(step, (step.place, name), key, NOTHING)
+                if is_directory:
+                    step.moved = step.place.take(name)
+            case r.Rename() as rename:
+                self._rename(step, rename)
+
+    def _lead(self, step: Step, name: Name, was: Key, key: Key) -> None:
+        step.named.append((name, was))
+        self.names[name] = key
+
+    def take_back(self, step: Step) -> None:
+        """Directories and names are where they were before the last step, this one."""
+        step.back()
+        self.names.update(reversed(step.named))
+
+    def _at(self, step: Step, directory: int, name: bytes, was: Key) -> None:
+        step.place, step.name = self._directories[directory], name
+        self._must_be(step.place, name, was)
+
+    def _must_be(self, place: Place, name: bytes, key: Key) -> None:
+        if self.names.get((place, name), key) != key:
+            self._conflict(place, name, "somebody else has put something in its place, or taken it away")
+
+    def _conflict(self, place: Place, name: bytes, why: str) -> None:
+        self.conflicts.setdefault(path_of(place, name), why)
+
+    def _found(self, step: Step, found: r.Found) -> None:
+        if r.is_directory(found.mode):
+            step.place = self._directories[found.slot] = self.root.at(found.path)
+            if found.held != r.UNKNOWN and found.held & r.CLOSED:
+                step.place.closed.add(b"")
+            if step.refused:
+                return
+            if step.place.key not in (None, found.key):
+                self._conflict(step.place, b"", "somebody else has put another directory in its place")
+            step.place.key = found.key
+            self.directories.add(step.place)
+            return
+        above, _, step.name = found.path.rpartition(b"/")
+        step.place = self.root.at(above)
+        if step.refused or found.path.startswith(self._own):
+            return  # or it was deleted before, and is still open
+        self._must_be(step.place, step.name, found.key)
+        self.names[step.place, step.name] = found.key
+        before = self.left.get(found.key)
+        if before is not None and self.is_changed(found.key, found.ctime, found.mtime, found.links, found.size, found_now=True):
+            self._conflict(step.place, step.name, "somebody else has changed it")
+
+    def names_of_files(self) -> dict[Key, set[Name]]:
+        """By which names the guest has known each."""
+        out: dict[Key, set[Name]] = {}
+        for step in self.steps:
+            match step.record:
+                case r.Found(key=key) | r.Link(key=key) | r.Remove(key=key) if not step.refused:
+                    out.setdefault(key, set()).add((step.place, step.name))
+                case r.Rename(key=key, new_name=new_name, replaced=replaced) if step.into:
+                    for either in (key, replaced or NOTHING):  # which may have been exchanged
+                        out.setdefault(either, set()).update(((step.place, step.name), (step.into, new_name)))
+        return out
+
+    def is_changed(self, key: Key, ctime: int, mtime: int, links: int, size: int, *, found_now: bool = False) -> bool:
+        """Whether its size or timestamps show that somebody else has changed a file since the guest left it.  ``found_now``: they are of
+        the version that was added last."""
+        left, contents = self.left[key], self.contents[key]
+        versions = self.versions.get(key, [])[: -1 if found_now else None] if stat.S_ISREG(left.mode) else []
+        if contents.state and versions:
+            if not min(contents.size, contents.next_size) <= size <= max(contents.size, contents.next_size):
+                return True
+            if not size and all(v.is_unwritten and not v.size for v in versions) and key not in self._new:
+                return False  # it has been empty all the time: a lock file, which all open with O_TRUNC
+        if left.others or contents.state == r.REMOTE:
+            return bool(left.others)
+        return left.is_changed(ctime, mtime, links) and not any(a <= ctime <= b for a, b in self._restored)
+
+    def may_stay(self) -> set[Place]:
+        """Directories that the guest has made, and in which it would leave others' files alone if it did all again: neither they nor a
+        directory above them was renamed or removed, and their names were free at the mark."""
+        changes = Counter(name for step in self.steps for name, _ in step.named)
+        moved = {place for step in self.steps if not isinstance(step.record, r.Make) for place in (step.moved, step.replaced)}
+
+        def is_plain(place: Place) -> bool:
+            while place.parent is not None:
+                if place in moved or changes[place.parent, place.name] > 1:
+                    return False
+                place = place.parent
+            return place is self.root
+
+        return set(filter(is_plain, self.made))
+
+    def _made(self, make: Step, key: Key, slot: int) -> None:
+        make.made = self.names[make.place, make.name] = key
+        self._new.add(key)
+        if make.moved is not None:
+            self._directories[slot] = make.moved
+            make.moved.key = key
+
+    def _rename(self, step: Step, rename: r.Rename) -> None:
+        self._at(step, rename.directory, rename.name, rename.key)
+        step.into = into = self._directories[rename.new_directory]
+        self._must_be(into, rename.new_name, rename.replaced or NOTHING)
+        moved = step.place.take(rename.name) if rename.is_directory else None
+        replaced_one = into.take(rename.new_name) if rename.replaced_directory else None
+        within = moved and into.is_in(moved)
+        if within or (rename.exchange and replaced_one and step.place.is_in(replaced_one)):
+            # a directory in itself: home's kernel has refused that, and a power failure came before it was told
+            if moved:
+                step.place.put(rename.name, moved)
+            if replaced_one:
+                into.put(rename.new_name, replaced_one)
+            return
+        step.moved, step.replaced = moved, replaced_one
+        if rename.kept and rename.replaced:
+            self.kept[rename.replaced] = step.generation, rename.kept, path_of(into, rename.new_name)
+        if step.moved:
+            into.put(rename.new_name, step.moved)
+        if step.replaced and rename.exchange:
+            step.place.put(rename.name, step.replaced)
+        replaced = rename.replaced or NOTHING
+        self._lead(step, (step.place, rename.name), rename.key, replaced if rename.exchange else NOTHING)
+        self._lead(step, (into, rename.new_name), replaced, rename.key)
+
+
+def path_of(place: Place, name: bytes) -> bytes:
+    """Of a name in a directory; of the directory itself where there is none."""
+    return (place.path().rstrip(b"/") + b"/" + name) if name else place.path()
+
+
+def is_told(records: list[r.Record]) -> bool:
+    """Whether it is known what the first of these has made."""
+    return any(isinstance(record, r.New) for record in records)
+
+
+def without_failed(records: Iterable[r.Record]) -> list[r.Record]:
+    out: list[r.Record] = []
+    names: list[int] = []
+    for record in records:
+        if isinstance(record, r.Failed):
+            out[names.pop()] = record
+        else:
+            if isinstance(record, r.NAMES):
+                names.append(len(out))
+            out.append(record)
+    return [record for record in out if not isinstance(record, r.Failed)]

@@ -1,0 +1,190 @@
+"""Undoes what a guest has done to home's files since a mark, by its undo log alone.
+
+First it is checked whether all is as the guest has left it.  Then the steps are undone, the newest first, each so that it may be done
+again; how far it has come is written down, so that another process can go on if this one is killed.
+
+Only the log itself is read and written as root.  Home's files are examined and changed as the guest's user.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from mig.homefs.undo import records as r
+from mig.homefs.undo.devices import Devices
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import progress, retained_dirs
+from mig.homefs.undo.rollback.conflicts import Check
+from mig.homefs.undo.rollback.history import History, Look
+from mig.homefs.undo.rollback.progress import Progress
+from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
+from mig.homefs.undo.rollback.steps import Overtaken, Undoing
+from mig.homefs.undo.rollback.tree import Tree
+from mig.homefs.undo.writer import durable
+from mig.homefs.undo.writer.generation import Generation, check, directory_of, numbers_in, read_seen, read_sums, remove_generation
+from mig.kernel import syscalls
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Result:
+    """``conflicts``: why nothing at all was undone.  ``files``: how many files and directories are as they were again; ``bytes``: of
+    contents written back."""
+
+    conflicts: list[str] = field(default_factory=list)
+    files: int = 0
+    bytes: int = 0
+
+
+def undo(
+    directory: str, to: int, *, user: User = ROOT, root: str = "/", lasting: bool = False, trust: bool = False, booted: bool = False
+) -> Result:
+    """Undo all since mark ``to``, whose log is empty afterwards.  Needs root.  Raises ``OSError``; when it is called again it goes on.
+
+    ``user``: the guest's; ``root``: the tree that it sees.  ``lasting``: the log is there until all that was put back is on the disk.
+    ``trust``: what is left of a damaged log is undone.  ``booted``: since the guest ran; what the boot has removed from /tmp is left out
+    (:mod:`mig.homefs.undo.rollback.volatile_dirs`).
+    """
+    directory = os.path.realpath(directory)
+    begun = progress.begun(directory)
+    if begun is not None and begun != to:
+        if (earlier := undo(directory, begun, user=user, root=root, lasting=lasting, booted=booted)).conflicts:
+            return earlier
+        begun = None
+    numbers = [n for n in numbers_in(directory) if n >= to]
+    if begun is None and to not in numbers:
+        return Result([f"there is no mark {to}"])
+    if begun is None and not trust and (why := _damaged(directory, numbers)):
+        return Result(why)
+    result = Result()
+    with contextlib.ExitStack() as held:
+        held.callback((tree := Tree(root)).close)
+        data = functools.cache(functools.partial(_data, directory, held))
+        if begun is None:
+            history, why = _read(directory, numbers, user, tree.key)
+            if found := why or _check(directory, Check(directory, history, tree, data, booted=booted), user):
+                return Result(found)
+            if found := _split(directory, numbers, history, user):
+                return Result(found)
+            if history.settled is not None:
+                _settle(directory_of(directory, numbers[-1]), history.settled)
+        held.callback((steps := Progress(directory, to)).close)
+        if steps.steps != progress.FINISHED:
+            if begun is not None:
+                history, _ = _read(directory, numbers, user, None)
+            checked, stopped = progress.checked(directory)
+            if stopped:
+                return Result([stopped])
+            work = Undoing(directory, history, tree, steps, data, checked, _lost_s(directory, to, history))
+            try:
+                with acting_as(user):
+                    work.run(booted=booted)
+            except Overtaken as e:
+                progress.note_checked(directory, {}, stopped := f"{e}; some of the job's other files are put back already")
+                return Result([stopped])
+            result = Result([], work.files, work.bytes)
+            if lasting:
+                _write_out(history, os.stat(directory).st_dev)
+            steps.finished()
+    for number in reversed(numbers):
+        remove_generation(directory, number)
+    Generation(directory, to).close()
+    progress.end(directory)
+    return result
+
+
+def _data(directory: str, held: contextlib.ExitStack, number: int) -> int:
+    with syscalls.as_root():
+        held.callback(os.close, fd := os.open(f"{directory_of(directory, number)}/data", os.O_RDONLY | os.O_CLOEXEC))
+    return fd
+
+
+def _check(directory: str, check: Check, user: User) -> list[str]:
+    in_use = retained_dirs.in_use(check.made_directories())
+    with acting_as(user):
+        found = check.conflicts(in_use)
+    if not found:
+        progress.note_checked(directory, check.checked)
+    return found
+
+
+def _lost_s(directory: str, mark: int, history: History) -> float:
+    """From the mark to the guest's last change."""
+    with open(f"{directory_of(directory, mark)}/log", "rb") as f:
+        begun = r.begun(f.read(r.BEGINNING.size))
+    return max([0, *(left.done - begun for left in history.left.values())]) / 1e9
+
+
+def _damaged(directory: str, numbers: list[int]) -> list[str]:
+    for number in numbers:
+        try:
+            check(directory_of(directory, number))
+        except r.Damaged as e:
+            return [f"the log of what was changed after mark {number} is damaged: {e}"]
+    return []
+
+
+def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> tuple[History, list[str]]:
+    """These generations; and why they cannot be undone.  ``look``: see :meth:`History.add`."""
+    earlier, devices = progress.undone(directory), Devices()
+    history, why = History(os.fsencode(directory), [u.when for u in earlier]), list[str]()
+    for number in numbers:
+        path = directory_of(directory, number)
+        given_up, slots = read_seen(path)
+        if given_up:
+            why.append(f"what was changed after mark {number} could not be noted: {given_up}")
+            continue
+        seen: Callable[[int], r.Seen] = functools.partial(r.Seen.at, slots)
+        contents = functools.partial(r.Contents.at, read_sums(path))
+        try:
+            written = Path(f"{path}/log").read_bytes()
+            with acting_as(user):
+                devices.learn(r.read(written))
+                records = progress.translated(written, r.read(written), earlier)
+                history.add(number, devices.translated(records), seen, look if number == numbers[-1] else None, contents)
+        except r.Damaged as e:
+            why.append(f"the log of what was changed after mark {number} is damaged: {e}")
+    return history, why
+
+
+def _split(directory: str, numbers: list[int], history: History, user: User) -> list[str]:
+    """Files that would come back without one of their names: the log is on another disk, so it has copies, and does not know that name."""
+    device, copied = os.stat(directory).st_dev, set[Key]()
+    for step in history.steps:
+        if isinstance(step.record, (r.Remove, r.Rename)) and step.record.kept:
+            key = step.record.key if isinstance(step.record, r.Remove) else step.record.replaced
+            copied |= {key} if key and key[0] != device else set()
+    if not copied:
+        return []
+    links = {s.record.key: s.record for s in reversed(history.steps) if isinstance(s.record, r.Found) and not s.refused}
+    before, _ = _read(directory, numbers, user, None)
+    for step in reversed(before.steps):
+        before.take_back(step)
+    known = Counter(before.names.values())
+    return [
+        f"{os.fsdecode(links[key].path)}: it has another name, and the undo log is on another disk"
+        for key in copied & links.keys()
+        if links[key].links > known[key]
+    ]
+
+
+def _write_out(history: History, device: int) -> None:
+    devices = {step.record.key[0] for step in history.steps if isinstance(step.record, (r.Found, r.New))}
+    try:
+        durable.write_out(durable.local(devices | {device}))
+    except OSError as e:
+        log.warning("what was put back may not be on the disk yet: %s", e)
+
+
+def _settle(path: str, last: r.Record) -> None:
+    old, whole = Path(f"{path}/log"), Path(f"{path}/log-whole")
+    whole.write_bytes(r.without_torn(old.read_bytes()) + r.pack(last))
+    whole.replace(old)

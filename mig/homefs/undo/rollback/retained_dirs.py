@@ -1,0 +1,95 @@
+"""Directories that the guest made after a mark, and that an undo has left in place because others use them.
+
+The restarted guest will make them again.  mkdir(2) must succeed as it did the first time: programs fail on EEXIST, or take it for a lock
+that somebody else holds.  The host's kernel answers EEXIST by itself if it can look the name up, so such a directory is hidden from the
+guest until its mkdir, which then takes it over.  A guest that goes another way this time sees it once the lost time has long passed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgpack
+
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import rights
+from mig.kernel import syscalls
+from mig.kernel.fullio import write_all
+
+SLOWER, MARGIN_S = 4, 60.0
+"""It is hidden for so many times as long as the guest had run since the mark, and so much more."""
+
+
+def note(directory: str, path: bytes, inode: int, lost_s: float) -> None:
+    """In the undo log's ``directory``: it stays.  ``inode`` 0: it is hidden no more."""
+    with syscalls.as_root():
+        fd = os.open(f"{directory}/stayed", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    try:
+        size = os.fstat(fd).st_size
+        try:
+            write_all(fd, msgpack.packb((path, inode, lost_s)))
+        except OSError:
+            os.ftruncate(fd, size)  # a torn record would garble those that follow
+            raise
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def forget(directory: str) -> None:
+    """There are no marks any more."""
+    Path(directory, "stayed").unlink(missing_ok=True)
+
+
+def in_use(paths: Iterable[bytes]) -> set[bytes]:
+    """Those that another process has open or works in; another guest's file server has open what that guest has looked up.  Needs root."""
+    wanted, found = set(paths), set[bytes]()
+    for pid in filter(str.isdigit, os.listdir("/proc") if wanted else ()):
+        if int(pid) != os.getpid():
+            with contextlib.suppress(OSError):  # it has ended
+                for link in ("cwd", *(f"fd/{fd}" for fd in os.listdir(f"/proc/{pid}/fd"))):
+                    with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                        found |= {os.readlink(os.fsencode(f"/proc/{pid}/{link}"))} & wanted
+    return found
+
+
+class Hidden:
+    """Those of the log in ``directory``, which may be "" for none.  Raises ``OSError``."""
+
+    def __init__(self, directory: str = "", user: rights.User = rights.ROOT) -> None:
+        self._directory, self._since = directory, 0.0
+        self.names: dict[Key, dict[bytes, tuple[bytes, int, float]]] = {}
+        """By parent and name: path, inode and seconds."""
+        records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
+        with contextlib.suppress(FileNotFoundError):
+            records.feed(Path(directory, "stayed").read_bytes() if directory else b"")
+        noted = {record[0]: record for record in records if isinstance(record, tuple)}
+        with rights.acting_as(user):
+            for path, inode, lost_s in noted.values():
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+                    above = rights.reading(lambda path=path: os.stat(os.path.dirname(path)))  # type: ignore[misc]
+                    if inode:
+                        self.names.setdefault((above.st_dev, above.st_ino), {})[os.path.basename(path)] = path, inode, lost_s
+
+    def within(self, parent: Key, fd: int) -> list[bytes]:
+        """The names that are hidden now in a directory, which is open as ``fd``."""
+        self._since = self._since or time.monotonic()
+        for name, (_, inode, lost_s) in list(self.names.get(parent, {}).items()):
+            try:
+                is_there = os.stat(name, dir_fd=fd, follow_symlinks=False).st_ino == inode
+            except FileNotFoundError:
+                is_there = False
+            except PermissionError:  # the request finds that out by itself
+                is_there = True
+            if not is_there or time.monotonic() - self._since > SLOWER * lost_s + MARGIN_S:
+                self.reveal(parent, name)
+        return list(self.names.get(parent, ()))
+
+    def reveal(self, parent: Key, name: bytes) -> None:
+        """It is an ordinary directory from now on."""
+        if entry := self.names.get(parent, {}).pop(name, None):
+            note(self._directory, entry[0], 0, 0.0)

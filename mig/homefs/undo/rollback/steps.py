@@ -1,0 +1,164 @@
+"""Undoes the steps of a history, the newest first, each so that it may be done again.  The calling thread acts as the guest's user."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+
+from mig.homefs.undo import files
+from mig.homefs.undo import records as r
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import retained_dirs, volatile_dirs
+from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, path_of
+from mig.homefs.undo.rollback.progress import Checked, Progress
+from mig.homefs.undo.rollback.tree import Tree
+from mig.homefs.undo.writer.generation import kept_as
+
+
+class Overtaken(Exception):
+    """Somebody else has written to a file since it was checked."""
+
+
+class Undoing:
+    """``data``: the descriptor of a generation's old contents.  ``lost_s``: for how long the guest has run since the mark."""
+
+    def __init__(
+        self, directory: str, history: History, tree: Tree, steps: Progress, data: Callable[[int], int], checked: Checked, lost_s: float
+    ) -> None:
+        self.files = self.bytes = 0
+        self._directory, self._history, self._tree, self._progress = directory, history, tree, steps
+        self._data, self._checked, self._lost_s = data, checked, lost_s
+        self._names: dict[Key, set[Name]] | None = None
+
+    def run(self, *, booted: bool) -> None:
+        """All steps that are not undone yet.  Raises ``OSError`` and :class:`Overtaken`."""
+        before, may_be_begun = self._progress.steps, self._progress.goes_on
+        for n, step in enumerate(reversed(self._history.steps), 1):
+            step.back()
+            if isinstance(step.record, (r.Old, r.New)) or step.refused:
+                continue
+            if n <= before or may_be_begun:
+                self._checked.pop(step.record.key if isinstance(step.record, r.Found) else step.made or NOTHING, None)
+            if n > before:
+                may_be_begun = False
+                if not booted or self._has_places(step):
+                    self._undo(step)
+                self._progress.done(n)
+
+    def _has_places(self, step: Step) -> bool:
+        try:
+            for place in (step.place, step.into):
+                self._recreate(place)
+        except PermissionError:  # such as /run/user/1000 before a login: nothing is left there to undo
+            return False
+        return True
+
+    def _check(self, key: Key, st: os.stat_result | None, step: Step) -> None:
+        """The contents of a file are about to go."""
+        was = self._checked.pop(key, None)
+        if was is not None and st is not None and (st.st_dev, st.st_ino) == key and (st.st_size, st.st_mtime_ns) != was:
+            raise Overtaken(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it while files were put back")
+
+    def _recreate(self, place: Place | None) -> None:
+        """Make a directory that a boot has removed, so that steps in it can be undone as usual."""
+        if place is None or place.parent is None or not place.is_in(self._history.root):
+            return
+        if volatile_dirs.is_volatile(place.path()) and not os.path.lexists(place.path()):
+            self._recreate(place.parent)
+            self._tree.make_directory(place.parent, place.name)
+            if place.key is not None:
+                self._progress.came_back(place.key, now := self._tree.key(place.parent, place.name))
+                place.key = now
+
+    def _undo(self, step: Step) -> None:
+        match step.record:
+            case r.Found() as found:
+                self._found(step, found)
+            case r.Make(is_directory=is_directory) if made := step.made:
+                self._check(made, self._tree.look(step.place, step.name) if made in self._checked else None, step)
+                if self._remove_directory(step, made) if is_directory else self._remove(step.place, step.name, made, is_directory=False):
+                    self._progress.gone(made)
+            case r.Link(key=key):
+                self._remove(step.place, step.name, key, is_directory=False)
+            case r.Remove(key=key, kept=kept):
+                self._bring_back(step, step.place, step.name, key, kept, step.moved)
+            case r.Rename() as rename:
+                self._rename(step, rename)
+
+    def _now(self, key: Key) -> Key:
+        return self._progress.now(key)
+
+    def _remove_directory(self, step: Step, key: Key) -> bool:
+        """Unless others use it; see :mod:`mig.homefs.undo.rollback.retained_dirs`."""
+        if step.moved not in self._history.staying:
+            try:
+                return self._remove(step.place, step.name, key, is_directory=True)
+            except OSError as e:
+                if e.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                    raise
+        self._history.busy.add(step.place)
+        retained_dirs.note(self._directory, path_of(step.place, step.name), self._now(key)[1], self._lost_s)
+        return False
+
+    def _remove(self, place: Place, name: bytes, key: Key, *, is_directory: bool) -> bool:
+        """Whether it was there."""
+        if not self._tree.key(place, name) == self._now(key) != NOTHING:
+            return False
+        self._tree.remove(place, name, is_directory=is_directory)
+        self.files += 1
+        return True
+
+    def _bring_back(self, step: Step, place: Place, name: bytes, key: Key, kept: int, directory: Place | None) -> None:
+        """What the guest has deleted or replaced."""
+        if self._tree.key(place, name) == self._now(key) or (directory is None and not kept):
+            return  # it is there, or did not exist at the mark
+        if directory is not None:
+            self._tree.make_directory(place, name)
+        elif not self._link(key, place, name):
+            if self._progress.goes_on and self._tree.key(place, name) != NOTHING:
+                self._tree.remove(place, name, is_directory=False)  # a copy, which power has failed to tell of
+            files.bring_back(kept_as(self._directory, step.generation, kept), key, self._tree.fd(place), name)
+        self.files += 1
+        now = self._tree.key(place, name)
+        self._progress.came_back(key, now)
+        if directory is not None:
+            directory.key = now
+
+    def _link(self, key: Key, place: Place, name: bytes) -> bool:
+        """Give the name to the file, if that is to be found by another one: where the log had to copy, it would come back as several."""
+        if self._names is None:
+            self._names = self._history.names_of_files()
+        for other, its_name in self._names.get(key, ()):
+            if other.is_in(self._history.root) and self._tree.key(other, its_name) == self._now(key):
+                self._tree.link(other, its_name, place, name)
+                return True
+        return False
+
+    def _rename(self, step: Step, rename: r.Rename) -> None:
+        assert step.into is not None
+        # files that did not exist at the mark may be missing
+        there = self._tree.key(step.into, rename.new_name) == self._now(rename.key)
+        other = rename.exchange and rename.replaced and self._tree.key(step.place, rename.name) == self._now(rename.replaced)
+        if there:
+            self._tree.rename(step.into, rename.new_name, step.place, rename.name, exchange=bool(other))
+        elif other:
+            self._tree.rename(step.place, rename.name, step.into, rename.new_name, exchange=False)
+        if rename.replaced and not rename.exchange:
+            self._bring_back(step, step.into, rename.new_name, rename.replaced, rename.kept, step.replaced)
+
+    def _found(self, step: Step, found: r.Found) -> None:
+        """All that came after is undone: the file is where it was, and so are its old contents."""
+        with self._tree.opened(step.place, step.name, self._now(found.key)) as fd:
+            if fd < 0:
+                return  # it had no name at the mark, and is not open any more
+            if not step.name and step.place in self._history.others_attributes:
+                return
+            self.files += 1
+            st, v = os.stat(fd), step.version
+            self._check(found.key, st, step)
+            if v is not None and not v.is_unwritten and (v.old or st.st_size != v.size):
+                self.bytes += files.write_back(fd, v.size, v.old, self._data(v.generation), granted=bool(step.held & r.GRANTED))
+            is_others = os.stat(fd).st_size != found.size if v is not None else not step.name and step.place in self._history.busy
+            files.set_attributes(fd, found, times=not is_others)

@@ -1,0 +1,141 @@
+"""Home's files while the guest's changes are undone: by directory and name, never through a symbolic link that somebody has put there.
+
+All is done with the rights of the calling thread, which acts as the guest's user.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+from collections.abc import Iterator
+
+from mig.homefs.undo import files
+from mig.homefs.undo.records import Key
+from mig.homefs.undo.rollback import rights
+from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.history import NOTHING
+from mig.kernel import syscalls
+
+_OPEN = 500
+"""Directories that are kept open."""
+_EXCHANGE, _NOREPLACE = 2, 1
+
+
+class Tree:
+    """Opens each directory once, as it then may be renamed."""
+
+    def __init__(self, root: str = "/") -> None:
+        """``root``: the tree that the guest sees; its user need not be able to get there."""
+        self._fds: dict[Place, int] = {}
+        self._root = os.fsencode(os.path.realpath(root))
+
+    def fd(self, place: Place) -> int:
+        """Of a directory (O_PATH), ours.  Raises ``OSError``."""
+        fd = self._fds.pop(place, None)
+        self._fds[place] = fd = self._open(place) if fd is None else fd
+        if len(self._fds) > _OPEN:
+            os.close(self._fds.pop(next(iter(self._fds))))  # the least recently used
+        return fd
+
+    def _open(self, place: Place) -> int:
+        path, flags = place.path(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+        try:
+            return syscalls.open_directly(path, flags)
+        except PermissionError:
+            if place.closed or path == self._root or place.parent is None:
+                with syscalls.as_root():
+                    return syscalls.open_directly(path, flags)
+        with rights.permitted((above := self.fd(place.parent), os.X_OK)):
+            return os.open(place.name, flags | os.O_NOFOLLOW, dir_fd=above)
+
+    def _find(self, place: Place, name: bytes) -> int:
+        fd, flags = self.fd(place), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+        if not name:
+            return os.dup(fd)
+        try:
+            with rights.permitted((fd, os.X_OK)):
+                return os.open(name, flags, dir_fd=fd)
+        except PermissionError:
+            if name not in place.closed:
+                raise
+        with syscalls.as_root():
+            return os.open(name, flags, dir_fd=fd)
+
+    def look(self, place: Place, name: bytes) -> os.stat_result | None:
+        """What a name leads to, if anything.  Raises ``OSError``."""
+        self.fd(place)
+        try:
+            fd = self._find(place, name)
+        except FileNotFoundError:
+            return None
+        try:
+            return os.stat(fd)
+        finally:
+            os.close(fd)
+
+    def names(self, place: Place) -> list[bytes]:
+        """All in a directory."""
+        with rights.permitted((fd := self.fd(place), os.R_OK)):
+            return os.listdir(b"/proc/self/fd/%d" % fd)
+
+    def key(self, place: Place, name: bytes) -> Key:
+        """Its inode."""
+        st = self.look(place, name)
+        return NOTHING if st is None else (st.st_dev, st.st_ino)
+
+    @contextlib.contextmanager
+    def opened(self, place: Place, name: bytes, key: Key) -> Iterator[int]:
+        """An O_PATH descriptor of this file, or of the directory itself; -1 if it is not there."""
+        self.fd(place)
+        try:
+            fd = self._find(place, name)
+        except FileNotFoundError:
+            yield -1
+            return
+        try:
+            st = os.stat(fd)
+            yield fd if (st.st_dev, st.st_ino) == key else -1
+        finally:
+            os.close(fd)
+
+    def changing(self, *places: Place) -> contextlib.AbstractContextManager[None]:
+        """For a change of names in these.  Raises ``PermissionError``."""
+        return rights.permitted(*((self.fd(place), os.W_OK | os.X_OK) for place in places))
+
+    def remove(self, place: Place, name: bytes, *, is_directory: bool) -> None:
+        with self.changing(place):
+            (os.rmdir if is_directory else os.unlink)(name, dir_fd=self.fd(place))
+
+    def make_directory(self, place: Place, name: bytes) -> None:
+        """Unless it is there."""
+        with contextlib.suppress(FileExistsError), self.changing(place):
+            os.mkdir(name, 0o700, dir_fd=self.fd(place))
+
+    def rename(self, place: Place, name: bytes, to: Place, new_name: bytes, *, exchange: bool) -> None:
+        with contextlib.ExitStack() as held:
+            needs = [(self.fd(either), os.W_OK | os.X_OK) for either in (place, to)]
+            for either in [(place, name), (to, new_name)][: 1 + exchange] if place is not to else ():
+                held.callback(os.close, fd := self._find(*either))
+                needs += [(fd, os.W_OK)] if stat.S_ISDIR(os.stat(fd).st_mode) else []  # its ".." changes
+            with rights.permitted(*needs):
+                try:
+                    syscalls.renameat2(self.fd(place), name, self.fd(to), new_name, _EXCHANGE if exchange else _NOREPLACE)
+                except OSError as e:
+                    if e.errno != errno.EINVAL or exchange or self.look(to, new_name) is not None:
+                        raise
+                    os.rename(name, new_name, src_dir_fd=self.fd(place), dst_dir_fd=self.fd(to))  # NFS takes no flags
+
+    def link(self, place: Place, name: bytes, to: Place, new_name: bytes) -> None:
+        fd = self._find(place, name)
+        try:
+            files.give_name(fd, self.fd(to), new_name)
+        finally:
+            os.close(fd)
+
+    def close(self) -> None:
+        """All directories."""
+        for fd in self._fds.values():
+            os.close(fd)
+        self._fds = {}

@@ -1,0 +1,32 @@
+"""Directories that a boot empties.  What a guest had there is restored from its checkpoint (:mod:`mig.checkpoints.files`), not undone."""
+
+from __future__ import annotations
+
+import os
+
+from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback.history import History, path_of
+
+VOLATILE = (b"/tmp/", b"/dev/shm/", b"/run/user/", b"/run/lock/")
+
+
+def is_volatile(path: bytes) -> bool:
+    """Whether it is one of these directories, or lies below one."""
+    return (path + b"/").startswith(VOLATILE)
+
+
+def is_lost(path: bytes) -> bool:
+    """After a boot: whether the log's knowledge of this path is void.  A directory may have been created again since, by anybody."""
+    return is_volatile(path) and (not os.path.lexists(path) or os.path.isdir(path))
+
+
+def moved_in(history: History) -> list[str]:
+    """After a boot: files that the guest had moved from a lasting directory into one that was emptied.  No copy of them exists."""
+    made = {step.made for step in history.steps}
+    now = {key: path_of(*name) for name, key in history.names.items()}
+    return [
+        f"{os.fsdecode(path_of(step.place, step.name))}: the job had moved it to {os.fsdecode(to)}, which the boot has removed"
+        for step in history.steps
+        if isinstance(step.record, r.Rename) and step.record.key not in made and not is_volatile(step.place.path())
+        if is_volatile(to := now.get(step.record.key, b"")) and not os.path.lexists(to)
+    ]

@@ -1,0 +1,287 @@
+"""Writes the files of one generation of the undo log."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import shutil
+import threading
+import time
+
+import xxhash
+
+from mig.homefs.undo import files
+from mig.homefs.undo import records as r
+from mig.homefs.undo.writer import write_ordering
+from mig.homefs.undo.writer.copy_ahead import Early
+from mig.kernel import syscalls
+from mig.kernel.fullio import pread_all, pwrite_all
+
+SLOTS = 4096
+"""More slots are added at a time: 256 KiB."""
+ROOM = 1 << 18
+"""Bytes for records that are added at a time."""
+CHUNK = 1 << 20
+"""The most old contents in one record."""
+INLINE = 1 << 14
+"""Up to so many bytes are in the record itself: one file less to wait for."""
+GIVEN_UP = 1
+"""Slot 0 belongs to the generation itself: its first byte tells that the log is incomplete, the text after it why."""
+
+
+def directory_of(directory: str, number: int) -> str:
+    """Where the files of a generation lie."""
+    return f"{directory}/{number}"
+
+
+def numbers_in(directory: str) -> list[int]:
+    """The generations of a log, oldest first."""
+    return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
+
+
+def kept_as(directory: str, number: int, kept: int) -> str:
+    """Where something lies that the guest has deleted."""
+    return f"{directory_of(directory, number)}/kept-{kept}"
+
+
+def remove_generation(directory: str, number: int) -> None:
+    """With all that it has kept."""
+    shutil.rmtree(directory_of(directory, number), ignore_errors=True)
+
+
+def clear_generation(directory: str, number: int) -> None:
+    """It will not be undone: take no more room than needed to say so."""
+    path = directory_of(directory, number)
+    for name in os.listdir(path):
+        if name.startswith("kept-"):
+            os.unlink(f"{path}/{name}")
+    os.truncate(f"{path}/data", 0)
+
+
+class Generation:
+    """``number``, begun anew in ``directory``.  Safe to use from several threads.
+
+    Records outlast this process as soon as they are written, and a power failure once they are :meth:`secured <secure>`.  How the guest has
+    left each file is in mapped memory, for which room on the disk is taken before: without it we would be killed.  All methods raise
+    ``OSError`` when there is none.
+    """
+
+    def __init__(self, directory: str, number: int, before: Generation | None = None) -> None:
+        """``before``: the one whose end this is."""
+        self.number, self._path = number, f"{directory}/new"
+        shutil.rmtree(self._path, ignore_errors=True)
+        os.mkdir(self._path, 0o700)
+        self._log, self._data, self._seen, self._sums = (self._open(name) for name in ("log", "data", "seen", "sums"))
+        self.ordered = os.fstat(self._log).st_dev if write_ordering.keeps_order(self._log) else -1
+        """The device on which nothing but contents can overtake the log on its way to the disk."""
+        begun = time.time_ns()
+        self._tail = write_ordering.Tail(self._path, begun) if self.ordered >= 0 else None
+        self._loose = 0
+        """How much of the log must be on the disk before that is so."""
+        self._slots: list[mmap.mmap] = []
+        self._checksums = [_more(self._sums, 0, SLOTS * r.SLOT_SIZE)]
+        self.secured = 0
+        """Bytes of the log that are on the disk, with the old contents that they tell of."""
+        self._next, self._kept, self._written, self._end, self._room = 1, 0, 0, 0, 0
+        self._lock, self._copying, self._forcing = threading.Lock(), threading.Lock(), threading.Lock()
+        self._closing = threading.Lock()
+        self._slots.append(_more(self._seen, 0, SLOTS * r.SLOT_SIZE))
+        self._write(r.BEGINNING.pack(r.MAGIC, begun))
+        self._new_data, self._new_names = False, True
+        remove_generation(directory, number)
+        os.rename(self._path, directory_of(directory, number))
+        self._path = directory_of(directory, number)
+        self._earlier = [os.dup(fd) for fd in (before._log, before._seen)] if before is not None else []
+
+    def _open(self, name: str) -> int:
+        return os.open(f"{self._path}/{name}", os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+
+    def append(self, record: r.Record) -> int:
+        """Write a record; returns how long the log is now."""
+        whole = r.pack(record)
+        with self._lock:
+            return self._write(whole)
+
+    @property
+    def length(self) -> int:
+        """Of the log, in bytes."""
+        return self._end
+
+    @property
+    def in_order(self) -> bool:
+        """Whether :attr:`ordered` holds right now."""
+        return self._loose <= self.secured
+
+    def _write(self, whole: bytes) -> int:
+        end = self._end + len(whole)
+        if end > self._room:  # the disk has less to do for what it has written before
+            pwrite_all(self._log, bytes(ROOM + len(whole)), self._room)
+            self._room += ROOM + len(whole)
+        pwrite_all(self._log, whole, self._end)
+        if self._tail is not None and len(whole) <= write_ordering.MOST:
+            self._tail.write(whole, self._end)
+        else:
+            self._loose = end
+        self._end = end
+        if self._slots and self._slots[0][0] != GIVEN_UP:
+            r.WRITTEN.pack_into(self._slots[0], r.WRITTEN_AT, end)
+        return end
+
+    # -- for a power failure -------------------------------------------------------------------------------------------------------------
+
+    def secure(self, end: int) -> None:
+        """Returns when the log is on the disk up to there.  Whoever comes while another one waits for the disk shares the next turn."""
+        if self.secured >= end:
+            return
+        with self._forcing:
+            if self.secured < end:
+                self._secure()
+
+    def _secure(self) -> None:
+        with self._lock:
+            end = self._end
+            new_data, self._new_data = self._new_data, False
+            new_names, self._new_names = self._new_names, False
+        for fd in self._earlier:
+            os.fdatasync(fd)
+            os.close(fd)
+        self._earlier = []
+        if new_data:
+            os.fdatasync(self._data)
+        os.fdatasync(self._log)
+        if new_names:
+            with syscalls.as_root():
+                files.sync(self._path)
+                files.sync(os.path.dirname(self._path))
+        self.secured = end
+        if self._tail is not None:
+            with self._lock:
+                self._tail.forget(end)
+
+    def settle(self) -> None:
+        """Note on the disk how the guest has left its files until now."""
+        with self._forcing:
+            if not self._slots:
+                return  # it is closed
+            now = time.time_ns()
+            self._secure()
+            os.fdatasync(self._sums)
+            os.fdatasync(self._seen)
+            r.SETTLED.pack_into(self._slots[0], r.SETTLED_AT, now, self.secured)
+
+    def append_old(self, slot: int, fd: int, offset: int, size: int) -> int:
+        """Save contents of a file, ``CHUNK`` at the most; returns how many bytes there were."""
+        with self._copying:
+            data, at = pread_all(fd, size, offset), self._written
+            size = len(data)
+            if not size:
+                return 0
+            if size <= INLINE:
+                self.append(r.Old(slot, offset, size, r.INLINE, 0, data))
+                return size
+            pwrite_all(self._data, data, at)
+            digest = xxhash.xxh3_64_intdigest(data)
+            self._written += size
+            self._new_data = True
+        self.append(r.Old(slot, offset, size, at, digest))
+        return size
+
+    def early(self, slot: int, fd: int, offsets: range) -> Early:
+        """Begin to copy these pieces of a file."""
+        with self._copying:
+            at, self._written = self._written, self._written + len(offsets) * offsets.step
+        return Early(slot, fd, offsets, self._data, at)
+
+    def slot(self) -> int:
+        """A new one."""
+        with self._lock:
+            number = self._next
+            if number >= len(self._checksums) * SLOTS:
+                self._checksums.append(_more(self._sums, number * r.SLOT_SIZE, SLOTS * r.SLOT_SIZE))
+            if number >= len(self._slots) * SLOTS:
+                self._slots.append(_more(self._seen, number * r.SLOT_SIZE, SLOTS * r.SLOT_SIZE))
+            self._next += 1
+            return number
+
+    def seen(self, slot: int) -> memoryview:
+        """A :class:`Seen` as it is in the slot: to change it there costs next to nothing."""
+        return memoryview(self._slots[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
+
+    def contents(self, slot: int) -> memoryview:
+        """Likewise a :class:`Contents`."""
+        return memoryview(self._checksums[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
+
+    def sync_seen(self) -> None:
+        """Returns when all slots are on the disk.  Waits for no other thread that uses the log."""
+        with self._closing:
+            if self._slots:
+                os.fdatasync(self._seen)
+
+    def keep(self) -> int:
+        """A number for something deleted."""
+        self._kept += 1
+        return self._kept
+
+    def has_kept(self) -> None:
+        """Something lies under such a number."""
+        self._new_names = True
+
+    def give_up(self, why: str) -> None:
+        """It cannot be undone.  Needs no room."""
+        text = why.encode()[: r.SLOT_SIZE - 2].ljust(r.SLOT_SIZE - 1, b"\0")
+        self._slots[0][: len(text) + 1] = bytes([GIVEN_UP]) + text
+        os.fdatasync(self._seen)
+
+    def close(self) -> None:
+        """Write no more."""
+        with self._forcing, self._closing:
+            self._slots, self._checksums = [], []  # in use as long as somebody has the slots of a file
+            for fd in (self._log, self._data, self._seen, self._sums, *self._earlier):
+                os.close(fd)
+            self._earlier = []
+            if self._tail is not None:
+                self._tail.close()
+
+
+def _more(fd: int, at: int, size: int) -> mmap.mmap:
+    os.posix_fallocate(fd, at, size)
+    return mmap.mmap(fd, size, offset=at)
+
+
+def is_there(data: int, old: r.Old) -> bool:
+    """Whether these old contents are in that file as they were written."""
+    return xxhash.xxh3_64_intdigest(pread_all(data, old.size, old.position)) == old.digest
+
+
+def check(path: str) -> None:
+    """Raises :class:`Damaged` where the generation at ``path`` has lost records or old contents."""
+    try:
+        given_up, slots = read_seen(path)
+        if given_up:
+            return
+        end = r.BEGINNING.size
+        with open(f"{path}/log", "rb") as log, open(f"{path}/data", "rb") as data:
+            for record, at in r.whole(log.read()):
+                end = at
+                if isinstance(record, r.Old) and record.position >= 0 and not is_there(data.fileno(), record):
+                    raise r.Damaged("old contents of a file have changed on the disk")
+    except FileNotFoundError as e:
+        raise r.Damaged(f"{e.filename} is missing") from e
+    if len(slots) < r.SLOT_SIZE or end < r.WRITTEN.unpack_from(slots, r.WRITTEN_AT)[0]:
+        raise r.Damaged("a record has changed on the disk")
+
+
+def read_sums(path: str) -> bytes:
+    """All slots of checksums of the generation at ``path``."""
+    try:
+        with open(f"{path}/sums", "rb") as f:
+            return f.read()
+    except FileNotFoundError:
+        return b""
+
+
+def read_seen(path: str) -> tuple[str, bytes]:
+    """Why the generation at ``path`` was given up, "" if it was not; and all slots."""
+    with open(f"{path}/seen", "rb") as f:
+        slots = f.read()
+    return (slots[1 : r.SLOT_SIZE].rstrip(b"\0").decode(errors="replace") if slots[:1] == bytes([GIVEN_UP]) else ""), slots

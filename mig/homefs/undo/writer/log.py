@@ -1,0 +1,466 @@
+"""Notes what the guest is about to change of home's files, so that it can be undone (:mod:`mig.homefs.undo.rollback.restore`).
+
+What was there is saved once in each generation, before the first change to it.  Nothing here fails the guest's own operation: what cannot
+be written (no room) has the generation given up.
+
+A power failure may leave a change on the disk, but never without what undoes it: a request waits for the disk if it is the first to change
+something, unless the file system keeps that order by itself (:mod:`mig.homefs.undo.writer.write_ordering`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+import stat
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from mig.homefs.coherence.contents import REMOTE
+from mig.homefs.undo import files
+from mig.homefs.undo import records as r
+from mig.homefs.undo.checksum import BLOCK
+from mig.homefs.undo.records import Key, Seen
+from mig.homefs.undo.rollback import progress, retained_dirs
+from mig.homefs.undo.rollback.restore import Result, undo
+from mig.homefs.undo.rollback.rights import ROOT, User
+from mig.homefs.undo.writer import copy_on_write, durable
+from mig.homefs.undo.writer.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
+from mig.homefs.undo.writer.other_writers import Writers
+from mig.homefs.undo.writer.touched import Checksum, File, state
+from mig.kernel import openers, syscalls
+
+log = logging.getLogger(__name__)
+
+SETTLE_S = 2.0
+"""Between two notes on the disk of how the guest has left its files."""
+
+
+class UndoLog:
+    """That of one guest.  ``names`` is held while names change, so that they are written down in the order in which they do."""
+
+    def __init__(self, hidden: Counter[Key], root: str = "/") -> None:
+        """``hidden``: gets links to deleted files that only the log has.  ``root``: the tree that the guest sees."""
+        self.files: dict[Key, File] = {}
+        self.names = threading.RLock()
+        self.hidden = hidden
+        self.directory = ""
+        self.stayed = retained_dirs.Hidden()
+        self._root = root
+        self._writers: Writers | None = None
+        self._remote: dict[int, bool | None] = {}
+        """By device; None: it stores nothing."""
+        self._kept: dict[int, dict[Key, int]] = {}
+        """By generation: deleted files, with the numbers of their links."""
+        self._generation: Generation | None = None
+        self._noting: Generation | None = None
+        """The same, unless it was given up."""
+        self._lock = threading.RLock()
+        self._devices = set[int]()
+        """Where the guest has changed something in this generation."""
+        self._safety = durable.Safety(root)
+        self._over: list[Generation] = []
+        """To be closed, which may take until the disk has answered."""
+        self._end = threading.Event()
+        self._settler: threading.Thread | None = None
+        self._changed = False
+        """Since the last :meth:`Generation.settle`."""
+        self._settling = threading.Lock()
+        """While it is under way no generation may be removed, or it would be given up as if the disk had failed."""
+
+    # -- generations -----------------------------------------------------------------------------------------------------------------
+
+    @property
+    def on(self) -> bool:
+        """Whether there is a mark."""
+        return self._generation is not None
+
+    def mark(self, number: int, directory: str, user: User = ROOT) -> None:
+        """Changes belong to generation ``number`` from now on; the guest stands still.  Raises ``OSError``."""
+        if self._settler is None:  # first: there may be no thread to be had
+            (settler := threading.Thread(target=self._settle, name="settling", daemon=True)).start()
+            self._settler = settler
+        directory = os.path.realpath(directory)
+        if self._writers is not None:
+            self._writers.forget()
+        else:
+            try:
+                self._writers = Writers(self._shared)
+            except (OSError, RuntimeError) as e:
+                log.warning("nobody can tell who else writes to the guest's files, so it may not go on after a power failure: %s", e)
+        if self._generation is None:
+            self.stayed = retained_dirs.Hidden(directory, user)
+        fresh = Generation(directory, number, self._generation)
+        if self._generation is not None:
+            self._over.append(self._generation)
+        self.directory, self.files = directory, {}
+        self._generation = self._noting = fresh
+        self._changed = True  # the end of the one before
+        self._kept[number] = {}
+        self._safety.made(number, directory, self._devices)
+        self._devices = set()
+
+    def forget(self, before: int) -> None:
+        """The marks before that one are not needed any more."""
+        self._remove([n for n in self._numbers() if n < before])
+
+    def off(self) -> None:
+        """Note nothing any more, and leave ``directory`` empty."""
+        self._safety.void()
+        if self._generation is not None:
+            self._over.append(self._generation)
+        self._generation = self._noting = None
+        self._close_over()
+        self.files, self.stayed = {}, retained_dirs.Hidden()
+        self._stop_watching()
+        self._remove(self._numbers())
+        if self.directory:
+            retained_dirs.forget(self.directory)
+            progress.forget(self.directory)
+            durable.forget(self.directory)
+
+    def close(self) -> None:
+        """Leave all as it is."""
+        self._safety.void()
+        self._end.set()
+        if self._settler is not None:
+            self._settler.join()
+        self._stop_watching()
+
+    def _stop_watching(self) -> None:
+        writers, self._writers = self._writers, None
+        if writers is not None:
+            writers.close()
+
+    def _settle(self) -> None:
+        while not self._end.wait(SETTLE_S):
+            with self._settling:
+                self._close_over()
+                changed, self._changed = self._changed, False
+                if changed and (noting := self._noting) is not None:
+                    try:
+                        noting.settle()
+                    except OSError as e:
+                        self.failed(e)
+
+    def _close_over(self) -> None:
+        with contextlib.suppress(IndexError):  # there is none left
+            while True:
+                self._over.pop().close()
+
+    def undo(self, to: int, directory: str = "", user: User = ROOT) -> Result:
+        """Undo all changes since mark ``to``; the guest has no mount.  ``directory``: of the log that another process has left, where there
+        is no mark yet.  Raises ``OSError``."""
+        self.directory = self.directory or (os.path.realpath(directory) if directory else "")
+        if not self.directory:
+            return Result(["nothing was noted"])
+        self._safety.void()
+        with self._settling:
+            durable.forget(self.directory)
+            done = undo(self.directory, to, user=user, root=self._root)
+            if not done.conflicts:
+                self._remove([n for n in self._numbers() if n > to])
+                if to in self._kept:  # its empty log stays until the next is there, for which there may be no room
+                    self._expose(to)
+                self.stayed = retained_dirs.Hidden(self.directory, user)
+                self.mark(to, self.directory, user)
+        return done
+
+    def _numbers(self) -> list[int]:
+        """Those of an earlier file server, too."""
+        return sorted({*self._kept, *(numbers_in(self.directory) if self.directory else ())})
+
+    def _remove(self, generations: list[int]) -> None:
+        for number in generations:
+            if number in self._kept:
+                self._expose(number)
+                del self._kept[number]
+            remove_generation(self.directory, number)
+
+    def _expose(self, number: int) -> None:
+        """The links of a generation go."""
+        kept, self._kept[number] = self._kept[number], {}
+        for key in kept:
+            self.hidden[key] -= 1
+            if not self.hidden[key]:
+                del self.hidden[key]
+
+    def failed(self, e: OSError) -> None:
+        """Something could not be noted."""
+        self.give_up("there was no room on home's disk" if e.errno in (errno.ENOSPC, errno.EDQUOT) else str(e.strerror or e))
+
+    def give_up(self, why: str) -> None:
+        """This generation cannot be undone, nor can be those before it: what was saved for them makes room."""
+        with self._lock:
+            noting, self._noting, self.files = self._noting, None, {}
+            if noting is None:
+                return
+            log.error("what the guest changes in home's files cannot be undone until its next checkpoint: %s", why)
+            noting.give_up(why)
+            with syscalls.as_root():
+                for number in self._kept:
+                    self._expose(number)
+                    with contextlib.suppress(OSError):  # the guest's own request must not fail for it
+                        clear_generation(self.directory, number)
+
+    # -- what is there before a change ---------------------------------------------------------------------------------------------------
+
+    def touch(self, key: Key, fd: int, *, writes: bool = False) -> File | None:
+        """The file, whose attributes are saved now if they were not yet; None when there is nothing to note of it.  ``writes``: ``fd`` is
+        one that the guest has open for writing."""
+        known = self.files.get(key)
+        if (known is not None and known.found is None) or self._noting is None:
+            return known
+        with self._lock:
+            if (noting := self._noting) is None:
+                return None
+            try:
+                st, known = os.stat(fd), self.files.get(key)
+                if known is not None and (known.changing or known.found in (None, state(st))):
+                    return known  # else all was refused so far, and others have changed it since
+                if st.st_nlink == 0 or self._is_remote(key, fd) is None:
+                    return None  # it had gone before the mark, or is of the guest's own making; or it is like a device
+                path, xattrs, slot = self._path(key, fd), files.xattrs(fd), noting.slot()
+                found = r.Found(
+                    slot, key, st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns, st.st_nlink,
+                    path, xattrs, self._held(path, fd, writes=writes),
+                )  # fmt: skip
+                seen = Seen(0, st.st_ctime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
+                file = self._file(noting, key, slot, seen, st.st_size if stat.S_ISREG(st.st_mode) else 0, r.xattr_digest(xattrs))
+                file.found, file.seen[r.UNCHANGED_AT] = state(st), 1
+                file.noted = noting.append(found)
+                self.files[key] = file
+                if stat.S_ISREG(st.st_mode):
+                    self._watch(file, fd, shared=True)
+                return file
+            except OSError as e:
+                self.failed(e)
+                return None
+
+    def _is_remote(self, key: Key, fd: int) -> bool | None:
+        if key[0] not in self._remote:
+            kind = openers.filesystem(fd)
+            self._remote[key[0]] = kind in REMOTE if kind in REMOTE or kind in openers.OWN or os.fstatvfs(fd).f_blocks else None
+        return self._remote[key[0]]
+
+    def _held(self, path: bytes, fd: int, *, writes: bool) -> int:
+        """See :attr:`r.Found.held`; the calling thread acts as the guest."""
+        held = r.GRANTED if writes and not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True) else 0
+        with syscalls.as_root():
+            root = os.open(self._root, os.O_PATH | os.O_CLOEXEC)
+        try:
+            os.lstat(os.path.relpath(path, os.fsencode(self._root)), dir_fd=root)
+        except PermissionError:
+            held |= r.CLOSED
+        except (FileNotFoundError, NotADirectoryError):
+            pass  # renamed just now: an undo reports that
+        finally:
+            os.close(root)
+        return held
+
+    def _path(self, key: Key, fd: int) -> bytes:
+        """By which the file is found again.  What is open by a name that is gone has a link of ours."""
+        path = os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
+        if not path.endswith(b" (deleted)"):
+            return path
+        for number, kept in self._kept.items():
+            if key in kept:
+                return os.fsencode(kept_as(self.directory, number, kept[key]))
+        return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
+
+    def _file(self, noting: Generation, key: Key, slot: int, seen: Seen, size: int, xattrs: int, *, new: bool = False) -> File:
+        """Fill its slots: before its record is written, as we may be killed in between."""
+        self._devices.add(key[0])
+        its, contents = noting.seen(slot), Checksum(noting.contents(slot), size, xattrs, remote=bool(self._remote.get(key[0])))
+        its[: r.SLOT.size] = r.SLOT.pack(*seen[:7])
+        saved, attributes = bytearray(-(-size // BLOCK)), (seen.mode, seen.uid, seen.gid)
+        is_ordered = key[0] == noting.ordered
+        return File(slot, size, new, its, its[:16].cast("Q"), contents, seen.links, attributes, saved=saved, ordered=is_ordered)
+
+    # -- others that write, for a power failure ------------------------------------------------------------------------------------------
+
+    def _watch(self, file: File, fd: int, *, shared: bool) -> None:
+        if self._writers is not None and not file.contents.remote:
+            with contextlib.suppress(OSError):  # this file system has no such events
+                return self._writers.watch(fd, shared=shared)
+        file.seen[r.SHARED_AT] = 1
+
+    def writes(self, key: Key, file: File, fd: int, *, shared: bool) -> None:
+        """The guest is about to write; ``shared``: somebody else may have the file open."""
+        was, file.shared = file.shared, shared
+        if self._writers is not None and not file.seen[r.SHARED_AT] and (shared or was or not file.new):
+            try:
+                self._writers.shared(key, fd, shared=shared)
+            except OSError:
+                self._shared(key)
+
+    def _shared(self, key: Key) -> None:
+        """Takes no lock; see :class:`Writers`."""
+        if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._noting) is not None:
+            file.seen[r.SHARED_AT] = 1
+            try:
+                noting.sync_seen()
+            except OSError as e:
+                log.error("that somebody else writes to a file of the guest's is not on the disk: %s", e)
+
+    # -- around a change -----------------------------------------------------------------------------------------------------------------
+
+    def save(self, file: File, fd: int, start: int, end: int) -> None:
+        """The contents from ``start`` to ``end`` are about to go."""
+        try:
+            if (noting := self._noting) is not None:
+                copy_on_write.save(file, noting, fd, start, end)
+        except OSError as e:
+            self.failed(e)
+
+    def begins(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
+        """A request is about to change the file; returns when the disk has what undoes it.
+
+        ``peace``: see :attr:`File.peace`; what others do in a directory does not matter.  ``empties``: it takes all contents away, and
+        overwrites none.
+        """
+        if (noting := self._noting) is not None:
+            is_ordered = file.ordered and noting.in_order
+            needed = max(file.beside, 0 if empties and is_ordered else file.text, 0 if is_ordered else file.noted)
+            try:
+                noting.secure(needed)
+            except OSError as e:
+                self.failed(e)
+        with file.lock:
+            if not file.changing:
+                if not peace or peace != file.peace:
+                    self._look_for_others(file, fd)
+                    file.peace = peace
+                file.times[0] = time.time_ns()
+            file.changing += 1
+
+    def _look_for_others(self, file: File, fd: int) -> None:
+        if file.others or file.contents.remote or (noting := self._noting) is None:
+            return
+        st = os.stat(fd)
+        resized = stat.S_ISREG(st.st_mode) and st.st_size != file.contents.size
+        if resized or Seen(0, file.times[1], file.links).is_changed(st.st_ctime_ns, st.st_mtime_ns, st.st_nlink):
+            self._others(noting, file)
+
+    def look_at_attributes(self, file: File, fd: int) -> None:
+        """A request is about to change them, after which all would be taken for the guest's."""
+        if (noting := self._noting) is not None and file.attributes[0] and not file.others:
+            st = os.stat(fd)
+            if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):
+                self._others(noting, file)
+
+    def _others(self, noting: Generation, file: File) -> None:
+        file.others = 1
+        r.OTHERS.pack_into(file.seen, r.SLOT.size - r.OTHERS.size, 1)
+        try:
+            noting.sync_seen()
+        except OSError as e:
+            self.failed(e)
+
+    def ended(self, file: File, *, refused: bool = False) -> None:
+        """Its contents, or names in it, have changed; or, if the request was ``refused``, nothing."""
+        self._changed = True
+        with file.lock:
+            if file.found is not None and not refused:
+                file.found, file.seen[r.UNCHANGED_AT] = None, 0
+            file.changing -= 1
+            now = time.time_ns()
+            if file.found is None:
+                file.times[1] = now
+            file.times[0] = now if file.changing else 0
+
+    def ended_all(self, file: File, fd: int, *, refused: bool = False, attributes: bool = True) -> None:
+        """The number of its names may have changed as well, and its ``attributes``."""
+        with file.lock:  # before it is said that nothing changes any more: we may be killed in between
+            try:
+                if self._noting is not None and not (refused and file.found is not None):
+                    st = os.stat(fd)
+                    file.links = st.st_nlink
+                    if attributes and not refused:
+                        file.attributes = st.st_mode, st.st_uid, st.st_gid
+                        file.contents.has_xattrs(r.xattr_digest(files.xattrs(fd)))
+                    file.seen[: r.SLOT.size] = r.SLOT.pack(*file.times, file.links, *file.attributes, file.others)
+            except OSError as e:
+                self.failed(e)
+        self.ended(file, refused=refused)
+
+    @contextlib.contextmanager
+    def own_change(self, key: Key, fd: int) -> Iterator[None]:
+        """The file server changes a file in a way that need not be undone, and must not look like somebody else's change."""
+        if (file := self.files.get(key)) is None:
+            yield
+            return
+        self.begins(file, fd, 0)
+        try:
+            yield
+        finally:
+            self.ended_all(file, fd)
+
+    # -- names, while `names` is held ------------------------------------------------------------------------------------------------------
+
+    def note(self, record: r.Record, directory: File) -> None:
+        """A change of names, before it is done, or that it failed."""
+        try:
+            if self._noting is not None:
+                directory.noted = self._noting.append(record)
+        except OSError as e:
+            self.failed(e)
+
+    def made(self, key: Key, fd: int) -> None:
+        """What the guest has just made."""
+        with self._lock:
+            noting = self._noting
+            if noting is None:
+                return
+            try:
+                slot, st = noting.slot(), os.stat(fd)
+                seen = Seen(0, max(time.time_ns(), st.st_ctime_ns), st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
+                self._is_remote(key, fd)
+                file = self._file(noting, key, slot, seen, 0, 0, new=True)
+                noting.append(r.New(slot, key))
+                self.files[key] = file
+                if stat.S_ISREG(st.st_mode):
+                    self._watch(file, fd, shared=False)
+            except OSError as e:
+                self.failed(e)
+
+    def keep(self, fd: int, st: os.stat_result) -> int:
+        """A name that is about to be taken away: keep its file, if it existed at the mark; returns the number for the record."""
+        key = st.st_dev, st.st_ino
+        known = self.files.get(key)
+        if self._noting is None or stat.S_ISDIR(st.st_mode) or (known is not None and known.new):
+            return 0
+        try:
+            with self._lock:
+                return self._keep(key, lambda path: files.keep(fd, path))[1]
+        except PermissionError:
+            self.give_up("it has deleted a file that it may not read, on another disk")
+            return 0
+        except OSError as e:
+            self.failed(e)
+            return 0
+
+    def _keep(self, key: Key, keep: Callable[[str], bool]) -> tuple[int, int]:
+        """In which generation, and under which number.  ``keep`` tells whether it is a link."""
+        noting = self._noting
+        if noting is None:
+            return 0, 0
+        generation = noting.number
+        links = self._kept[generation]
+        if key not in links:
+            number = noting.keep()
+            is_link = keep(kept_as(self.directory, generation, number))
+            noting.has_kept()
+            if not is_link:
+                return generation, number
+            links[key] = number
+            self.hidden[key] += 1
+        return generation, links[key]
+
+    def gone(self, key: Key, links: int) -> None:
+        """A name was taken away; ``links``: how many names the file had before.  Its number may be another file's soon."""
+        if links <= 1 and key not in self.hidden:
+            self.files.pop(key, None)

@@ -1,0 +1,149 @@
+"""Who else on this machine holds what a tree holds: one pass over /proc, and only for what can be shared with effect."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Iterator
+
+from mig.inspect.snapshot import Holder, Member, OpenFile, Place
+from mig.kernel import epolls, libc, mounts, procfs
+from mig.kernel.tty_devices import DEV_PTMX, pts_index
+
+
+class Around:
+    """Holders outside of a tree; see :class:`~mig.inspect.snapshot.Scene` for the maps."""
+
+    def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
+        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares memory and named pipes only."""
+        self.held: dict[str, list[Holder]] = {}
+        self.same: dict[tuple[int, int], list[Holder]] = {}
+        self.mapped: dict[Place, list[Holder]] = {}
+        self._inside = set(inside)
+        self._tree = [m.pid for m in members]
+        self._by_name: dict[str, OpenFile | None] = {}  # targets of which any holder counts
+        self._by_file: dict[str, list[tuple[int, OpenFile]]] = {}  # targets of which holders of the same description count
+        self._ptys: dict[str, int] = {}  # slaves of the tree's masters: name -> their file system
+        self._memory: set[Place] = set()  # files of which any mapping counts
+        self._unlinked: dict[str, set[Place]] = {}  # by target: files that would be copied, of which any descriptor counts too
+        for m in members:
+            self._want_memory(m)
+            if guest:
+                self._by_name |= {f.target: f for f in m.files if stat.S_ISFIFO(f.mode)}
+            else:
+                self._want_files(m)
+        if self._by_name or self._by_file or self._unlinked:
+            self._scan_descriptors()
+        if self._memory:
+            self._scan_maps()
+
+    def _want_files(self, m: Member) -> None:
+        for f in m.files:
+            if deleted(f) or f.target.startswith("pipe:") or stat.S_ISFIFO(f.mode) or f.target.startswith("/memfd:"):
+                self._by_name[f.target] = f
+            elif f.socket is not None:
+                self._by_name[f.target] = f
+                if f.socket.peer:
+                    self._by_name[f"socket:[{f.socket.peer}]"] = None
+            elif f.target == epolls.EVENTPOLL and epolls.is_leftover(m.pid, f.fd, self._tree):
+                continue
+            elif f.target.startswith("anon_inode:") or used_in_turns(f):
+                self._by_file.setdefault(f.target, []).append((m.pid, f))
+            elif f.rdev == DEV_PTMX and stat.S_ISCHR(f.mode):
+                self._by_file.setdefault(f.target, []).append((m.pid, f))
+                slave = f"/dev/pts/{f.tty_index}"
+                self._by_name[slave] = None
+                self._ptys[slave] = mounts.device(m.pid, "/dev/pts")
+
+    def _want_memory(self, m: Member) -> None:
+        for v in m.mappings:
+            if v.shared and v.ino and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/"))):
+                self._memory.add((v.dev, v.ino))
+                if v.path.endswith(" (deleted)"):
+                    self._unlinked.setdefault(v.path, set()).add((v.dev, v.ino))
+        for f in m.files:
+            if f.target.startswith(("/memfd:", "/dev/shm/")) and f.target.endswith(" (deleted)") and not f.nlink:
+                self._memory.add(f.place)
+                self._unlinked.setdefault(f.target, set()).add(f.place)
+
+    def _outside(self) -> Iterator[int]:
+        for name in os.listdir("/proc"):
+            if name.isdigit() and int(name) not in self._inside:
+                yield int(name)
+
+    def _scan_descriptors(self) -> None:
+        for pid in self._outside():
+            directory = f"/proc/{pid}/fd"
+            try:
+                fds = os.listdir(directory)
+            except OSError:
+                continue  # it ended, or is not ours to look at
+            for fd in fds:
+                try:
+                    target = os.readlink(f"{directory}/{fd}")
+                    if target in self._unlinked:
+                        self._found_unlinked(pid, int(fd), target)
+                    if target in self._by_name:
+                        self._found_name(pid, int(fd), target)
+                    elif target in self._by_file:
+                        self._found_file(pid, int(fd), target)
+                except OSError:
+                    continue  # closed meanwhile
+            if self._ptys:
+                self._found_terminal(pid)
+
+    def _found_unlinked(self, pid: int, fd: int, target: str) -> None:
+        device, ino = libc.identity(f"/proc/{pid}/fd/{fd}")
+        if (place := ((os.major(device), os.minor(device)), ino)) in self._unlinked[target]:
+            self.mapped.setdefault(place, []).append(Holder(pid, procfs.comm(pid), fd))
+
+    def _found_name(self, pid: int, fd: int, target: str) -> None:
+        link = f"/proc/{pid}/fd/{fd}"
+        ours = self._by_name[target]
+        if ours is not None and ours.mode and libc.identity(link) != (ours.dev, ours.ino):
+            return  # another file of that name, or another mount namespace
+        if target in self._ptys and not self._same_ptys(pid, target):
+            return
+        bits = os.lstat(link).st_mode  # the link's own permissions tell how it was opened
+        access = ("r" if bits & stat.S_IRUSR else "") + ("w" if bits & stat.S_IWUSR else "")
+        self.held.setdefault(target, []).append(Holder(pid, procfs.comm(pid), fd, access))
+
+    def _found_file(self, pid: int, fd: int, target: str) -> None:
+        for owner, f in self._by_file[target]:
+            if libc.kcmp(owner, pid, libc.KCMP_FILE, f.fd, fd) == 0:
+                self.same.setdefault((owner, f.fd), []).append(Holder(pid, procfs.comm(pid), fd))
+
+    def _found_terminal(self, pid: int) -> None:
+        try:
+            st = procfs.stat(pid)
+        except ProcessLookupError:
+            return
+        slave = f"/dev/pts/{pts_index(st.tty_nr)}"
+        if slave in self._ptys and self._same_ptys(pid, slave):
+            self.held.setdefault(slave, []).append(Holder(pid, st.comm))
+
+    def _same_ptys(self, pid: int, slave: str) -> bool:
+        """Whether this name is the same terminal there: containers have terminals of their own, with the same numbers."""
+        ours, theirs = self._ptys[slave], mounts.device(pid, "/dev/pts")
+        return not (ours and theirs) or ours == theirs
+
+    def _scan_maps(self) -> None:
+        for pid in self._outside():
+            try:
+                with open(f"/proc/{pid}/maps", "rb") as f:
+                    text = f.read()
+                for device, ino in self._memory:
+                    if b"%02x:%02x %d " % (*device, ino) in text:
+                        self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
+            except OSError:
+                continue  # it ended, or is not ours to look at
+
+
+def deleted(f: OpenFile) -> bool:
+    """A regular file without a name: elsewhere only a copy of it can be opened."""
+    return stat.S_ISREG(f.mode) and f.target.endswith(" (deleted)") and not f.target.startswith("/memfd:")
+
+
+def used_in_turns(f: OpenFile) -> bool:
+    """A regular file whose offset matters to whoever shares the description: one that is not always written at its end."""
+    return stat.S_ISREG(f.mode) and not f.flags & (os.O_APPEND | os.O_PATH) and not f.target.startswith("/memfd:")

@@ -1,0 +1,267 @@
+"""Reading one process of a tree from /proc, as far as it matters for a move."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import stat
+import struct
+
+from mig import kernel_files, paths
+from mig.inspect import sandbox, sockets
+from mig.inspect.against.files import SET_ID
+from mig.inspect.against.terminals import is_terminal
+from mig.inspect.snapshot import Mapping, Member, OpenFile
+from mig.kernel import libc, openers, procfs, uring
+from mig.kernel.tty_devices import device_of
+
+_FUSE = 0x65735546
+_AT_RANDOM = 25
+"""The entry of /proc/PID/auxv that tells where 16 random bytes lie, which are others in each program that is started."""
+_FILES_GONE = (errno.ECONNABORTED, errno.ENOTCONN)
+"""What a FUSE mount says whose server has gone."""
+NAMESPACES = {"mnt": "mnt", "pid": "pid", "net": "net", "ipc": "ipc", "uts": "uts", "user": "user", "cgroup": "cgroup",
+              "time": "time", "time_for_children": "time"}  # fmt: skip
+"""What a user calls each of /proc/PID/ns."""
+OUR_PROGRAMS = {"omdiscd": "omdiscd", "moslab": "moslab", "criu": "criu"}
+OUR_MODULES = {
+    "mig.agent.main": "a home agent",
+    "mig.agent.fileserver": "a home agent's file server",
+    "mig.cell.keeper": "a keeper",
+    "omdiscd.command": "omdiscd",
+    "omtools.moslab.cli": "moslab",
+}
+
+
+def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
+    """What there is to see of ``pid`` (a number of our own pid namespace); raises ``ProcessLookupError`` when it is gone."""
+    st = procfs.stat(pid)
+
+    def inner(key: str, outer: int) -> int:
+        """The number in the process's innermost pid namespace; 0 where what is meant is not in there."""
+        return int(status.fields[key].split()[-1]) if guest and key in status.fields else outer
+
+    base = Member(
+        pid=inner("NSpid", pid),
+        comm=st.comm,
+        ppid=st.ppid,
+        pgid=inner("NSpgid", st.pgid),
+        sid=inner("NSsid", st.sid),
+        state=st.state,
+        tty_nr=st.tty_nr,
+        threads=status.threads,
+        tracer=status.tracer,
+        kernel_thread=st.is_kernel_thread,
+    )
+    if st.is_kernel_thread or st.state in "ZX" or pid == 1:
+        return base
+    try:
+        return _inside(base, pid, st.ppid, status, guest=guest, diag=diag)
+    except PermissionError:
+        # root too may look only into processes that have no capability which it lacks itself
+        return Member(**{**vars(base), "hidden": True})
+
+
+def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
+    exe, ghost, bits, set_id = _program(pid)
+    cwd, cwd_set_id = _directory(pid)
+    return Member(
+        **{
+            **vars(base),
+            "namespaces": () if guest else _foreign_namespaces(pid),
+            "bits": bits,
+            "role": _role(pid, exe),
+            "shut_in": "" if guest else sandbox.shut_in(pid, status),
+            "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
+            "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
+            "exe": exe,
+            "exe_ghost": ghost,
+            "exe_set_id": set_id,
+            "cwd": cwd,
+            "cwd_set_id": cwd_set_id,
+            "files": tuple(f for d in procfs.descriptors(pid).values() if (f := open_file(pid, d, diag, guest=guest)) is not None),
+            "mappings": tuple(_mappings(pid)),
+        }
+    )
+
+
+def _foreign_namespaces(pid: int) -> tuple[str, ...]:
+    ours = os.listdir("/proc/self/ns")  # a kernel need not have all of them
+    return tuple(dict.fromkeys(name for n, name in NAMESPACES.items() if n in ours and procfs.ns(pid, n) != procfs.ns(os.getpid(), n)))
+
+
+def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: bool = False) -> OpenFile | None:
+    """A descriptor with what its kind needs; None when it was closed while we looked."""
+    f = OpenFile(d.fd, d.target, d.flags, d.pos, d.mnt_id)
+    try:
+        if d.target.startswith("socket:["):
+            return OpenFile(**{**vars(f), "socket": sockets.look(pid, d.fd, d.target, diag)})
+        if d.target == uring.RING:
+            return OpenFile(**{**vars(f), "ino": d.ino, "ring": uring.goes_along(pid, d)})
+        if d.target.startswith("anon_inode:"):
+            watched = d.extra.get("NSpid" if guest else "Pid", ["0"])[0].split()
+            semaphore = d.extra.get("eventfd-semaphore") == ["1"]  # since Linux 6.5
+            return OpenFile(**{**vars(f), "watched_pid": int(watched[-1]) if watched else -1, "semaphore": semaphore})
+        if not d.target.startswith("/"):
+            return f
+        s = os.stat(f"/proc/{pid}/fd/{d.fd}")
+        kind = _filesystem(f"/proc/{pid}/fd/{d.fd}") if stat.S_ISREG(s.st_mode) and d.target.rfind("/") == 0 else 0
+        locked = stat.S_ISDIR(s.st_mode) and any(" FLOCK " in line for line in d.extra.get("lock", []))
+        locked = locked and not (guest and _filesystem(f"/proc/{pid}/fd/{d.fd}") == _FUSE)  # on a host it has to come home for it
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+    except OSError as e:
+        # its number was closed meanwhile (as pidfd_getfd tells), or is that of something else now; behind a dead mount CRIU will say
+        if e.errno in (errno.EBADF, errno.ENOTSOCK) or e.errno in _FILES_GONE:
+            return None
+        raise
+    return OpenFile(
+        **{
+            **vars(f),
+            "mode": s.st_mode,
+            "dev": s.st_dev,
+            "ino": s.st_ino,
+            "rdev": s.st_rdev,
+            "nlink": s.st_nlink,
+            "disk": s.st_blocks * 512,
+            "tty_index": int(d.extra.get("tty-index", ["-1"])[0]),
+            "filesystem": kind,
+            "own_memory": d.target.startswith("/proc/") and d.target.endswith(f"/{kernel_files.MEMORY}") and _shows_its_memory(pid, d.fd),
+            "lease": any(" LEASE " in line for line in d.extra.get("lock", [])),
+            "locked": locked,
+            "terminal": _terminal(pid, d.fd) if stat.S_ISCHR(s.st_mode) and is_terminal(s.st_rdev) else 0,
+        }
+    )
+
+
+def _shows_its_memory(pid: int, fd: int) -> bool:
+    """Whether the memory behind this descriptor is what the process has now, not what it had before it started another program."""
+    auxv = procfs.read(f"/proc/{pid}/auxv")
+    at = next((value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]) if kind == _AT_RANDOM), 0)
+    with open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as there, open(f"/proc/{pid}/{kernel_files.MEMORY}", "rb", buffering=0) as now:
+        try:
+            return os.pread(there.fileno(), 16, at) == os.pread(now.fileno(), 16, at) != b""
+        except OSError as e:
+            if e.errno != errno.EIO:  # nothing is mapped there: it is another process's
+                raise
+            return False
+
+
+def _filesystem(path: str) -> int:
+    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    try:
+        return openers.filesystem(fd)
+    finally:
+        os.close(fd)
+
+
+def _terminal(pid: int, fd: int) -> int:
+    """The terminal behind a descriptor, for a master that of its slave; 0 for one that was hung up."""
+    try:
+        copy = libc.pidfd_getfd(pid, fd)
+    except OSError as e:
+        if e.errno in (errno.EBADF, errno.ESRCH):
+            return 0  # closed meanwhile
+        raise
+    try:
+        return device_of(copy)
+    except OSError as e:
+        if e.errno != errno.EIO:
+            raise
+        return 0
+    finally:
+        os.close(copy)
+
+
+def _directory(pid: int) -> tuple[str, bool]:
+    """Its working directory, and whether that is deleted and set-group-ID."""
+    link = f"/proc/{pid}/cwd"
+    try:
+        cwd = os.readlink(link)
+    except FileNotFoundError:
+        return "/", False  # it is ending
+    try:
+        return cwd, cwd.endswith(" (deleted)") and bool(os.stat(link).st_mode & SET_ID)
+    except OSError as e:
+        if e.errno not in (errno.ENOENT, errno.ESRCH, errno.ESTALE, *_FILES_GONE):
+            raise
+        return cwd, False  # its file system has forgotten it
+
+
+def _program(pid: int) -> tuple[str, int, int, bool]:
+    """(path, bytes on disk if deleted, 32 or 64 bit, set-user-ID or set-group-ID) of the executable."""
+    link = f"/proc/{pid}/exe"
+    try:
+        exe = os.readlink(link)
+        with open(link, "rb") as f:
+            bits = 32 if f.read(5)[4:] == b"\x01" else 64  # EI_CLASS of the ELF header
+            s = os.fstat(f.fileno())
+            ghost = s.st_blocks * 512 if exe.endswith(" (deleted)") else 0
+    except FileNotFoundError:
+        return "", 0, 64, False  # it is ending
+    except OSError as e:
+        if e.errno not in _FILES_GONE:
+            raise
+        return "", 0, 64, False  # a guest from elsewhere, that ends as its home's files are gone
+    return exe.removesuffix(" (deleted)"), ghost, bits, bool(s.st_mode & SET_ID)
+
+
+def _role(pid: int, exe: str) -> str:
+    """Which of our own processes it is, or nothing.  The command line counts, not the name: ``vim omdiscd.toml`` is a user's."""
+    if os.path.basename(exe) == "deputy" and os.path.dirname(exe) == str(paths.libexec().resolve()):
+        return "deputy"
+    argv = [os.fsdecode(a) for a in procfs.cmdline(pid)]
+    if not argv:
+        return ""
+    if "swrk" in argv and any(os.path.basename(a) == "criu" for a in argv):
+        return "criu"
+    program = os.path.basename(argv[0])
+    if program.startswith("python"):
+        rest = argv[1:]
+        while rest and rest[0].startswith("-") and rest[0] not in ("-m", "-c"):
+            rest = rest[1:]
+        if rest[:1] == ["-m"]:
+            return OUR_MODULES.get(rest[1], "") if len(rest) > 1 else ""
+        program = os.path.basename(rest[0]) if rest and "/" in rest[0] else ""
+    return OUR_PROGRAMS.get(program, "")
+
+
+def _shares(pid: int, ppid: int, what: int) -> str:
+    """The parent, where ``pid`` has a kernel object of this kind (KCMP_VM, KCMP_FS) in common with it, or nothing."""
+    try:
+        if ppid and libc.kcmp(pid, ppid, what) == 0:
+            return f"its parent, {procfs.comm(ppid)} ({ppid})"
+    except OSError:
+        pass  # the parent is gone or not ours to look at
+    return ""
+
+
+def _is_sealed(path: str) -> bool:
+    try:
+        with open(path, "rb", buffering=0) as f:
+            return bool(fcntl.fcntl(f, fcntl.F_GET_SEALS) & fcntl.F_SEAL_WRITE)
+    except OSError:
+        return False  # unmapped meanwhile
+
+
+def _mappings(pid: int) -> list[Mapping]:
+    out: dict[tuple[str, int], Mapping] = {}
+    for v in procfs.maps(pid):
+        shared, gone = v.perms[3] == "s", v.path.endswith(" (deleted)")
+        if not v.path or v.path[0] == "[" or not (shared or gone or v.path.startswith(("/dev/", "anon_inode:"))):
+            continue
+        if v.path == uring.RING and not uring.is_left_over(pid, v.ino):
+            continue  # its descriptor tells
+        disk, set_id = 0, False
+        if gone:
+            with contextlib.suppress(OSError):  # unmapped meanwhile, or a kernel without map_files for us: then it is not too large
+                s = os.stat(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
+                disk, set_id = s.st_blocks * 512 if stat.S_ISREG(s.st_mode) and not shared else 0, bool(s.st_mode & SET_ID)
+        major, _, minor = v.dev.partition(":")
+        key = v.path, v.ino
+        writable = "w" in v.perms or (key in out and out[key].writable)
+        sealed = shared and v.path.startswith("/memfd:") and _is_sealed(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
+        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed, set_id)
+    return list(out.values())

@@ -1,0 +1,178 @@
+"""What was seen of a tree of processes and of those around it, as plain data: gathered by ``look``, judged by ``reasons``.
+
+Pids here are the guest's own numbers, that is those at home: for a guest on its host they are read from NSpid.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import field
+from functools import cached_property
+
+from mig.kernel.tty_devices import DEV_PTMX
+from mig.records import record
+
+Place = tuple[tuple[int, int], int]
+"""A file as /proc/PID/maps tells it: (major, minor), inode."""
+
+
+@record(frozen=True)
+class Socket:
+    """A socket behind a descriptor.  ``family`` and ``type`` as in socket(2); ``peer`` is the inode of a unix socket's other end."""
+
+    family: int
+    type: int
+    ino: int
+    where: str = ""  # addresses or the bound path, for the reader of a reason
+    listening: bool = False
+    bound: bool = False  # unix: has a name that others can connect or send to
+    peer: int = 0
+    protocol: int = 0  # as in socket(2)
+    device: str = ""  # IP: the network card that it is bound to
+    extra: str = ""  # TCP, UDP: kernel state that no move carries
+    stalled: bool = False  # TCP: it listens, and its program does not accept a connection that waits
+    alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
+
+
+@record(frozen=True)
+class OpenFile:
+    """One descriptor of one process, from /proc/PID/fd and fdinfo; ``mode`` 0 means that it was not looked at (pipes, anonymous inodes)."""
+
+    fd: int
+    target: str  # as readlink /proc/PID/fd/N
+    flags: int = 0  # open(2) flags
+    pos: int = 0
+    mnt_id: int = 0
+    mode: int = 0  # st_mode
+    dev: int = 0
+    ino: int = 0
+    rdev: int = 0
+    nlink: int = 1
+    disk: int = 0  # bytes that the file takes on disk
+    tty_index: int = -1  # pty masters: N of their /dev/pts/N
+    terminal: int = 0  # terminals: the device, also behind /dev/tty and a master; 0: it was hung up
+    watched_pid: int = 0  # pidfds: the process that it stands for, -1 when that is gone
+    semaphore: bool = False  # eventfds: EFD_SEMAPHORE
+    socket: Socket | None = None
+    lease: bool = False  # it has a lease on the file (F_SETLEASE)
+    locked: bool = False  # a directory of home's that it has locked (flock)
+    ring: bool = False  # an io_uring that can go along
+    own_memory: bool = False  # /proc/PID/mem: it shows the memory that its holder has now
+    filesystem: int = 0  # f_type as in statfs(2), looked up where the name tells no directory
+
+    @property
+    def place(self) -> Place:
+        """The file behind it."""
+        return (os.major(self.dev), os.minor(self.dev)), self.ino
+
+
+@record(frozen=True)
+class Mapping:
+    """A mapping that matters: shared, of a device or an anonymous inode, or of a deleted file."""
+
+    path: str
+    shared: bool
+    writable: bool
+    dev: tuple[int, int]  # major, minor
+    ino: int
+    disk: int = 0  # deleted files: bytes on disk, else 0
+    sealed: bool = False  # memory with a descriptor: nobody may write into it any more
+    set_id: bool = False  # deleted files: set-user-ID or set-group-ID
+
+
+@record(frozen=True)
+class Member:
+    """One process of the tree."""
+
+    pid: int
+    comm: str
+    ppid: int = 0
+    pgid: int = 0
+    sid: int = 0
+    state: str = "S"
+    tty_nr: int = 0
+    threads: int = 1
+    tracer: int = 0
+    kernel_thread: bool = False
+    hidden: bool = False  # we may not look into it: what follows is unknown
+    namespaces: tuple[str, ...] = ()  # those (mnt, pid, …) in which it is elsewhere than we are
+    bits: int = 64
+    role: str = ""  # one of our own processes: omdiscd, agent, keeper, criu, moslab, deputy
+    shut_in: str = ""  # by "Landlock", or by "seccomp" so that no deputy could take its place
+    shares_directory_with: str = ""  # "comm (pid)" of its parent, if what one does by chdir(2) moves both (CLONE_FS)
+    borrows_memory_of: str = ""  # "comm (pid)" of the process whose address space it shares (vfork)
+    exe: str = ""
+    exe_ghost: int = 0  # bytes on disk of a deleted executable
+    exe_set_id: bool = False  # its executable is set-user-ID or set-group-ID
+    cwd: str = "/"  # as readlink /proc/PID/cwd
+    cwd_set_id: bool = False  # it is deleted and set-group-ID
+    files: tuple[OpenFile, ...] = ()
+    mappings: tuple[Mapping, ...] = ()
+
+
+@record(frozen=True)
+class Holder:
+    """A process outside of the tree that has something of the tree's open or mapped.  ``access``: r, w, rw, or empty where unknown."""
+
+    pid: int
+    comm: str
+    fd: int = -1
+    access: str = ""
+
+
+@record(frozen=True)
+class Scene:
+    """A tree (root first) and all that was found outside of it that concerns it.
+
+    ``held`` maps a descriptor's target (``pipe:[7]``, ``/a/fifo``, ``socket:[9]``) to its holders outside; ``same`` maps a member's
+    (pid, fd) to those outside that have the same open file description; ``mapped`` maps (device, inode) of shared mappings to those
+    that map it too, or have it open if it is unlinked; ``mounts`` are the mount ids of the tree's mount namespace, None when unknown.
+    """
+
+    members: tuple[Member, ...]
+    held: dict[str, list[Holder]] = field(default_factory=dict)
+    same: dict[tuple[int, int], list[Holder]] = field(default_factory=dict)
+    mapped: dict[Place, list[Holder]] = field(default_factory=dict)
+    mounts: frozenset[int] | None = None
+    hugetlbfs: tuple[str, ...] = ()  # mount points
+    guest: bool = False
+    own_sockets: bool = False  # its named unix sockets are for its own processes alone
+    by_hand: bool = False  # its user has ordered this very move
+    homes_network: bool = True  # guests: whether their sockets are in home's network, not their host's
+    asker: int = 0  # pid of the process that asks for the move, 0 where it does not matter
+    known_pipes: dict[str, int] = field(default_factory=dict)  # guests: target of a proxied pipe -> external id
+    sysv: dict[int, list[str]] = field(default_factory=dict)  # by member: System V objects that it has made or used
+
+    @property
+    def root(self) -> Member:
+        """The process that was asked to move."""
+        return self.members[0]
+
+    @cached_property
+    def targets(self) -> frozenset[str]:
+        """What the tree's descriptors lead to."""
+        return frozenset(f.target for m in self.members for f in m.files)
+
+    @cached_property
+    def pids(self) -> frozenset[int]:
+        """Every pid of the tree."""
+        return frozenset(m.pid for m in self.members)
+
+    @cached_property
+    def access(self) -> dict[str, set[int]]:
+        """How the tree has opened what each of its descriptors leads to: O_RDONLY, O_WRONLY, O_RDWR."""
+        found: dict[str, set[int]] = {}
+        for m in self.members:
+            for f in m.files:
+                found.setdefault(f.target, set()).add(f.flags & os.O_ACCMODE)
+        return found
+
+    @cached_property
+    def served_terminals(self) -> frozenset[int]:
+        """N of each /dev/pts/N whose master the tree has."""
+        return frozenset(f.tty_index for m in self.members for f in m.files if f.rdev == DEV_PTMX)
+
+    @cached_property
+    def attached(self) -> frozenset[int]:
+        """System V shared memory that is mapped, by its number."""
+        return frozenset(v.ino for m in self.members for v in m.mappings if v.path.startswith("/SYSV"))

@@ -1,0 +1,65 @@
+"""What programs at home have taken: abstract names of unix sockets, and ports.  A cell has the same
+(:mod:`mig.cell.resources.placeholders`).
+
+No kernel tells when one is taken, nor lets anybody know that a guest asks for one, so home looks again and again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import socket
+import struct
+import time
+from collections.abc import Callable, Container, Iterator
+
+from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
+from mig.messages.home import InUse
+from mig.messages.migration import Taken
+from mig.network.used_ports import Census
+
+MOST, MOST_PORTS = 256, 1024
+"""Names, and ports of each protocol: each costs the keeper a descriptor."""
+_LOOK_S, _SHARE = 0.2, 0.005
+"""Seconds between two looks, and more where those would take more than this share of a CPU."""
+_BY_FAMILY = 20
+_ESTABLISHED, _LISTEN = 1, 10
+_SHOW_NAME, _NAME = 1, 0
+_KERNELS = re.compile(rb"\0[0-9a-f]{5}")
+"""A name that the kernel has chosen for a client."""
+
+
+def now(own: Callable[[str], Container[int]]) -> Taken:
+    """All but the guest's ``own`` ports of each protocol."""
+    names = []
+    with contextlib.suppress(FileNotFoundError), contextlib.closing(Netlink(SOCK_DIAG)) as link:  # a kernel without that part of sock_diag
+        names = sorted(_names(link), key=lambda n: (not n[2], n))
+    with contextlib.closing(Census()) as census:
+        tcp, udp = (_others(census, protocol, own(protocol)) for protocol in ("tcp", "udp"))
+    return Taken(names=names[:MOST], ports=tcp, datagrams=udp)
+
+
+def _others(census: Census, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
+    return sorted(((a, port) for _, a, port in census.bound(protocol) if port not in own), key=lambda p: (p[1], p))[:MOST_PORTS]
+
+
+async def follow(look: Callable[[], Taken], tell: Callable[[InUse], None], wanted: Callable[[], bool]) -> None:
+    """Tell how it is, and each change, as long as that is ``wanted``."""
+    told = None
+    while wanted():
+        began = time.thread_time()
+        if (found := look()) != told:
+            tell(InUse(taken=found))
+            told = found
+        await asyncio.sleep(max(_LOOK_S, (time.thread_time() - began) / _SHARE))
+
+
+def _names(link: Netlink) -> Iterator[tuple[bytes, int, bool, int]]:
+    for _, m in link.dump(_BY_FAMILY, struct.pack("=B3xIII8x", socket.AF_UNIX, 0xFFFFFFFF, 0, _SHOW_NAME)):
+        kind, state = m[1], m[2]
+        if state == _ESTABLISHED and kind != socket.SOCK_DGRAM:  # an accepted connection has its listener's name
+            continue
+        name = dict(attributes(m[16:])).get(_NAME, b"")
+        if name[:1] == b"\0" and (state == _LISTEN or not _KERNELS.fullmatch(name)):
+            yield name, kind, state == _LISTEN or kind == socket.SOCK_DGRAM, int.from_bytes(m[4:8], "little")

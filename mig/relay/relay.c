@@ -1,0 +1,649 @@
+/* relay: TLS 1.3 between a plain socket of ours and a TCP connection; one process for all connections of its owner.
+ *
+ *   relay --make FILE                 write a new private key and its self-signed certificate (PEM) to FILE, which must not exist
+ *   relay --serve FILE --control N    serve; N is a SOCK_SEQPACKET unix socket
+ *
+ * Each message on N is an order (struct order), most with two descriptors:
+ *   'C', 'S'  speak TLS as client or server; 'L' as a client whose connection outlives its TCP connection (resume.c).  Descriptors: the TCP connection, and one end of a unix stream socketpair, whose other end the
+ *             owner uses as if it were the connection.  The first HEADER bytes that arrive there say whose certificate the peer has
+ *             proved to own, or what went wrong; the owner decides whether it wants to speak with it.  Ends of stream pass in both
+ *             directions.  The number names the connection from now on.
+ *   'F'       the connection of that number, on which nothing is on its way, carries FUSE messages from now on: of /dev/fuse (first
+ *             descriptor) instead of the socket.  The second, an eventfd, is written when that ends.
+ *   'T', 'N'  the same, and it carries packets: of a TUN device (the only descriptor), or of a netfilter queue, which go out by raw sockets
+ *             for IPv4 and IPv6 (three descriptors) and perhaps a packet socket (a fourth).  See tunnel.c.
+ *   'P', 'R'  pause that, or go on; the descriptor is an eventfd that is written when it is done.
+ *   'X'       end the connection of that number.
+ *   'A'       the server of that connection has another address, which follows the order.
+ * When N is closed the process ends with its last connection, so it outlives an owner that has handed connections on to others; but
+ * connections of /dev/fuse and those that carry packets end with their owner: nobody else has the mount, or the guest.
+ *
+ * The only messages in the other direction are reports of forwarded packets (tunnel.c).
+ *
+ * It serves without privileges (confine.c).  It knows no policy and checks no names: certificates only carry keys, and whose they are is known
+ * to the owner (mig.trust.store).
+ */
+#include "relay.h"
+#include "../trust/tls.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <openssl/err.h>
+#include <openssl/evp.h>
+#include <openssl/pem.h>
+#include <openssl/rand.h>
+#include <openssl/x509.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/stat.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { FUSE_HEADER = 16, SOCKET_BUFFER = 1 << 20, ROUNDS = 4, EVENTS = 64, LOOK_MS = 4000, DOUBTFUL_LOOK_MS = 2000, PROBES = 5, RARELY_MS = 60000 };
+
+struct order {
+	uint64_t number;
+	char what, paused;
+	uint16_t queue, mtu, pad;
+};
+
+enum { DESCRIPTORS = 4 };
+
+SSL_CTX *context;
+struct conn *all;
+int control;
+static int epoll;
+
+static void die(const char *what)
+{
+	unsigned long e = ERR_get_error();
+	fprintf(stderr, "relay: %s: %s\n", what, e ? ERR_error_string(e, NULL) : strerror(errno));
+	exit(1);
+}
+
+static void make(const char *path)
+{
+	EVP_PKEY *key = EVP_EC_gen("P-256");
+	X509 *cert = X509_new();
+	if (!key || !cert)
+		die("no key");
+	X509_set_version(cert, 2);
+	ASN1_INTEGER_set(X509_get_serialNumber(cert), 1);
+	ASN1_TIME_set_string(X509_getm_notBefore(cert), "19700101000000Z");
+	ASN1_TIME_set_string(X509_getm_notAfter(cert), "99991231235959Z");
+	X509_NAME_add_entry_by_txt(X509_get_subject_name(cert), "CN", MBSTRING_ASC, (const unsigned char *)"mig", -1, -1, 0);
+	X509_set_issuer_name(cert, X509_get_subject_name(cert));
+	if (!X509_set_pubkey(cert, key) || !X509_sign(cert, key, EVP_sha256()))
+		die("no certificate");
+	int fd = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+	FILE *f = fd < 0 ? NULL : fdopen(fd, "w");
+	if (!f)
+		die(path);
+	if (!PEM_write_PrivateKey(f, key, NULL, NULL, 0, NULL, NULL) || !PEM_write_X509(f, cert) || fflush(f) || fsync(fd) || fclose(f))
+		die(path);
+	X509_free(cert);
+	EVP_PKEY_free(key);
+}
+
+static void prepare(const char *path)
+{
+	if (!(context = tls_context(path)))
+		die(path);
+	if (!tls_prepare() || RAND_status() != 1) /* seeded while files can still be opened */
+		die("no TLS");
+	lasting_prepare();
+	awake_prepare();
+	ERR_clear_error();
+	if (!confine())
+		die("cannot drop privileges");
+}
+
+/* Edge-triggered: each wake-up goes on until nothing moves any more.  Of room on our side we hear only when there was none: a unix socket tells
+ * of each byte that is read there, and each request at one /dev/fuse wakes all. */
+static void watch(int how, int fd, struct conn *c)
+{
+	int plain = fd == c->plain;
+	uint32_t room = !plain || c->plain_full ? EPOLLOUT : 0;
+	struct epoll_event e = {.events = EPOLLIN | EPOLLRDHUP | EPOLLET | room, .data.u64 = (uintptr_t)c | plain};
+	if (epoll_ctl(epoll, how, fd, &e))
+		die("epoll_ctl");
+}
+
+void add(int fd, struct conn *c)
+{
+	watch(EPOLL_CTL_ADD, fd, c);
+}
+
+void hand_over(int fd, struct conn *c)
+{
+	watch(EPOLL_CTL_MOD, fd, c);
+}
+
+/* Closing is not enough where another process holds the same description. */
+void forget(int fd)
+{
+	epoll_ctl(epoll, EPOLL_CTL_DEL, fd, NULL);
+}
+
+/* Of the handshake: the first that is written to the owner, so there is room. */
+void tell_owner(struct conn *c, int what, const char *text)
+{
+	unsigned char h[HEADER] = {what};
+	X509 *cert = what == PROVED ? SSL_get0_peer_certificate(c->ssl) : NULL;
+	unsigned int n = DIGEST;
+	if (cert)
+		X509_digest(cert, EVP_sha256(), h + 1, &n);
+	snprintf((char *)h + 1 + DIGEST, TEXT, "%s", text);
+	if (send(c->plain, h, sizeof h, MSG_NOSIGNAL) != sizeof h)
+		c->plain_gone = 1;
+}
+
+static int shake(struct conn *c)
+{
+	char text[TEXT];
+	int r = tls_handshake(c);
+	if (!r)
+		return 0;
+	c->shaken = 1;
+	if (r > 0) {
+		if (!lasting_met(c))
+			tell_owner(c, PROVED, SSL_get_cipher(c->ssl));
+		return 1;
+	}
+	int saved = errno;
+	unsigned long e = ERR_get_error();
+	const char *reason = e ? ERR_reason_error_string(e) : NULL;
+	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
+	snprintf(text, sizeof text, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
+	tell_owner(c, !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(c->ssl)) ? HUNG_UP : SILENT, text);
+	free(c->lasting);
+	c->lasting = NULL;
+	c->tls_end = c->broken = 1;
+	return 1;
+}
+
+int would_block(void)
+{
+	return errno == EAGAIN || errno == EINTR;
+}
+
+static void plain_is_full(struct conn *c, int full)
+{
+	if (c->plain_full != full) {
+		c->plain_full = full;
+		watch(EPOLL_CTL_MOD, c->plain, c);
+	}
+}
+
+/* What the owner says, into up. */
+static int listen_up(struct conn *c)
+{
+	struct buffer *b = &c->up;
+	unsigned char *to = b->data;
+	size_t room = b->size;
+	if (!c->plain_in || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
+		return 0;
+	if (c->lasting)
+		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
+	ssize_t n = c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
+	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
+		c->plain_in = 0;
+	if (n > 0 && c->lasting)
+		lasting_taken(c, n);
+	else if (n > 0)
+		b->from = 0, b->to = n;
+	else if (n < 0 && c->fuse && errno == ENOENT)
+		return 1; /* the request was interrupted before it was read; of packets: none was of use */
+	else if (n == 0 || !would_block())
+		c->plain_end = 1;
+	else
+		return 0;
+	return 1;
+}
+
+static int upwards(struct conn *c)
+{
+	struct buffer *b = &c->up;
+	int moved = listen_up(c);
+	if (c->lasting)
+		moved |= lasting_send(c);
+	else if (!c->broken && tls_flush(c) < 0)
+		c->broken = moved = 1;
+	while (!c->lasting && b->from < b->to && !c->broken) {
+		int n = tls_write(c, b->data + b->from, b->to - b->from);
+		if (!n)
+			break;
+		moved = 1;
+		if (n < 0)
+			c->broken = 1;
+		else
+			b->from += n;
+	}
+	tunnel_report(c, REPORT_EVERY);
+	if (c->broken)
+		b->from = b->to;
+	if (c->plain_end && b->from == b->to && !c->told_tls && (!c->lasting || c->broken) && (c->broken || tls_close(c))) {
+		shutdown(c->tcp, SHUT_WR);
+		c->told_tls = moved = 1;
+	}
+	return moved;
+}
+
+/* Whole answers to /dev/fuse, which takes a message a write. */
+static int answer_fuse(struct conn *c)
+{
+	struct buffer *b = &c->back;
+	int moved = 0;
+	while (b->to - b->from >= FUSE_HEADER) {
+		uint32_t length;
+		memcpy(&length, b->data + b->from, sizeof length);
+		if (length < FUSE_HEADER || length > b->size) {
+			c->tls_end = c->broken = c->plain_gone = moved = 1; /* not our protocol */
+			break;
+		}
+		if (b->to - b->from < length)
+			break;
+		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
+		if (write(c->plain, b->data + b->from, length) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
+			c->plain_end = c->plain_gone = moved = 1;
+			break;
+		}
+		b->from += length;
+		moved = 1;
+	}
+	if (b->from) {
+		memmove(b->data, b->data + b->from, b->to - b->from);
+		b->to -= b->from, b->from = 0;
+	}
+	return moved;
+}
+
+static int downwards(struct conn *c)
+{
+	struct buffer *b = &c->back;
+	int moved = 0;
+	if (b->from == b->to)
+		b->from = b->to = 0;
+	if (c->lasting)
+		moved = lasting_receive(c);
+	while (!c->lasting && b->to < b->size && b->from == 0 && !c->tls_end && tls_in(c)) {
+		int n = tls_read(c, b->data + b->to, b->size - b->to);
+		if (!n)
+			break;
+		moved = 1;
+		if (n > 0) {
+			b->to += n;
+			continue;
+		}
+		c->tls_end = 1;
+		if (n != TLS_CLOSED)
+			c->broken = 1;
+	}
+	if (c->fuse && !c->plain_gone)
+		moved |= c->fuse > FUSE ? tunnel_answer(c) : answer_fuse(c);
+	while (b->from < b->to && !c->plain_gone && !c->fuse) {
+		ssize_t n = send(c->plain, b->data + b->from, b->to - b->from, MSG_NOSIGNAL);
+		if (n > 0) {
+			b->from += n;
+			moved = 1;
+			continue;
+		}
+		if (would_block())
+			plain_is_full(c, 1);
+		else
+			c->plain_gone = moved = 1;
+		break;
+	}
+	if (c->plain_gone)
+		b->from = b->to;
+	if (c->plain_full && b->from == b->to)
+		plain_is_full(c, 0);
+	if (c->tls_end && (b->from == b->to || c->fuse) && !c->told_plain) {
+		if (c->fuse)
+			c->dead = 1; /* what waits for an answer fails when nobody holds the device any more */
+		else
+			shutdown(c->plain, SHUT_WR);
+		c->told_plain = moved = 1;
+	}
+	return moved;
+}
+
+/* Whether the owner has closed its end altogether, not just said that it writes no more. */
+int deserted(struct conn *c)
+{
+	if (c->fuse)
+		return 0;
+	struct pollfd p = {.fd = c->plain};
+	return poll(&p, 1, 0) == 1 && p.revents & (POLLHUP | POLLERR);
+}
+
+void pump(struct conn *c)
+{
+	int moved = 1;
+	if (c->plain < 0 || lasting_resumes(c)) {
+		lasting_pursue(c);
+		return;
+	}
+	/* a few rounds, then the others: a question on one connection must not wait behind a flood on another */
+	for (int i = 0; moved && i < ROUNDS; i++) {
+		if (!c->shaken) {
+			if (deserted(c)) { /* its owner has lost patience */
+				c->dead = 1;
+				return;
+			}
+			moved = shake(c);
+			if (lasting_resumes(c)) {
+				lasting_pursue(c);
+				return;
+			}
+			continue;
+		}
+		moved = downwards(c);
+		moved |= upwards(c);
+		if (c->fuse > FUSE && !c->plain_end && !c->tls_end && !c->broken)
+			moved = moved && (c->plain_in || tls_in(c));
+		if (c->fuse && c->plain_end)
+			c->dead = 1; /* unmounted */
+		/* over in both directions, or nobody is left on our side, or nothing can come or go any more */
+		if (c->told_tls && (c->told_plain || c->plain_gone || deserted(c)) && (!c->lasting || c->broken || lasting_settled(c)))
+			c->dead = 1;
+		if (c->broken && c->tls_end && c->told_plain)
+			c->dead = 1;
+		if (c->dead)
+			return;
+	}
+	c->again = moved;
+}
+
+static void ring(int bell)
+{
+	uint64_t one = 1;
+	if (write(bell, &one, sizeof one) < 0)
+		perror("relay: eventfd");
+	close(bell);
+}
+
+static void bury(void)
+{
+	for (struct conn *c = all; c; c = c->next)
+		if (c->dead && c->lasting)
+			lasting_bury(c);
+	for (struct conn **p = &all; *p;) {
+		struct conn *c = *p;
+		if (!c->dead) {
+			p = &c->next;
+			continue;
+		}
+		*p = c->next;
+		tls_free(c);
+		tunnel_close(c);
+		for (int i = 0; i < 2; i++) {
+			int fd = i ? c->tcp : c->plain;
+			if (fd >= 0) {
+				forget(fd);
+				close(fd);
+			}
+		}
+		if (c->down >= 0)
+			ring(c->down);
+		free(c->up.data);
+		free(c->back.data);
+		free(c);
+	}
+}
+
+static struct conn *numbered(uint64_t number)
+{
+	struct conn *c = all;
+	while (c && (c->number != number || c->dead))
+		c = c->next;
+	return c;
+}
+
+int make_room(struct buffer *b, size_t size)
+{
+	unsigned char *data = realloc(b->data, size);
+	if (data)
+		b->data = data, b->size = size;
+	return data != NULL;
+}
+
+/* From now on the connection carries something else than what a socket has to say; 0: it cannot. */
+static int carry(struct conn *c, int kind, int plain)
+{
+	if (!c || !c->shaken || c->fuse || (c->up.size < FUSE_BUFFER && !make_room(&c->up, FUSE_BUFFER)) || !make_room(&c->back, FUSE_BUFFER))
+		return 0;
+	if (c->plain >= 0) {
+		forget(c->plain);
+		close(c->plain);
+	}
+	c->plain = plain, c->fuse = kind, c->plain_in = PERHAPS, c->plain_full = 0;
+	fcntl(plain, F_SETFL, O_NONBLOCK);
+	add(plain, c);
+	return 1;
+}
+
+static void carry_fuse(struct conn *c, int fuse, int down)
+{
+	if (!carry(c, FUSE, fuse)) {
+		ring(down);
+		close(fuse);
+		return;
+	}
+	c->down = down;
+	pump(c);
+}
+
+static void carry_packets(struct conn *c, const struct order *order, const int *fds, int n)
+{
+	int kind = order->what == 'T' ? TUN : QUEUE;
+	if (c && c->fuse == QUEUE && kind == QUEUE && n >= 3) { /* another queue */
+		tunnel_close(c);
+		forget(c->plain);
+		close(c->plain);
+		c->fuse = 0, c->plain = -1;
+	}
+	if ((kind == TUN ? n != 1 : n < 3) || !carry(c, kind, fds[0])) {
+		for (int i = 0; i < n; i++)
+			close(fds[i]);
+		return;
+	}
+	c->paused = order->paused, c->queue = order->queue, c->mtu = order->mtu;
+	c->ways = n - 1;
+	memcpy(c->raw, fds + 1, c->ways * sizeof *fds);
+	pump(c);
+}
+
+static void pause_packets(struct conn *c, int on, int bell)
+{
+	if (c) {
+		c->paused = on;
+		c->plain_in = c->plain_in ? c->plain_in : PERHAPS;
+		pump(c);
+		tunnel_report(c, 1);
+	}
+	ring(bell);
+}
+
+/* One more order; 0 when the owner has closed the control socket. */
+static int obey(void)
+{
+	struct {
+		struct order order;
+		struct sockaddr_storage address;
+	} got;
+	union {
+		struct cmsghdr align;
+		char space[CMSG_SPACE(DESCRIPTORS * sizeof(int))];
+	} u;
+	struct iovec iov = {&got, sizeof got};
+	struct msghdr m = {.msg_iov = &iov, .msg_iovlen = 1, .msg_control = u.space, .msg_controllen = sizeof u.space};
+	ssize_t n = recvmsg(control, &m, MSG_CMSG_CLOEXEC | MSG_DONTWAIT);
+	if (n < 0)
+		return would_block();
+	if (n == 0)
+		return 0;
+	if (n < (ssize_t)sizeof got.order)
+		return 1;
+	struct order order = got.order;
+	if (order.what == 'A') {
+		struct conn *c = numbered(order.number);
+		if (c)
+			lasting_moved(c, (struct sockaddr *)&got.address, n - sizeof order);
+		return 1;
+	}
+	if (order.what == 'X') {
+		struct conn *c = numbered(order.number);
+		if (c)
+			c->dead = 1;
+		return 1;
+	}
+	struct cmsghdr *h = CMSG_FIRSTHDR(&m);
+	if (!h || h->cmsg_type != SCM_RIGHTS)
+		return 1;
+	int fds[DESCRIPTORS], given = (h->cmsg_len - CMSG_LEN(0)) / sizeof(int);
+	memcpy(fds, CMSG_DATA(h), given * sizeof(int));
+	if (order.what == 'T' || order.what == 'N') {
+		carry_packets(numbered(order.number), &order, fds, given);
+		return 1;
+	}
+	if (order.what == 'P' || order.what == 'R') {
+		pause_packets(numbered(order.number), order.what == 'P', fds[0]);
+		return 1;
+	}
+	if (given != 2)
+		return 1;
+	if (order.what == 'F') {
+		carry_fuse(numbered(order.number), fds[0], fds[1]);
+		return 1;
+	}
+	struct conn *c = calloc(1, sizeof *c);
+	if (!c || !tls_begin(c, order.what == 'S') || !make_room(&c->up, BUFFER) || !make_room(&c->back, BUFFER)) {
+		if (c) {
+			tls_free(c);
+			free(c->up.data);
+			free(c->back.data);
+		}
+		free(c);
+		close(fds[0]);
+		close(fds[1]);
+		return 1;
+	}
+	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = -1, c->plain_in = PERHAPS;
+	if (order.what == 'L' && !lasting_begin(c)) {
+		free(c->lasting);
+		c->lasting = NULL;
+	}
+	fcntl(c->tcp, F_SETFL, O_NONBLOCK);
+	fcntl(c->plain, F_SETFL, O_NONBLOCK);
+	setsockopt(c->plain, SOL_SOCKET, SO_SNDBUF, &(int){SOCKET_BUFFER}, sizeof(int));
+	c->next = all;
+	all = c;
+	add(c->tcp, c);
+	add(c->plain, c);
+	pump(c);
+	return 1;
+}
+
+/* What cannot be sent at all (the address or the route is gone, or the peer's window is closed) waits under the probe timer, and the kernel
+ * gives the connection up after net.ipv4.tcp_retries2 (15) probes, whatever TCP_USER_TIMEOUT says: with tries as frequent as ours after half
+ * a minute.  So from the fifth on they are rare, and what can be sent again is tried here. */
+static int look_after(struct conn *c)
+{
+	struct tcp_info info = {0};
+	socklen_t n = sizeof info;
+	int late;
+
+	if (getsockopt(c->tcp, IPPROTO_TCP, TCP_INFO, &info, &n))
+		return 0;
+	if (info.tcpi_probes)
+		setsockopt(c->tcp, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int)); /* sends what waits */
+	late = info.tcpi_probes >= PROBES;
+	n = sizeof c->often;
+	if (late && !c->often && !getsockopt(c->tcp, IPPROTO_TCP, TCP_RTO_MAX_MS, &c->often, &n)) {
+		setsockopt(c->tcp, IPPROTO_TCP, TCP_RTO_MAX_MS, &(int){RARELY_MS}, sizeof(int));
+	} else if (!late && c->often) {
+		setsockopt(c->tcp, IPPROTO_TCP, TCP_RTO_MAX_MS, &c->often, sizeof c->often);
+		c->often = 0;
+	}
+	return c->lasting && lasting_doubts(c, &info);
+}
+
+long now_ms(void)
+{
+	struct timespec t;
+	clock_gettime(CLOCK_MONOTONIC, &t);
+	return t.tv_sec * 1000L + t.tv_nsec / 1000000;
+}
+
+static void serve(void)
+{
+	long looked = now_ms(), soon = LOOK_MS;
+	struct epoll_event events[EVENTS], e = {.events = EPOLLIN, .data.ptr = NULL};
+	epoll = epoll_create1(EPOLL_CLOEXEC);
+	if (epoll < 0 || epoll_ctl(epoll, EPOLL_CTL_ADD, control, &e))
+		die("epoll");
+	while (control >= 0 || all) {
+		int again = 0;
+		for (struct conn *c = all; c; c = c->next)
+			again |= c->again;
+		int n = awake_wait(epoll, events, EVENTS, again ? 0 : all ? soon : -1);
+		for (int i = 0; i < n; i++) {
+			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)1);
+			if (c && !c->dead) {
+				int *in = events[i].data.u64 & 1 ? &c->plain_in : &c->tcp_in;
+				if (events[i].events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR))
+					*in = LAST;
+				else if (events[i].events & EPOLLIN && !*in)
+					*in = PERHAPS;
+				pump(c);
+				if (c->fuse > FUSE)
+					awake_carried();
+			}
+			if (!c && !obey()) {
+				close(control);
+				control = -1;
+				for (c = all; c; c = c->next)
+					c->dead |= c->fuse;
+			}
+		}
+		for (struct conn *c = all; c; c = c->next)
+			if (c->again && !c->dead)
+				pump(c);
+		if (now_ms() - looked >= soon) {
+			looked = now_ms(), soon = LOOK_MS;
+			for (struct conn *c = all; c; c = c->next) {
+				tunnel_report(c, 1);
+				if (!c->dead && look_after(c))
+					soon = DOUBTFUL_LOOK_MS;
+			}
+			for (struct conn *c = all; c; c = c->next)
+				if (!c->dead && c->lasting)
+					lasting_look(c);
+		}
+		bury();
+	}
+}
+
+int main(int argc, char **argv)
+{
+	if (argc == 3 && !strcmp(argv[1], "--make")) {
+		make(argv[2]);
+		return 0;
+	}
+	if (argc != 5 || strcmp(argv[1], "--serve") || strcmp(argv[3], "--control")) {
+		fprintf(stderr, "usage: relay --make FILE | --serve FILE --control N\n");
+		return 2;
+	}
+	signal(SIGPIPE, SIG_IGN);
+	signal(SIGINT, SIG_IGN);
+	signal(SIGHUP, SIG_IGN);
+	prctl(PR_SET_NAME, "mig-relay");
+	prepare(argv[2]);
+	control = atoi(argv[4]);
+	serve();
+	return 0;
+}

@@ -1,0 +1,440 @@
+/* tunnel: packets of a guest between its cell (a TUN device) and its home, over a connection of the relay.
+ *
+ * In the stream each packet is a struct virtio_net_hdr (10 bytes) and the IP packet, whose own length says where it ends.
+ * At home packets come from a netfilter queue, in which those for the guest wait where home would have received them, and go out by a raw
+ * socket, as if home had sent them; large segments of TCP go whole where there is a way (mig/network/large_segments.py), and are cut here else.
+ * The owner drops from the queue what was read there; while nobody reads, it waits.
+ *
+ * Somebody waits for the answer to a small packet that comes alone: it is sent on before anything else is done.
+ *
+ * A paused TUN device is deaf and dumb: what comes for it is lost, as on any wire.  Of a paused queue nothing is read, but what the cell says
+ * still goes out.
+ */
+#include "relay.h"
+#include <arpa/inet.h>
+#include <errno.h>
+#include <linux/if_ether.h>
+#include <linux/if_packet.h>
+#include <linux/netfilter.h>
+#include <linux/netfilter/nfnetlink.h>
+#include <linux/netfilter/nfnetlink_queue.h>
+#include <linux/netlink.h>
+#include <linux/virtio_net.h>
+#include <netinet/ip.h>
+#include <netinet/ip6.h>
+#include <stddef.h>
+#include <string.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+enum { VNET = 10, PACKET = 65535 + 40 + VNET, MESSAGE = (PACKET + 512 + 7) & ~7, BATCH = 12, SEGMENTS = 64, HEADS = 128 };
+enum { QUEUED = 65520 }; /* bytes of a packet that a queue is sure to give whole: it cuts at 65531 */
+enum { LARGE = 2, LOOPBACK = 1 }; /* which of the ways out; the number of that device */
+enum { FIN = 0x01, PSH = 0x08, CWR = 0x80 };
+
+/* What there is to know of the headers of a packet. */
+struct heads {
+	int v6, protocol;
+	size_t size;          /* of the packet, as it says itself */
+	size_t l4;            /* where TCP or UDP begins; 0: neither, or a part of a larger packet */
+	size_t data;          /* where the data of TCP begins */
+};
+
+static int look(const unsigned char *p, size_t size, struct heads *h)
+{
+	memset(h, 0, sizeof *h);
+	if (size >= 20 && p[0] >> 4 == 4) {
+		h->size = p[2] << 8 | p[3], h->protocol = p[9];
+		h->l4 = (p[0] & 15) * 4;
+		if (h->l4 < 20 || h->size < h->l4)
+			return 0;
+		if ((p[6] & 0x3f) || p[7]) /* a fragment */
+			h->l4 = 0;
+	} else if (size >= 40 && p[0] >> 4 == 6) {
+		h->v6 = 1, h->size = (p[4] << 8 | p[5]) + 40, h->protocol = p[6], h->l4 = 40;
+	} else {
+		return 0;
+	}
+	size_t least = h->protocol == IPPROTO_TCP ? 20 : h->protocol == IPPROTO_UDP ? 8 : SIZE_MAX;
+	if (!h->l4 || h->size < least || h->size - least < h->l4) {
+		h->l4 = 0;
+	} else if (h->protocol == IPPROTO_TCP && size >= h->l4 + 20) {
+		h->data = h->l4 + (p[h->l4 + 12] >> 4) * 4;
+		if (h->data < h->l4 + 20 || h->data > h->size)
+			h->l4 = h->data = 0;
+	}
+	return 1;
+}
+
+/* The sum of 16 bit words as they lie there, on top of s. */
+static uint32_t sum(const unsigned char *p, size_t n, uint64_t s)
+{
+	for (; n >= 4; p += 4, n -= 4) {
+		uint32_t v;
+		memcpy(&v, p, 4);
+		s += v;
+	}
+	if (n >= 2) {
+		uint16_t v;
+		memcpy(&v, p, 2);
+		s += v, p += 2, n -= 2;
+	}
+	if (n)
+		s += *p;
+	while (s >> 16)
+		s = (s & 0xffff) + (s >> 16);
+	return (uint32_t)s;
+}
+
+static uint32_t pseudo(const unsigned char *p, const struct heads *h, size_t l4_size)
+{
+	uint32_t s = h->v6 ? sum(p + 8, 32, 0) : sum(p + 12, 8, 0);
+	return s + htons(h->protocol) + htons(l4_size);
+}
+
+/* Nothing more is there until epoll says so. */
+static void read_empty(struct conn *c)
+{
+	if (c->plain_in == PERHAPS)
+		c->plain_in = 0;
+}
+
+/* -- TUN ---------------------------------------------------------------------------------------------------------------------- */
+
+static ssize_t read_tun(struct conn *c, unsigned char *to, size_t room)
+{
+	size_t n = 0;
+	int packets = 0;
+	while (room - n >= PACKET) {
+		ssize_t k = read(c->plain, to + n, PACKET);
+		struct heads h;
+		if (k <= 0) {
+			c->alone = packets < 2;
+			if (n && errno == EAGAIN)
+				read_empty(c);
+			return n ? (ssize_t)n : k;
+		}
+		if (k > VNET && look(to + n + VNET, k - VNET, &h) && h.size == (size_t)k - VNET)
+			n += k;
+		packets++;
+		if (c->alone && n) {
+			c->alone = 0; /* unless nothing is found after it */
+			return n;
+		}
+	}
+	return n;
+}
+
+/* -- the queue at home -------------------------------------------------------------------------------------------------------- */
+
+/* A verdict needs CAP_NET_ADMIN, so the owner gives it (verdicts.py).  If the report cannot be sent now, the next one covers it. */
+static void report(struct conn *c, struct forwarded *f, uint32_t least)
+{
+	if (!f->undropped || f->undropped < least)
+		return;
+	union {
+		struct cmsghdr h;
+		char space[CMSG_SPACE(sizeof(int))];
+	} u = {.h = {CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS}};
+	struct iovec v[] = {{&f->taken, sizeof f->taken}, {&f->queue, sizeof f->queue}};
+	struct msghdr m = {.msg_iov = v, .msg_iovlen = 2, .msg_control = u.space, .msg_controllen = sizeof u.space};
+	memcpy(CMSG_DATA(&u.h), &c->plain, sizeof(int));
+	if (sendmsg(control, &m, MSG_DONTWAIT | MSG_NOSIGNAL) > 0)
+		f->undropped = 0;
+}
+
+void tunnel_report(struct conn *c, uint32_t least)
+{
+	report(c, &c->forwarded[0], least);
+	report(c, &c->forwarded[1], least);
+}
+
+static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
+
+/* A packet as it came in, to what the cell's TUN device takes.  A checksum that nobody has looked at yet is left for the cell to look at. */
+static size_t dress(struct conn *c, unsigned char *to, const unsigned char *packet, size_t size, uint32_t info)
+{
+	struct virtio_net_hdr h = {0};
+	struct heads at;
+	if (!look(packet, size, &at))
+		return 0;
+	if (at.size != size) {
+		if (size > QUEUED && at.data && !(info & NFQA_SKB_GSO))
+			too_large(c, packet, &at);
+		return 0;
+	}
+	if (at.l4 && info & (NFQA_SKB_CSUMNOTREADY | NFQA_SKB_GSO))
+		h.flags = VIRTIO_NET_HDR_F_NEEDS_CSUM, h.csum_start = at.l4, h.csum_offset = at.protocol == IPPROTO_TCP ? 16 : 6;
+	if (at.data && info & NFQA_SKB_GSO && size > c->mtu && c->mtu > at.data)
+		h.gso_type = at.v6 ? VIRTIO_NET_HDR_GSO_TCPV6 : VIRTIO_NET_HDR_GSO_TCPV4, h.gso_size = c->mtu - at.data, h.hdr_len = at.data;
+	memcpy(to, &h, VNET);
+	memcpy(to + VNET, packet, size);
+	return VNET + size;
+}
+
+/* One message of the queue: the packet into to. */
+static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsigned char *to)
+{
+	struct nlmsghdr *h = (struct nlmsghdr *)message;
+	unsigned char *a = message + NLMSG_HDRLEN + sizeof(struct nfgenmsg), *packet = NULL;
+	size_t packet_size = 0;
+	uint32_t info = 0;
+	if (size < NLMSG_HDRLEN || h->nlmsg_type != (NFNL_SUBSYS_QUEUE << 8 | NFQNL_MSG_PACKET) || h->nlmsg_len > size)
+		return 0;
+	uint16_t queue = ntohs(((struct nfgenmsg *)(message + NLMSG_HDRLEN))->res_id);
+	struct forwarded *f = &c->forwarded[queue != c->queue];
+	while (a + NLA_HDRLEN <= message + h->nlmsg_len) {
+		struct nlattr *t = (struct nlattr *)a;
+		if (t->nla_len < NLA_HDRLEN || a + t->nla_len > message + h->nlmsg_len)
+			break;
+		uint32_t word = 0;
+		if (t->nla_len >= NLA_HDRLEN + 4)
+			memcpy(&word, a + NLA_HDRLEN, 4);
+		switch (t->nla_type & NLA_TYPE_MASK) {
+		case NFQA_PACKET_HDR:
+			f->taken = ntohl(word), f->undropped++, f->queue = queue;
+			break;
+		case NFQA_SKB_INFO:
+			info = ntohl(word);
+			break;
+		case NFQA_PAYLOAD:
+			packet = a + NLA_HDRLEN, packet_size = t->nla_len - NLA_HDRLEN;
+			break;
+		}
+		a += NLA_ALIGN(t->nla_len);
+	}
+	return packet ? dress(c, to, packet, packet_size, info) : 0;
+}
+
+static ssize_t read_queue(struct conn *c, unsigned char *to, size_t room)
+{
+	static _Alignas(8) unsigned char message[BATCH][MESSAGE]; /* whose fields are aligned */
+	size_t n = 0;
+	int k = BATCH;
+	while (k == BATCH && room - n >= (size_t)BATCH * PACKET) {
+		struct mmsghdr m[BATCH];
+		struct iovec v[BATCH];
+		memset(m, 0, sizeof m);
+		for (int i = 0; i < BATCH; i++) {
+			v[i] = (struct iovec){message[i], MESSAGE};
+			m[i].msg_hdr.msg_iov = &v[i], m[i].msg_hdr.msg_iovlen = 1;
+		}
+		k = recvmmsg(c->plain, m, BATCH, MSG_DONTWAIT, NULL);
+		if (k <= 0)
+			break;
+		for (int i = 0; i < k; i++)
+			n += unpack(c, message[i], m[i].msg_len, to + n);
+	}
+	if (k < BATCH && (k >= 0 || errno == EAGAIN))
+		read_empty(c);
+	if (!n && (k > 0 || errno == ENOBUFS))
+		errno = ENOENT; /* packets were lost, or were none: look again */
+	return n ? (ssize_t)n : -1;
+}
+
+ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room)
+{
+	return c->fuse == TUN ? read_tun(c, to, room) : read_queue(c, to, room);
+}
+
+/* -- out at home -------------------------------------------------------------------------------------------------------------- */
+
+/* What is to be sent, by family: a call for many. */
+static struct out {
+	struct mmsghdr m[SEGMENTS];
+	struct iovec v[SEGMENTS][2];
+	union {
+		struct sockaddr_in v4;
+		struct sockaddr_in6 v6;
+	} to[SEGMENTS];
+	_Alignas(struct cmsghdr) unsigned char from[SEGMENTS][CMSG_SPACE(sizeof(struct in6_pktinfo))];
+	unsigned char head[SEGMENTS][HEADS];
+	int n;
+} out[2];
+
+static void flush(struct conn *c)
+{
+	for (int v6 = 0; v6 < 2; v6++) {
+		struct out *o = &out[v6];
+		for (int at = 0; at < o->n;) {
+			int k = sendmmsg(c->raw[v6], o->m + at, o->n - at, MSG_DONTWAIT);
+			at += k > 0 ? k : errno != EINTR; /* what cannot be sent is lost, as on any wire */
+		}
+		o->n = 0;
+	}
+}
+
+/* data must stay there until the flush */
+static void put(struct conn *c, int v6, const unsigned char *head, size_t head_size, unsigned char *data, size_t size)
+{
+	struct out *o = &out[v6];
+	int i = o->n++;
+	memcpy(o->head[i], head, head_size);
+	memset(&o->to[i], 0, sizeof o->to[i]);
+	if (v6) {
+		o->to[i].v6.sin6_family = AF_INET6;
+		memcpy(&o->to[i].v6.sin6_addr, head + 24, 16);
+	} else {
+		o->to[i].v4.sin_family = AF_INET;
+		memcpy(&o->to[i].v4.sin_addr, head + 16, 4);
+	}
+	/* the kernel does not route by the source in the header, and home may have routing rules by source */
+	size_t info = v6 ? sizeof(struct in6_pktinfo) : sizeof(struct in_pktinfo);
+	struct cmsghdr *from = memset(o->from[i], 0, sizeof o->from[i]);
+	from->cmsg_len = CMSG_LEN(info), from->cmsg_level = v6 ? IPPROTO_IPV6 : IPPROTO_IP, from->cmsg_type = v6 ? IPV6_PKTINFO : IP_PKTINFO;
+	memcpy(CMSG_DATA(from) + (v6 ? 0 : offsetof(struct in_pktinfo, ipi_spec_dst)), head + (v6 ? 8 : 12), v6 ? 16 : 4);
+	o->v[i][0] = (struct iovec){o->head[i], head_size};
+	o->v[i][1] = (struct iovec){data, size};
+	o->m[i].msg_hdr = (struct msghdr){.msg_name = &o->to[i], .msg_namelen = v6 ? sizeof o->to[i].v6 : sizeof o->to[i].v4, .msg_iov = o->v[i],
+	                                  .msg_iovlen = 2, .msg_control = o->from[i], .msg_controllen = CMSG_SPACE(info)};
+	if (o->n == SEGMENTS)
+		flush(c);
+}
+
+static void put_number(unsigned char *p, size_t n)
+{
+	p[0] = n >> 8, p[1] = n;
+}
+
+static void put_checksum(unsigned char *at, uint32_t s, int udp)
+{
+	uint16_t check = ~s;
+	if (!check && udp)
+		check = 0xffff;
+	memcpy(at, &check, 2);
+}
+
+/* A connection that was made on home's loopback device has larger segments than the queue gives whole, and would send them again for ever.
+ * Answer as a router does, by ICMP. */
+static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h)
+{
+	unsigned char p[HEADS] = {0};
+	size_t head = h->v6 ? 40 : 20, from = h->v6 ? 8 : 12, address = h->v6 ? 16 : 4, size = 8 + h->l4 + 20;
+	unsigned char *icmp = p + head;
+	struct heads mine = {.v6 = h->v6, .protocol = h->v6 ? IPPROTO_ICMPV6 : IPPROTO_ICMP};
+	if (h->v6) {
+		p[0] = 0x60, p[6] = mine.protocol, p[7] = 64, icmp[0] = 2; /* packet too big */
+		put_number(p + 4, size);
+	} else {
+		p[0] = 0x45, p[9] = mine.protocol, p[8] = 64, icmp[0] = 3, icmp[1] = 4; /* fragmentation needed */
+		put_number(p + 2, head + size);
+	}
+	memcpy(p + from, packet + from + address, address);
+	memcpy(p + from + address, packet + from, address);
+	put_number(icmp + 6, QUEUED);
+	memcpy(icmp + 8, packet, size - 8);
+	put_checksum(icmp + 2, sum(icmp, size, h->v6 ? pseudo(p, &mine, size) : 0), 0);
+	put(c, h->v6, p, head + size, NULL, 0);
+	flush(c);
+}
+
+/* A large packet of TCP as its kernel would have cut it. */
+static void cut(struct conn *c, unsigned char *p, const struct heads *h, size_t each)
+{
+	uint32_t seq = 0;
+	uint16_t id = p[4] << 8 | p[5];
+	unsigned char s[HEADS], flags = p[h->l4 + 13];
+	for (int i = 0; i < 4; i++)
+		seq = seq << 8 | p[h->l4 + 4 + i];
+	memcpy(s, p, h->data);
+	for (size_t at = h->data; at < h->size;) {
+		size_t n = h->size - at < each ? h->size - at : each;
+		int first = at == h->data, last = at + n == h->size;
+		if (h->v6) {
+			put_number(s + 4, h->data - 40 + n);
+		} else {
+			put_number(s + 2, h->data + n);
+			put_number(s + 4, id++);
+			s[10] = s[11] = 0; /* its checksum is the kernel's */
+		}
+		for (int i = 0; i < 4; i++)
+			s[h->l4 + 4 + i] = seq >> (24 - 8 * i);
+		s[h->l4 + 13] = flags & ~(last ? 0 : FIN | PSH) & ~(first ? 0 : CWR);
+		s[h->l4 + 16] = s[h->l4 + 17] = 0;
+		size_t l4_size = h->data - h->l4 + n;
+		put_checksum(s + h->l4 + 16, sum(p + at, n, sum(s + h->l4, h->data - h->l4, pseudo(s, h, l4_size))), 0);
+		put(c, h->v6, s, h->data, p + at, n);
+		at += n, seq += n;
+	}
+}
+
+/* The same in one piece; 0: it has not gone. */
+static int send_whole(struct conn *c, unsigned char *p, const struct heads *h, size_t each)
+{
+	unsigned char s[HEADS], *hops = s + (h->v6 ? 7 : 8);
+	struct virtio_net_hdr v = {
+		.flags = VIRTIO_NET_HDR_F_NEEDS_CSUM, .gso_type = h->v6 ? VIRTIO_NET_HDR_GSO_TCPV6 : VIRTIO_NET_HDR_GSO_TCPV4,
+		.hdr_len = ETH_HLEN + h->data, .gso_size = each, .csum_start = ETH_HLEN + h->l4, .csum_offset = 16,
+	};
+	struct ethhdr e = {.h_proto = htons(h->v6 ? ETH_P_IPV6 : ETH_P_IP)};
+	struct sockaddr_ll to = {.sll_family = AF_PACKET, .sll_protocol = e.h_proto, .sll_ifindex = LOOPBACK};
+	struct iovec parts[] = {{&v, VNET}, {&e, ETH_HLEN}, {s, h->data}, {p + h->data, h->size - h->data}};
+	struct msghdr m = {.msg_name = &to, .msg_namelen = sizeof to, .msg_iov = parts, .msg_iovlen = 4};
+	memcpy(s, p, h->data);
+	if (c->ways <= LARGE || *hops == 255 || s[h->l4 + 13] & CWR)
+		return 0;
+	++*hops; /* the rule counts as one */
+	if (!h->v6) {
+		s[10] = s[11] = 0;
+		put_checksum(s + 10, sum(s, h->l4, 0), 0);
+	}
+	flush(c); /* what was before it */
+	return sendmsg(c->raw[LARGE], &m, MSG_DONTWAIT) > 0;
+}
+
+/* One packet of the cell's, with its checksums, as home's own. */
+static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
+{
+	struct virtio_net_hdr v;
+	memcpy(&v, p - VNET, VNET);
+	if (v.gso_type != VIRTIO_NET_HDR_GSO_NONE && h->data && h->data <= HEADS && v.gso_size) {
+		if (!send_whole(c, p, h, v.gso_size))
+			cut(c, p, h, v.gso_size);
+		return;
+	}
+	if (v.flags & VIRTIO_NET_HDR_F_NEEDS_CSUM && h->l4) {
+		unsigned char *check = p + h->l4 + (h->protocol == IPPROTO_TCP ? 16 : 6);
+		check[0] = check[1] = 0;
+		put_checksum(check, sum(p + h->l4, h->size - h->l4, pseudo(p, h, h->size - h->l4)), h->protocol == IPPROTO_UDP);
+	}
+	size_t head = h->size < 60 ? h->size : 60;
+	put(c, h->v6, p, head, p + head, h->size - head);
+}
+
+void tunnel_close(struct conn *c)
+{
+	tunnel_report(c, 1);
+	memset(c->forwarded, 0, sizeof c->forwarded);
+	while (c->ways)
+		close(c->raw[--c->ways]);
+}
+
+/* Whole packets to where they go. */
+int tunnel_answer(struct conn *c)
+{
+	struct buffer *b = &c->back;
+	int moved = 0;
+	while (b->to - b->from >= VNET + 40 || (b->to - b->from >= VNET + 20 && b->data[b->from + VNET] >> 4 == 4)) {
+		unsigned char *p = b->data + b->from + VNET;
+		struct heads h;
+		if (!look(p, b->to - b->from - VNET, &h)) {
+			c->tls_end = c->broken = c->plain_gone = 1; /* not our protocol */
+			return 1;
+		}
+		if (b->to - b->from < VNET + h.size)
+			break;
+		if (c->fuse == QUEUE)
+			send_raw(c, p, &h);
+		else if (!c->paused && write(c->plain, p - VNET, VNET + h.size) < 0 && errno == EBADFD)
+			c->plain_end = c->plain_gone = 1; /* the cell is gone */
+		b->from += VNET + h.size;
+		moved = 1;
+	}
+	if (c->fuse == QUEUE)
+		flush(c);
+	if (b->from) {
+		memmove(b->data, b->data + b->from, b->to - b->from);
+		b->to -= b->from, b->from = 0;
+	}
+	return moved;
+}

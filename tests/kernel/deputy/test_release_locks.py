@@ -1,0 +1,118 @@
+"""Record locks pass from a frozen original to home's file server, past those who wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from mig.deputy import release_locks
+from mig.kernel import cgroup
+from mig.kernel.filelocks import records
+from mig.model import HeldLock
+from tests.support.kernel.homefs_host import Home, Host, home, host, stop
+from tests.support.waiting import until
+
+__all__ = ["home", "host"]
+
+HOLD = """
+    f = os.open("file", os.{mode})
+    for kind, n, start in {locks}: fcntl.lockf(f, kind, n, start)
+    say("held"); sys.stdin.readline()
+"""
+WAIT = 'f = open("file", "r+b"); say("asks"); fcntl.lockf(f, {kind}, {n}, {start}); say("held"); sys.stdin.readline()'
+
+
+def blocked() -> set[int]:
+    """Who waits for a record lock."""
+    lines = (line.split() for line in Path("/proc/locks").read_text().splitlines())
+    return {int(words[5]) for words in lines if words[1:3] == ["->", "POSIX"]}
+
+
+async def table(home: Home) -> list[HeldLock]:
+    """What the file server has for the guest."""
+    return list(home.ask("locks")["locks"])
+
+
+@pytest.fixture
+def group() -> Iterator[cgroup.Cgroup]:
+    g = cgroup.Cgroup(cgroup.root() / f"mig-test-let-go-{os.getpid()}")
+    g.create()
+    yield g
+    g.kill()
+    g.remove()
+
+
+@pytest.mark.parametrize(
+    ("mode", "locks", "waits"),
+    [
+        ("O_RDWR", ["EX, 0, 0"], ["EX, 0, 0", "SH, 0, 0", "EX, 10, 5"]),
+        ("O_RDWR", ["EX, 1, 7", "SH, 100, 50"], ["EX, 1, 7", "EX, 0, 0", "EX, 20, 120"]),
+        ("O_WRONLY", ["EX, 0, 0"], ["EX, 0, 0", "SH, 0, 0"]),
+    ],
+)
+def test_who_waits_longer_does_not_get_in_between(
+    home: Home, host: Host, group: cgroup.Cgroup, mode: str, locks: list[str], waits: list[str]
+) -> None:
+    home.run('open("file", "wb").write(b"x" * 1000)')
+    hold = HOLD.format(mode=mode, locks="[" + ", ".join(f"(fcntl.LOCK_{k})" for k in locks) + "]")
+    original = home.start(hold)
+    assert original.line() == "held"
+    waiting = []
+    for w in waits:
+        kind, n, start = w.split(", ")
+        waiting.append(home.start(WAIT.format(kind=f"fcntl.LOCK_{kind}", n=n, start=start)))
+        assert waiting[-1].line() == "asks"
+        until(lambda: waiting[-1].pid in blocked(), "it waits")
+    group.add(original.pid)
+    group.freeze()
+    home.ask("inherit", pids=[original.pid])
+    copy = host.start(hold)
+    assert copy.line() == "held"
+    assert records(original.pid)
+
+    asyncio.run(release_locks.let_go([original.pid], partial(table, home)))
+
+    assert not records(original.pid) and group.is_frozen() and group.procs() == [original.pid]
+    stop(original)
+    home.ask("arrived")
+    # nobody has got anything; who was woken looks and waits again
+    until(lambda: blocked() >= {w.pid for w in waiting}, "all wait")
+    copy.end()
+    for w in waiting:
+        w.go_on()
+    for w in waiting:
+        assert w.line() == "held"
+        w.end()
+
+
+def test_what_the_guest_has_unlocked_is_free(home: Home, host: Host, group: cgroup.Cgroup) -> None:
+    home.run('open("file", "wb").write(b"x" * 1000)')
+    hold = HOLD.format(mode="O_RDWR", locks="[(fcntl.LOCK_EX, 0, 0)]")
+    original = home.start(hold)
+    assert original.line() == "held"
+    waiting = home.start(WAIT.format(kind="fcntl.LOCK_EX", n=0, start=0))
+    assert waiting.line() == "asks"
+    until(lambda: waiting.pid in blocked(), "it waits")
+    group.add(original.pid)
+    group.freeze()
+    home.ask("inherit", pids=[original.pid])
+    copy = host.start(hold)
+    assert copy.line() == "held"
+    copy.end()
+    asyncio.run(release_locks.let_go([original.pid], partial(table, home)))
+    assert waiting.line() == "held"
+    stop(original)
+    home.ask("arrived")
+    waiting.end()
+
+
+def test_who_has_none_is_left_alone() -> None:
+    async def nobody_asks() -> list[HeldLock]:
+        raise AssertionError
+
+    asyncio.run(release_locks.let_go([os.getpid()], nobody_asks))

@@ -1,0 +1,158 @@
+"""What a job has done at its guard comes home whole or not at all, and nothing that others have written is lost on the way."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.files.marks import BLANK
+from mig.errors import MigError
+from mig.guard.files.store import Store
+from mig.homefs.access_log import Using
+from mig.homefs.undo.rollback.rights import User, acting_as
+from mig.homefs.undo.writer.generation import Generation
+from mig.kernel import libc
+from tests.support.kernel.guard_trial import brought_home, copied
+from tests.support.kernel.squashed import private_mounts, squashed
+from tests.support.kernel.undo_picture import picture
+
+USER = 1000
+
+
+class Job:
+    """Of an ordinary user, with its files in ``here``, below the ``root`` of its home."""
+
+    def __init__(self, top: Path) -> None:
+        self.root, self.kept, self.tree = top / "root", top / "kept", top / "guard/tree"
+        self.here, self.there = self.root / "work", self.tree / "work"
+        self.here.mkdir(parents=True)
+        os.chown(self.here, USER, USER)
+        Kept(self.kept).open(About(1, 1, "", "job", USER, USER))
+
+    def write(self, path: Path, data: bytes) -> None:
+        path.write_bytes(data)
+        os.chown(path, USER, USER)
+
+    def take_over(self, *used: str) -> None:
+        using = Using()
+        using.begin(str(self.kept / "used"))
+        for path in (self.root, self.here, *(self.here / name for name in used)):
+            with acting_as(User(USER, USER)):
+                fd = os.open(path, os.O_PATH)
+            using.note(fd)
+            os.close(fd)
+        using.close()
+        Generation(str(self.kept / "undo"), 0).close()
+        copied(Store(self.tree.parent), str(self.kept), 0, str(self.root))
+        Store(self.tree.parent).lay_out(self.tree)
+
+    def come_home(self, *, whole: bool = True) -> list[str]:
+        return brought_home(Store(self.tree.parent), self.tree, str(self.kept), str(self.root), apart=f"{self.here}/apart", whole=whole)
+
+
+@pytest.fixture
+def job() -> Iterator[Job]:
+    with tempfile.TemporaryDirectory(prefix="mig-guard-") as top, private_mounts():
+        os.chmod(top, 0o755)
+        yield Job(Path(top))
+
+
+def test_results_that_do_not_fit_stay_at_the_guard(job: Job) -> None:
+    libc.mount("tmpfs", str(job.here), "tmpfs", 0, "size=128k,uid=1000,gid=1000")
+    try:
+        job.write(job.here / "state", b"old")
+        job.take_over("state")
+        job.write(job.there / "state", b"new")
+        job.write(job.there / "result", b"x" * 200_000)
+        before = picture(str(job.here))
+        with pytest.raises(MigError, match=f"no room for 196 KiB of results in {job.here}"):
+            job.come_home(whole=False)
+        assert picture(str(job.here)) == before
+        subprocess.run(["mount", "-o", "remount,size=1m", job.here], check=True)
+        assert job.come_home() == []
+        assert (job.here / "result").read_bytes() == b"x" * 200_000 and (job.here / "state").read_bytes() == b"new"
+    finally:
+        libc.umount2(str(job.here), libc.MNT_DETACH)
+
+
+@pytest.mark.parametrize("edited", [False, True])
+def test_a_short_write_is_an_error(job: Job, edited: bool) -> None:
+    """Filling a hole takes room that the file's size does not tell of."""
+    libc.mount("tmpfs", str(job.here), "tmpfs", 0, "size=128k,uid=1000,gid=1000")
+    try:
+        job.write(job.here / "result", b"")
+        os.truncate(job.here / "result", 200_000)
+        job.take_over("result")
+        job.write(job.there / "result", b"x" * 200_000)
+        with pytest.raises(OSError, match="No space left"):
+            job.come_home(whole=False)
+        subprocess.run(["mount", "-o", "remount,size=1m", job.here], check=True)
+        if edited:
+            (job.here / "result").write_bytes(b"by others")
+            assert job.come_home() == ["/work/result"] and (job.here / "result").read_bytes() == b"by others"
+        else:
+            assert job.come_home() == []
+        assert (job.here / ("apart/work/result" if edited else "result")).read_bytes() == b"x" * 200_000
+    finally:
+        libc.umount2(str(job.here), libc.MNT_DETACH)
+
+
+def test_neither_the_jobs_nor_others_writes_are_dropped(job: Job) -> None:
+    names = "renamed", "deleted at home", "write-only"
+    for name in names:
+        job.write(job.here / name, b"old")
+    (job.here / "write-only").chmod(0o200)
+    job.take_over(*names)
+    (job.there / "renamed").rename(job.there / "new name")
+    (job.here / "renamed").write_bytes(b"by others")
+    for name in names[1:]:
+        (job.there / name).write_bytes(b"by the job")
+    (job.here / "deleted at home").unlink()
+    assert job.come_home() == ["/work/deleted at home"]
+    found = {str(f.relative_to(job.here)): f.read_bytes() for f in job.here.rglob("*") if f.is_file()}
+    assert found == {"new name": b"by others", "write-only": b"by the job", "apart/work/deleted at home": b"by the job"}
+
+
+def test_results_come_into_a_directory_that_a_neighbour_has_made_too(job: Job) -> None:
+    job.take_over()
+    for top, name in ((job.here, "neighbour"), (job.there, "job")):
+        (top / "out/deep").mkdir(parents=True)
+        job.write(top / "out/deep" / name, name.encode())
+    for directory in ("out", "out/deep"):
+        os.chown(job.there / directory, USER, USER)
+        os.chown(job.here / directory, USER + 1, USER)
+        (job.here / directory).chmod(0o2775)
+    assert job.come_home() == []
+    assert {f.name: f.read_text() for f in (job.here / "out/deep").iterdir()} == {"neighbour": "neighbour", "job": "job"}
+
+
+def test_a_users_fuse_mount_beside_the_jobs_files(job: Job) -> None:
+    """Root may not even stat(2) it."""
+    (job.root / "cloud").mkdir()
+    job.write(job.here / "input", b"input")
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        libc.mount("mine", f"{job.root}/cloud", "fuse.sshfs", 0, f"fd={device.fileno()},rootmode=40000,user_id={USER},group_id={USER}")
+        try:
+            job.take_over("input")
+        finally:
+            libc.umount2(f"{job.root}/cloud", libc.MNT_DETACH)
+    assert (job.there / "input").read_bytes() == b"input"
+    assert (job.tree / "cloud").stat().st_mode == 0o40000 and BLANK in os.listxattr(job.tree / "cloud")
+
+
+def test_files_on_another_machine_that_squashes_root(job: Job) -> None:
+    job.write(job.here / "input", b"input")
+    (job.here / "input").chmod(0o600)
+    job.here.chmod(0o700)
+    with squashed(job.here):
+        job.take_over("input")
+        assert (job.there / "input").read_bytes() == b"input"
+        job.write(job.there / "result", b"result")
+        assert job.come_home() == []
+    assert (job.here / "result").read_bytes() == b"result"

@@ -1,0 +1,138 @@
+"""What home and a guest agree on through a file: whatever one has written, the other reads from then on."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.support.kernel.homefs_host import Home, Host, home, host
+
+__all__ = ["home", "host"]
+
+OPEN = {"read": 'fd = os.open("file", os.O_RDONLY)', "write": 'fd = os.open("file", os.O_RDWR)'}
+
+
+@pytest.mark.parametrize("how", OPEN)
+@pytest.mark.parametrize("before", [False, True])
+def test_each_write_at_home_is_seen_at_once(home: Home, host: Host, how: str, before: bool) -> None:
+    """``before``: home has the file open for writing when the guest opens it."""
+    home.run('open("file", "w").write("00000")')
+    writer = home.start("""
+        w = os.open("file", os.O_RDWR) if sys.stdin.readline() == "now\\n" else None
+        say("ready"); sys.stdin.readline()
+        if w is None: w = os.open("file", os.O_RDWR)
+        for i in range(1, 40):
+            os.pwrite(w, b"%05d" % i, 0); say(i); sys.stdin.readline()
+    """)
+    assert writer.stdin is not None
+    writer.stdin.write("now\n" if before else "later\n")
+    writer.stdin.flush()
+    assert writer.line() == "ready"
+    guest = host.start(f"""
+        {OPEN[how]}
+        assert os.pread(fd, 5, 0) == b"00000"; say("ready")
+        for line in sys.stdin:
+            if line == "\\n": break
+            say(int(os.pread(fd, 5, 0)))
+    """)
+    assert guest.stdin is not None and guest.line() == "ready"
+    writer.go_on()
+    for i in range(1, 40):
+        assert writer.line() == str(i)
+        guest.stdin.write(f"{i}\n")
+        guest.stdin.flush()
+        assert guest.line() == str(i)
+        writer.go_on()
+    writer.end()
+    guest.end()
+
+
+def test_a_new_size_is_seen_at_once(home: Home, host: Host) -> None:
+    home.run('open("file", "w").write("short")')
+    guest = host.start("""
+        fd = os.open("file", os.O_RDONLY); assert os.read(fd, 100) == b"short"
+        say("read"); sys.stdin.readline()
+        assert os.fstat(fd).st_size == 11 and os.pread(fd, 100, 0) == b"much longer"
+        say("read"); sys.stdin.readline()
+        assert os.fstat(fd).st_size == 0 and os.pread(fd, 100, 0) == b""
+    """)
+    assert guest.line() == "read"
+    home.run('open("file", "w").write("much longer")')
+    guest.go_on()
+    assert guest.line() == "read"
+    home.run('os.truncate("file", 0)')
+    guest.end()
+
+
+def test_what_the_guest_wrote_into_mapped_memory_is_in_the_file_when_home_opens_it(home: Home, host: Host) -> None:
+    guest = host.start("""
+        f = open("file", "w+b"); f.truncate(8192); m = mmap.mmap(f.fileno(), 8192)
+        m[5000:5005] = b"hello"; say("written"); sys.stdin.readline()
+    """)
+    assert guest.line() == "written"
+    home.run('assert open("file", "rb").read()[5000:5005] == b"hello"')
+    guest.end()
+
+
+def test_home_opens_without_waiting_in_any_way(home: Home, host: Host) -> None:
+    """Backups and searches open with O_NONBLOCK, which a write lease would refuse them."""
+    guest = host.start('f = open("file", "w"); f.write("x"); f.flush(); say("open"); sys.stdin.readline()')
+    assert guest.line() == "open"
+    home.run("""
+        for i in range(20):
+            fd = os.open("file", os.O_RDONLY | os.O_NONBLOCK); assert os.read(fd, 1) == b"x"; os.close(fd)
+    """)
+    guest.end()
+
+
+def test_two_guests_of_one_home(home: Home, host: Host) -> None:
+    """Each has a file server of its own."""
+    other = Home(here=home.here)
+    try:
+        there = other.host()
+        count = """
+            fd = os.open("count", os.O_RDWR | os.O_CREAT)
+            for i in range(60):
+                fcntl.lockf(fd, fcntl.LOCK_EX)
+                n = int(os.pread(fd, 9, 0) or b"0"); os.pwrite(fd, b"%d" % (n + 1), 0)
+                fcntl.lockf(fd, fcntl.LOCK_UN)
+        """
+        runs = [place.start(count) for place in (host, there, home)]
+        for s in runs:
+            s.end()
+        assert home.run('print(open("count").read())') == "180"
+    finally:
+        other.end()
+
+
+def test_what_only_the_guest_uses_is_kept(home: Home, host: Host) -> None:
+    """Reading again asks nothing of home: it works while the server stands still."""
+    host.run('open("file", "wb").write(b"x" * 100000)')
+    guest = host.start("""
+        fds = [os.open("file", os.O_RDWR), os.open("file", os.O_RDONLY)]
+        for fd in fds: assert len(os.pread(fd, 100000, 0)) == 100000
+        say("read"); sys.stdin.readline()
+        for fd in fds: assert os.pread(fd, 5000, 40000) == b"x" * 5000
+        say("again"); sys.stdin.readline()
+    """)
+    assert guest.line() == "read"
+    os.kill(home.pid, 19)
+    try:
+        guest.go_on()
+        assert guest.line() == "again"
+    finally:
+        os.kill(home.pid, 18)
+    guest.end()
+
+
+def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home, host: Host) -> None:
+    """As truncate(1) and touch(1) do; a read lease alone fails them with EWOULDBLOCK."""
+    home.run('open("file", "w").write("old text")')
+    guest = host.start("""
+        fd = os.open("file", os.O_RDONLY); say(os.pread(fd, 100, 0).decode()); sys.stdin.readline()
+        assert os.pread(fd, 100, 0) == b"new text"
+    """)
+    assert guest.line() == "old text"
+    home.run('os.write(os.open("file", os.O_WRONLY | os.O_NONBLOCK), b"new")')
+    guest.end()

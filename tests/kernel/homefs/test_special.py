@@ -1,0 +1,42 @@
+"""Files whose size is not their length, and mounts that come and go at home."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.kernel.homefs_host import Home, Host, home, host, served
+
+__all__ = ["home", "host"]
+
+
+@pytest.mark.parametrize("path", ["/proc/version", "/sys/devices/system/cpu/possible"])
+def test_a_file_of_the_kernel_has_its_contents(host: Host, path: str) -> None:
+    """Their sizes are 0 and 4096, as in cgroup file systems and sysfs."""
+    text = Path(path).read_text()
+    assert host.run(f"for _ in 1, 2: print(open({host.root + path!r}).read() == {text!r})") == "True\nTrue"
+
+
+def test_a_short_read_at_home_is_not_the_end_of_the_file() -> None:
+    """A network file system, or a disk with a bad block, returns less than was asked for."""
+    short = "import os; preadv = os.preadv; os.preadv = lambda fd, buffers, at: preadv(fd, [buffers[0][:1000]], at)"
+    with served(short) as home:
+        home.run('open("file", "wb").write(bytes(range(1, 251)) * 400)')
+        assert home.host().run('print(open("file", "rb").read() == bytes(range(1, 251)) * 400)') == "True"
+
+
+def test_a_mount_at_home_is_seen_at_once(home: Home, host: Host) -> None:
+    home.run('os.mkdir("disk"); open("disk/data", "w").write("covered")')
+    guest = host.start("""
+        while not os.path.exists("go"):
+            open("disk/data").read(); open("ready", "w").close()
+        say(open("disk/data").read()); sys.stdin.readline()
+    """)
+    home.run("""
+        while not os.path.exists("ready"): time.sleep(0.01)
+        libc.mount("tmpfs", "small", "tmpfs"); open("small/data", "w").write("mounted")
+        libc.mount("small", "disk", None, libc.MS_BIND); open("go", "w").close()
+    """)
+    assert guest.line() == "mounted"
+    guest.end()

@@ -1,0 +1,207 @@
+"""An undo never destroys another's write, whatever the timestamps say.  ramfs has those of every file system before Linux 6.13."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import random
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mig.homefs.undo import records as r
+from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.restore import undo
+from mig.homefs.undo.rollback.steps import Undoing
+from mig.kernel import libc
+from tests.kernel.homefs.undo.test_undo import log_directory
+from tests.support.kernel.homefs_host import Home, home
+from tests.support.kernel.squashed import private_mounts
+from tests.support.waiting import until
+
+__all__ = ["home", "log_directory"]
+
+OLD = random.Random(1).randbytes(50_000)
+
+
+class Scene:
+    """A guest with a mark, and a file ``f`` on a file system with coarse timestamps.  It works through ``job``; this test is the other."""
+
+    def __init__(self, home: Home, log: str) -> None:
+        self.home, self.log, self.f = home, log, Path(home.here, "f")
+        self.f.write_bytes(OLD)
+        self.host = home.host()
+        self.job = f"/proc/{self.host.pid}/root{self.host.here}"
+        self.mark(1)
+
+    def mark(self, number: int) -> None:
+        assert self.home.ask("mark", number=number, directory=self.log) == {"op": "marked"}
+
+    def write(self, data: bytes, at: int | None = None, name: str = "f") -> None:
+        _write(f"{self.job}/{name}", data, at)
+
+    def kill(self) -> None:
+        self.home.proc.kill()
+        self.home.proc.wait()
+
+    def undo(self, *, power: bool = False) -> list[str]:
+        if not power:
+            return list(self.home.ask("undo", to=1)["conflicts"])
+        self.kill()
+        return mend(self.log, 1, time.time_ns() + r.COARSE_NS) or undo(self.log, 1).conflicts
+
+    def refuses(self, name: str = "f", *, power: bool = False) -> None:
+        path = Path(self.home.here, name)
+        before = path.read_bytes()
+        assert self.undo(power=power) == [f"{path}: somebody else has changed it"]
+        assert path.read_bytes() == before
+
+
+def _write(path: str | Path, data: bytes, at: int | None = None) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | (os.O_APPEND if at is None else 0))
+    try:
+        assert os.pwrite(fd, data, at or 0) == len(data)
+    finally:
+        os.close(fd)
+
+
+@contextlib.contextmanager
+def _mapped(path: Path) -> Iterator[mmap.mmap]:
+    """Its first page is dirty already: no later write to it changes a timestamp."""
+    with path.open("r+b") as f, mmap.mmap(f.fileno(), 0) as m:
+        m[0] = m[0]
+        yield m
+
+
+@pytest.fixture
+def s(log_directory: str) -> Iterator[Scene]:
+    with tempfile.TemporaryDirectory(prefix="mig-undo-files-") as here, private_mounts():
+        libc.mount("ramfs", here, "ramfs", 0, "mode=755")
+        os.mkdir(f"{here}/small")
+        served = Home(here=here)
+        try:
+            yield Scene(served, log_directory)
+        finally:
+            served.end()
+
+
+OTHERS: dict[str, Callable[[Path], object]] = {
+    "appends": lambda f: _write(f, b"other"),
+    "overwrites": lambda f: _write(f, b"other", 100),
+    "overwrites, and links": lambda f: (_write(f, b"other", 100), os.link(f, f"{f}.backup")),  # type: ignore[func-returns-value]
+}
+
+
+@pytest.mark.parametrize("then", ["nothing", "the job overwrites it", "a mark and the job"])
+@pytest.mark.parametrize("other", OTHERS)
+def test_a_write_in_the_same_tick(s: Scene, other: str, then: str) -> None:
+    s.write(b"job", 98)
+    OTHERS[other](s.f)
+    if then == "a mark and the job":
+        s.mark(2)
+    if then != "nothing":
+        s.write(b"j" * 60_000, 0)
+    s.refuses()
+
+
+@pytest.mark.parametrize("name", ["f", "new"])
+def test_a_write_through_a_mapping(s: Scene, name: str) -> None:
+    s.write(b"job" * 9, 0, name)
+    with _mapped(s.f.with_name(name)) as m:
+        s.write(b"job", 5, name)
+        m[20:25] = b"other"
+    s.refuses(name)
+
+
+def test_a_write_by_another_guest(s: Scene) -> None:
+    other = Home(here=s.home.here)
+    try:
+        host = other.host()
+        s.write(b"job", 0)
+        _write(f"/proc/{host.pid}/root{host.here}/f", b"other", 10)
+    finally:
+        other.end()
+    s.refuses()
+
+
+@pytest.mark.parametrize("written", [True, False])
+def test_a_write_to_what_the_job_has_deleted(home: Home, log_directory: str, written: bool) -> None:
+    s = Scene(home, log_directory)
+    if written:
+        s.write(b"job")
+    with s.f.open("ab", buffering=0) as f:
+        os.unlink(f"{s.job}/f")
+        f.write(b"other")
+    assert s.undo() == [f"{s.f}: somebody else has changed it"] * written
+    assert written or s.f.read_bytes() == OLD + b"other"
+
+
+def test_writes_that_the_undo_does_not_touch_stay(s: Scene) -> None:
+    """Before the job's first; and none at all, by who opens it for writing."""
+    s.f.with_name("lock").touch()
+    _write(s.f, b"other", 100)
+    s.write(b"job", 98)
+    s.f.open("r+b").close()
+    for top in (s.job, s.home.here):
+        Path(top, "lock").write_bytes(b"")
+    assert s.undo() == []
+    assert s.f.read_bytes() == OLD[:100] + b"other" + OLD[105:]
+
+
+def test_a_chmod_between_the_jobs_writes(s: Scene) -> None:
+    with open(f"{s.job}/f", "ab", buffering=0) as f:
+        f.write(b"job")
+        s.f.chmod(0o600)
+        f.write(b"job")
+    assert len(s.undo()) == 1 and s.f.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_write_while_files_are_put_back(s: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    s.write(b"job")
+    s.kill()
+    run = Undoing.run
+
+    def overtaken(*args: Any, **kw: Any) -> None:
+        _write(s.f, b"other")
+        run(*args, **kw)
+
+    monkeypatch.setattr(Undoing, "run", overtaken)
+    for _ in range(2):
+        [why] = undo(s.log, 1).conflicts
+        assert why.startswith(f"{s.f}: somebody else has changed it while") and s.f.read_bytes() == OLD + b"jobother"
+
+
+@pytest.mark.parametrize("other", OTHERS)
+def test_a_write_just_before_a_power_failure(s: Scene, other: str) -> None:
+    s.write(b"job", 98)
+    OTHERS[other](s.f)
+    s.refuses(power=True)
+
+
+def test_a_write_before_a_power_failure_with_two_marks(s: Scene) -> None:
+    s.write(b"job", 98)
+    s.mark(2)
+    s.write(b"job", 98)
+    _write(s.f, b"other", 100)
+    s.refuses(power=True)
+
+
+@pytest.mark.parametrize("how", ["writes", "maps"])
+def test_who_had_the_file_open_before_a_power_failure(s: Scene, how: str) -> None:
+    with _mapped(s.f) if how == "maps" else s.f.open("r+b", buffering=0) as f:
+        s.write(b"job", 98)
+        f.write(b"other")
+        until(lambda: any(r.Seen.at(Path(s.log, "1/seen").read_bytes(), slot).shared for slot in (1, 2)), "it is noted")
+    s.refuses(power=True)
+
+
+def test_readers_do_not_keep_a_job_from_going_on_after_a_power_failure(s: Scene) -> None:
+    s.write(b"job", 98)
+    s.f.read_bytes()
+    s.write(b"job")
+    assert s.undo(power=True) == [] and s.f.read_bytes() == OLD

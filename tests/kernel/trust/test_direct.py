@@ -1,0 +1,218 @@
+"""TLS in the process itself: what it makes of a connection is what a relay makes of one, whichever is at the other end; and memory that
+travels that way arrives as it is, or not at all."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import random
+import socket
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from mig import native, paths, timeouts, wire
+from mig.memory import frames
+from mig.memory.frames import PAGE, Kind
+from mig.memory.pager.store import PageStore
+from mig.memory.pager.stream import Stream
+from mig.memory.source.fingerprints import Fingerprints
+from mig.memory.source.sender import Sender
+from mig.memory.source.store import Store
+from mig.trust import direct, links, store
+from mig.trust.direct import Connection, Direct
+
+Pair = tuple[Connection, Connection]
+
+
+@pytest.fixture(autouse=True)
+def me(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """This process is node 1, and knows itself."""
+    monkeypatch.setattr(paths, "TRUST", tmp_path / "trust")
+    monkeypatch.setattr(links, "_store", None)
+    monkeypatch.setattr(timeouts.STRANGER, "seconds", 0.3)
+    direct._context.cache_clear()
+    links.known().write([(1, "n1", store.make_identity())])
+    yield
+    links.stop()
+    direct._context.cache_clear()
+
+
+def connect(*, client: bool = True, server: bool = True) -> Pair:
+    """Both ends of a connection, each direct or by a relay."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
+        accepted = other.submit(lambda: (direct if server else links).answer(listener.accept()[0]))
+        where = listener.getsockname()
+        ours: Connection = direct.dial(1, *where, timeout=10) if client else links.dial(1, *where)
+        return ours, accepted.result()[0]
+
+
+@pytest.mark.parametrize(("client", "server"), [(True, True), (True, False), (False, True)])
+def test_messages_floods_and_ends_pass_in_both_directions(client: bool, server: bool) -> None:
+    a, b = connect(client=client, server=server)
+    flood = random.Random(1).randbytes(3 << 20)
+
+    def take(s: Connection) -> bool:
+        return wire.recv_exact(s, len(flood)) == flood
+
+    wire.send(a, op="there")
+    assert wire.recv(b) == {"op": "there"}
+    with ThreadPoolExecutor(2) as others:  # each end is read while the other thread writes to it
+        taken = [others.submit(take, s) for s in (a, b)]
+        a.sendall(flood)
+        b.sendall(flood)
+        assert all(t.result() for t in taken)
+    b.shutdown(socket.SHUT_WR)  # half an end: the other direction goes on
+    with pytest.raises(EOFError):
+        wire.recv(a)
+    a.sendall(b"still")
+    a.shutdown(socket.SHUT_WR)
+    b.shutdown(socket.SHUT_WR)  # once more changes nothing
+    assert wire.recv_exact(b, 5) == b"still"
+    with pytest.raises(EOFError):
+        wire.recv(b)
+    a.close()
+    b.close()
+
+
+def test_who_is_not_the_node_that_was_meant_is_refused() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
+        accepted = other.submit(lambda: direct.answer(listener.accept()[0]))
+        with pytest.raises(links.Stranger, match="that of n1"):
+            direct.dial(2, *listener.getsockname(), timeout=10)
+        accepted.result()[0].close()
+        links.known().write([])
+        accepted = other.submit(lambda: direct.answer(listener.accept()[0]))
+        with pytest.raises(links.Stranger, match="not known"):
+            direct.dial(1, *listener.getsockname(), timeout=10)
+        with pytest.raises(links.Stranger):
+            accepted.result()
+
+
+def test_who_speaks_no_tls_or_says_nothing() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with socket.create_connection(listener.getsockname()) as s, pytest.raises(wire.WireError, match="no encrypted connection"):
+            s.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            direct.answer(listener.accept()[0])
+        with pytest.raises(TimeoutError):
+            direct.dial(1, *listener.getsockname(), timeout=0.2)
+
+
+def test_nothing_there_is_no_end_and_a_look_takes_nothing() -> None:
+    a, b = connect()
+    b.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        b.recv(1)
+    b.settimeout(0.01)
+    with pytest.raises(TimeoutError):
+        b.recv(1)
+    a.sendall(b"xy")
+    b.settimeout(None)
+    assert b.recv(1, socket.MSG_PEEK) == b"x" and b.recv(2) == b"xy"
+    ended = threading.Thread(target=b.shutdown, args=(socket.SHUT_RDWR,))
+    ended.start()
+    assert not b.recv(1), "whoever waits is told"
+    ended.join()
+
+
+class Memory:
+    """Pages of this process: noise, but for some that are zero."""
+
+    def __init__(self, pages: int, zero: set[int]) -> None:
+        self.map = mmap.mmap(-1, pages * PAGE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        for n in range(pages):
+            self.map[n * PAGE : (n + 1) * PAGE] = bytes(PAGE) if n in zero else random.Random(n).randbytes(PAGE)
+        self.start = native.address(memoryview(self.map))
+
+    def ranges(self, *pieces: tuple[int, int]) -> list[tuple[int, int]]:
+        return [(self.start + a * PAGE, self.start + b * PAGE) for a, b in pieces]
+
+
+def receive(stream: Stream, kept: PageStore, until: Callable[[frames.Kind], bool] = lambda kind: kind is Kind.ALL) -> None:
+    """As a pager does before the guest runs."""
+    while True:
+        kept.bytes += stream.keep(kept.plain())
+        for f in stream.frames():
+            if f.kind is Kind.STORE:
+                kept.put(f.process, f.addr, f.payload)
+            elif until(f.kind):
+                return
+
+
+def test_memory_that_is_carried_is_in_the_store_as_it_was() -> None:
+    zero = {0, 7, 8, 300, 1023}
+    memory, (here, there) = Memory(1024, zero), connect()
+    there.setblocking(False)
+    sender, known, kept = Store(Sender(here)), Fingerprints(), PageStore()
+    with ThreadPoolExecutor(1) as other:
+        received = other.submit(receive, Stream(there), kept)
+        whole = sender.carry(known, os.getpid(), 3, memory.ranges((0, 100), (200, 201), (203, 1024)))
+        assert whole is not None and whole.bytes == (100 + 1 + 821 - len(zero)) * PAGE < whole.wire
+        assert whole.there == memory.ranges((1, 7), (9, 100), (200, 201), (203, 300), (301, 1023))
+        memory.map[50 * PAGE] ^= 1
+        again = sender.carry(known, os.getpid(), 3, memory.ranges((0, 100)))
+        assert again is not None and again.bytes == PAGE and again.there == memory.ranges((1, 7), (9, 100))
+        here.sendall(frames.note(Kind.ALL))
+        received.result()
+    assert kept.bytes == whole.bytes + PAGE
+    contents = bytearray(PAGE)
+    for start, end in whole.there:
+        for at in range(start, end, PAGE):
+            kept.read(3, at, memoryview(contents))
+            assert contents == memory.map[at - memory.start : at - memory.start + PAGE]
+    kept.close()
+
+
+def test_what_is_not_mapped_any_more_is_left_out() -> None:
+    here, _ = connect()
+    memory = Memory(4, set())
+    done = Store(Sender(here)).carry(Fingerprints(), os.getpid(), 0, [*memory.ranges((0, 2)), (PAGE, 2 * PAGE), *memory.ranges((2, 4))])
+    assert done is not None and done.there == memory.ranges((0, 2))
+
+
+HEAD = struct.Struct("<QIHBB")
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        HEAD.pack(PAGE, (1 << 20) + PAGE, 0, Kind.STORE, 0),  # too long
+        HEAD.pack(1 << 63, PAGE, 0, Kind.STORE, 0) + bytes(PAGE),  # no such address
+        HEAD.pack(PAGE, PAGE, 0, 99, 0),  # no such kind
+        HEAD.pack(PAGE, PAGE, 0, Kind.STORE, 0) + bytes(100),  # cut off
+    ],
+)
+def test_a_stream_that_lies_or_breaks_is_refused(lie: bytes) -> None:
+    here, there = connect()
+    assert isinstance(there, Direct)
+    there.setblocking(False)
+    kept = PageStore()
+    kept.put(0, 0, memoryview(b"x" * PAGE))
+    here.sendall(HEAD.pack(8 * PAGE, PAGE, 0, Kind.STORE, 0) + b"y" * PAGE + lie)
+    here.close()
+    with pytest.raises((OSError, EOFError, ValueError, OverflowError)):
+        receive(Stream(there), kept)
+    for addr, letter in ((0, b"x"), (PAGE, b"\0"), (8 * PAGE, b"y")):
+        contents = bytearray(PAGE)
+        kept.read(0, addr, memoryview(contents))
+        assert contents == letter * PAGE
+    kept.close()
+
+
+@pytest.mark.parametrize("member", [True, False])
+def test_root_speaks_tls_only_with_addresses_of_the_pool(member: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "_addresses", None)
+    links.addresses().write([(1, "127.0.0.1" if member else "127.0.0.2")])
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
+        accepted = other.submit(lambda: direct.accept(listener.accept()[0]))
+        ours = direct.dial(1, *listener.getsockname(), timeout=10)
+        theirs, _ = accepted.result()
+    assert isinstance(theirs, Direct) == member
+    theirs.sendall(b"pages")
+    assert wire.recv_exact(ours, 5) == b"pages"
+    theirs.close()
+    ours.close()

@@ -1,0 +1,94 @@
+"""The agent's side of checkpoints: an answer is for the one that asked."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from mig.agent.recovery.checkpoints import Checkpoints
+from mig.checkpoints import disk
+from mig.errors import MigError, MoveFailed
+from mig.inspect.facts import gather
+from mig.kernel import pidfd
+from mig.messages import home
+from mig.messages.file_server import ListFiles, TrackFiles
+
+
+class Guest:
+    """One whose keeper notes what it is told, and whose file server confirms a mark when :attr:`answers` is set."""
+
+    def __init__(self) -> None:
+        self.told: list[Any] = []
+        self.answers = asyncio.Event()
+        self.who, self.facts = pidfd.identity(os.getpid()), gather(os.getpid())
+        self.row: Any = SimpleNamespace(state="running", where="n2", rss=0)
+        self.node: Any = None
+        self.board: Any = SimpleNamespace(take=lambda *_: None, moves={1: "move"}, wait_for=lambda *_: asyncio.Event().wait())
+        externals = SimpleNamespace(mark=lambda number: None)
+        self.belongings: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
+
+    async def _ask(self, question: Any, *_: Any, **__: Any) -> Any:
+        if not isinstance(question, TrackFiles | ListFiles):
+            await self.answers.wait()
+        return SimpleNamespace(files=[], unwritten=b"")
+
+    def present(self) -> tuple[int, Any]:
+        return 1, self
+
+    async def send(self, m: Any) -> None:
+        self.told.append(m)
+
+    def homes_part(self, mid: str, epoch: int, kind: str) -> dict[str, Any]:
+        return {}
+
+    def new_move(self) -> str:
+        raise AssertionError
+
+
+def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "DIRECTORY", tmp_path)
+
+    async def save() -> None:
+        guest: Any = Guest()
+        checkpoints = Checkpoints(guest)
+
+        async def begun(number: int) -> asyncio.Task[Any]:
+            task = asyncio.create_task(checkpoints.take())
+            while not guest.told:
+                assert not task.done(), task.exception()
+                await asyncio.sleep(0)
+            assert guest.told.pop().number == number
+            return task
+
+        first = await begun(1)
+        mark = asyncio.create_task(checkpoints.mark(guest, 1))
+        await asyncio.sleep(0)
+        checkpoints.saved(home.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
+        with pytest.raises(MigError):
+            await first
+        second = await begun(2)
+        guest.answers.set()
+        await mark
+        assert not guest.told
+        await checkpoints.mark(guest, 2)
+        assert isinstance(guest.told.pop(), home.Marked)
+        checkpoints.gone()
+        with pytest.raises(MigError):
+            await second
+
+    asyncio.run(save())
+
+
+def test_none_is_begun_of_a_guest_that_has_just_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "DIRECTORY", tmp_path)
+    guest: Any = Guest()
+    checkpoints = Checkpoints(guest)
+    checkpoints.ended(0)
+    with pytest.raises(MigError, match="has ended"):
+        asyncio.run(checkpoints.take())
+    assert not os.listdir(tmp_path)
