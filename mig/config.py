@@ -1,7 +1,7 @@
 """The node's configuration: a flat TOML file, ``/etc/mig/omdiscd.toml``, and drop-ins beside it (:mod:`mig.config_sources`).
 
-Every key has a default that suits a machine that nobody configured.  Each knob says what it is, which way to turn it, what that costs
-and why its default is what it is.  Unknown keys and wrong types are errors: a typing mistake must not silently be a default.
+Every key has a default that suits a machine that nobody configured.  The comment of each key says what it does, the effect and cost of
+changing it, and the reason for its default.  Unknown keys and wrong types are errors: a typing mistake must not silently be a default.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ POLICIES = tuple(policies.BUILT_IN)
 
 @record(frozen=True)
 class Config:
-    """All knobs of one node.  Seconds, bytes and bytes/s unless the comment says otherwise."""
+    """All settings of one node.  Seconds, bytes and bytes/s unless the comment says otherwise."""
 
-    # -- who this node is ---------------------------------------------------------------------------------------------------------
+    # -- identity -----------------------------------------------------------------------------------------------------------------
 
     # Number of the node, 1..65535, unique in the pool.  0: the low 16 bits of its IPv4 address at its first start, which are unique inside
     # a /16 network.  The node keeps that number; if two nodes have the same, one takes another.
@@ -45,9 +45,9 @@ class Config:
     # UDP and TCP port, the same on all nodes of a pool.  Two pools on one network need different ports or different keys.
     port: int = 7230
 
-    # -- finding the others -------------------------------------------------------------------------------------------------------
+    # -- discovery ----------------------------------------------------------------------------------------------------------------
 
-    # Interfaces for sending and hearing hellos; `omdiscd -i` overrides it.  Empty: the interface of `addr`, else all network cards, with
+    # Interfaces for sending and hearing hellos; `omdiscd -i` overrides it.  Empty: the interface of `addr`, else all physical ones, with
     # IPv4 and IPv6, but no bridges of containers and virtual machines, and no tunnels (VPN): name nodes behind those in `seeds`.
     interfaces: tuple[str, ...] = ()
     # Multicast group of the hellos (site-local scope, hop limit 1).  "": no multicast.  It costs one datagram for each `hello_s` and
@@ -55,14 +55,14 @@ class Config:
     multicast: str = "239.192.72.30"
     # The same for nodes whose address is IPv6.
     multicast6: str = "ff15::6d69:6721"
-    # Nodes to try where multicast is blocked, as "ADDR" or "ADDR:PORT".  One living seed is enough: it tells of all the others.
+    # Nodes to try where multicast is blocked, as "ADDR" or "ADDR:PORT".  One live seed is enough: it reports all the others.
     seeds: tuple[str, ...] = ()
     # The seed that `mosctl join` writes into a drop-in: the node that let this one into the pool.  "": none.
     joined: str = ""
     # Interval of hellos; in its first 5 s a node sends one each second.  Shorter: nodes find each other sooner after a network has healed;
     # cost: a datagram to the group and to each dead seed.  In pools of more than 16 nodes all together send about 16 in this time.
     hello_s: float = 5.0
-    # Interval of load samples and of probes whether other nodes live.  Shorter: fresher loads; cost: bytes and CPU time grow with
+    # Interval of load samples and of liveness probes.  Shorter: fresher loads; cost: bytes and CPU time grow with
     # 1/interval.  The balancer asks its targets for their live state anyway (docs/gossip.md).
     gossip_s: float = 1.0
     # Datagrams in each interval, each to one random node with the freshest loads, once a pool has more than about 90 nodes (smaller ones
@@ -72,14 +72,14 @@ class Config:
     # there are no others.  Shorter: deaths are known sooner; cost: busy nodes are taken for dead.  See docs/gossip.md for nodes that only
     # stall.
     suspect_s: float = 4.0
-    # The same when nobody else suspects the node.  Longer: a node with a bad line declares fewer others dead; cost: a death that only one
+    # The same when nobody else suspects the node.  Longer: a node with a bad link declares fewer others dead; cost: a death that only one
     # has seen is known later.  Twice `suspect_s`, because one witness is worth less than three.
     dead_s: float = 8.0
     # How long dead nodes are shown.  Longer: a node that comes back is found without multicast; cost: a row each, and hellos to six of
     # them.  An hour is enough for a reboot and a repair.
     forget_s: float = 3600.0
 
-    # -- what this node is worth --------------------------------------------------------------------------------------------------
+    # -- capacity -----------------------------------------------------------------------------------------------------------------
 
     # Speed of one CPU relative to the standard CPU (docs/economy.md).  0: measured at the first start after each boot, in 0.1 s.  Higher:
     # more processes come; cost: they run slower than the pool expected.
@@ -94,7 +94,7 @@ class Config:
     # exact whatever the interval, because the kernel counts run and wait times.
     sample_s: float = 1.0
 
-    # -- whom it takes in ---------------------------------------------------------------------------------------------------------
+    # -- admission ----------------------------------------------------------------------------------------------------------------
 
     # Whether guests are accepted when the daemon starts; `mosctl block` and `noblock` change it at run time.
     accept: bool = True
@@ -107,29 +107,29 @@ class Config:
     # only where all nodes trust each other.
     allow_root_guests: bool = False
     # Home nodes whose processes may come: names, ids, addresses or networks ("10.0.0.0/24").  Empty: all nodes of the pool.  Names and ids
-    # are those that gossip tells.
+    # are those that gossip reports.
     allow_from: tuple[str, ...] = ()
-    # Whether root of another node may block this one, expel its guests, and open it again (`mosctl expel NODE`, mosmon).  `allow_from`
-    # holds for orders too.  What was ordered here cannot be undone from there.
+    # Whether root of another node may block this one, expel its guests, and unblock it (`mosctl expel NODE`, mosmon).  `allow_from`
+    # applies to orders too.  A local order cannot be undone remotely.
     remote_orders: bool = True
     # Most guests at a time.  More: more can come; cost: about 60 MB for the helpers of each.  64 take 4 GB.
     max_guests: int = 64
     # Memory that all guests together may have when they arrive; they may grow later.  0: all but `mem_reserve`.  More: more can come; cost:
     # less for the processes of this node.
     max_memory: int = 0
-    # Free memory that a guest must leave.  More: safer against swapping; cost: fewer guests.  64 MiB are enough for the helpers of a move.
+    # Memory that must stay free when a guest arrives.  More: safer against swapping; cost: fewer guests.  64 MiB cover a move's helpers.
     mem_reserve: int = 64 << 20
 
-    # -- how its load is told -------------------------------------------------------------------------------------------------------
+    # -- load reporting -------------------------------------------------------------------------------------------------------------
 
     # MOSIX's stability factor: what an arriving process counts before samples have seen it, and how much better another node must be for
     # the mosix policy.  More: calmer; cost: larger imbalance stays.  1.3 is more than the error of a sample.
     stability: float = 1.30
-    # How long past load counts.  1: as in MOSIX, about 2 s for a rise here and 8 s for a fall that others are told; 0: each sample is
+    # How long past load counts.  1: as in MOSIX, about 2 s for a rise here and 8 s for a fall as reported to others; 0: each sample is
     # believed at once; 2: twice as long.  More: fewer moves for short bursts; cost: later reactions (docs/economy-figures.md).
     decay: float = 1.0
 
-    # -- what it sends away by itself -----------------------------------------------------------------------------------------------
+    # -- balancing and jobs ---------------------------------------------------------------------------------------------------------
 
     # Which processes the balancer may move: "mosrun" those started by mosrun and their children, "all" every suitable one, "none" none.
     auto: Literal["mosrun", "all", "none"] = "mosrun"
@@ -142,7 +142,7 @@ class Config:
     # Command names (as in ps -o comm) that the balancer never touches, whatever `auto` says.
     never: tuple[str, ...] = ("systemd", "sshd", "sudo", "login", "dbus-daemon", "Xorg", "Xwayland", "gnome-shell", "dockerd")
     # Interval of balancing decisions.  Shorter: bursts spread faster; cost: CPU time for pricing every process on every node.  In 1.5 s a
-    # sample has been taken and told to the pool.
+    # sample has been taken and gossiped.
     balance_s: float = 1.5
     # A process is left alone until it is this old.  Most processes die young, and one that has run for a while is expected to run as long
     # again.  Longer: fewer moves of processes that would have ended anyway; cost: short jobs stay where they were started.
@@ -158,42 +158,42 @@ class Config:
     epsilon_home: float = 0.5
     epsilon_placed: float = 1.0
     # Seconds until the helpers of a move are ready.  More: short processes stay where they are; cost: they wait there.  This and the next
-    # four are first guesses: omdiscd learns the true costs from its own moves.
+    # four are initial estimates: omdiscd learns the true costs from its own moves.
     setup_s: float = 0.5
     # CPU seconds that the helpers of a move take at both ends together.  They hold up everything else there.  More: fewer moves to and from
     # busy nodes; cost: imbalance stays there.
     move_cpu_s: float = 0.3
     # Length of the pause, and the share of a CPU that a running transfer takes at either end.  More: fewer moves; cost: imbalance stays
-    # that a move would have ended at a profit.  First guesses as well.
+    # that a move would have paid off.  Initial estimates as well.
     freeze_s: float = 0.1
     transfer_cpu: float = 0.1
-    # Line rate for guessing the time of a transfer: 1 Gbit/s.  Higher: large processes move sooner; cost: moves that take longer than they
+    # Link speed for estimating transfer times: 1 Gbit/s.  Higher: large processes move sooner; cost: moves that take longer than they
     # save.  Too low a value keeps large processes at home.
     bandwidth: float = 125e6
-    # Simultaneous transfers of this node, in or out.  More: bursts spread faster; cost: each takes longer.  Two keep the line busy during
+    # Simultaneous transfers of this node, in or out.  More: bursts spread faster; cost: each takes longer.  Two keep the link busy during
     # the pause of one.
     transfers: int = 2
     # Jobs that may be on their way here to start (mosrun -b) at once.  More: bursts spread faster; cost: half a CPU second for each.  Eight
-    # keep two CPUs busy for two seconds, until the next load is told.
+    # keep two CPUs busy for two seconds, until the next load report.
     starts: int = 8
-    # Nodes that guard jobs which are saved regularly (mosrun -A) and name no guard themselves: the first of them that can.  It keeps their
-    # checkpoints and files too, and goes on with them if this machine stays away (docs/checkpoints.md).  Cost: disk space there.
+    # Guards for checkpointed jobs (mosrun -A) that name none: the first available node of this list.  The guard stores replicas of their
+    # checkpoints and files, and takes them over if this machine stays down (docs/checkpoints.md).  Cost: disk space there.
     checkpoint_on: tuple[str, ...] = ()
     # Seconds (10 to 86400) for which a host keeps the guest of a silent home, and a home waits for a silent host; the shorter of the two
-    # nodes' counts.  Longer: guests outlast longer cuts and a sleeping home; cost: a dead home's guests hold their memory for so long, and
+    # nodes' counts.  Longer: guests survive long outages and a sleeping home; cost: a dead home's guests hold their memory for so long, and
     # a dead host's are known as lost later.  300 s outlast the restart of a switch.
     orphan_grace: float = 300.0
-    # For tests: agents and keepers stop, fail or die at named points of a move (mig.faults).  Never on a machine that is used.
+    # For tests: agents and keepers stop, fail or die at named points of a move (mig.faults).  Never in production.
     faults: bool = False
-    # Factor for all time limits (helpers that start, steps of a move, silent nodes).  0: found at each start; 1 unless the machine is more
+    # Scale factor for all timeouts (helper startup, steps of a move, silent nodes).  0: measured at startup; 1 unless the machine is more
     # than ten times slower than the standard CPU.  More: emulated, throttled and overloaded machines can move processes; cost: a hang is
     # noticed later.
     patience: float = 0.0
-    # A move that takes longer is rolled back, unless the user gave --timeout.  Longer: slow lines can finish; cost: a hopeless move blocks
+    # A move that takes longer is rolled back, unless the user gave --timeout.  Longer: slow links can finish; cost: a hopeless move blocks
     # a transfer.  300 s carry 30 GB at 1 Gbit/s.
     move_timeout_s: float = 300.0
 
-    # -- whose machine it is --------------------------------------------------------------------------------------------------------
+    # -- desktop owners -------------------------------------------------------------------------------------------------------------
 
     # When the node leaves the pool: "login" while anybody is logged in (ssh too), "console-login" while somebody sits at this machine,
     # "active-user" while a logged-in user is active or local work keeps it busy, "never".  People log in to a cluster to start jobs; a
@@ -211,7 +211,7 @@ class Config:
     # PAM services whose sessions do not count as presence.
     ignore_sessions: tuple[str, ...] = ("cron", "crond", "atd", "systemd-user", "sudo", "sudo-i", "runuser", "runuser-l", "polkit-1")
     # Nice value of all guests together against this node's own processes: 0 equal, 10 a ninth, 19 a sixty-eighth of a contended CPU; -1: no
-    # limit.  Lower: guests get on beside local work; cost: local users feel them.  Ten is hardly felt.
+    # limit.  Lower: guests make progress beside local work; cost: local users feel them.  Ten is hardly felt.
     guest_nice: int = 10
 
     @classmethod
@@ -224,7 +224,7 @@ class Config:
         return c
 
     def mistakes(self) -> list[str]:
-        """Values that have the right type and make no sense."""
+        """Return a message for each value that has the right type but is out of range."""
         out: list[str] = []
         if not 0 <= self.id <= 0xFFFF:
             out.append(f"id = {self.id}: must be 1..65535, or 0 to derive it from the address")
@@ -272,7 +272,7 @@ class Config:
         return out
 
     def known_nodes(self) -> list[tuple[str, int]]:
-        """Addresses and ports of ``seeds`` and ``joined``, each once."""
+        """Return the distinct addresses and ports of ``seeds`` and ``joined``."""
         return list(dict.fromkeys(split_address(s, self.port) for s in (*self.seeds, self.joined) if s))
 
     def describe(self) -> str:
@@ -280,7 +280,7 @@ class Config:
         return "\n".join(f"{name} = {toml(value)}" for name, value in self.items())
 
     def items(self) -> list[tuple[str, Any]]:
-        """Keys and values, in their order."""
+        """Return all keys with their values, in declaration order."""
         return [(f.name, getattr(self, f.name)) for f in dataclasses.fields(self)]
 
 
@@ -299,19 +299,19 @@ _NOT_NEGATIVE = (
 
 @record(frozen=True)
 class Loaded:
-    """A configuration, and where it comes from."""
+    """A configuration together with the files that it was read from."""
 
     config: Config
     sources: list[Source]
-    """The files that were read, in their order."""
+    """The files that were read, in order of increasing precedence."""
 
     def origins(self, key: str) -> list[Source]:
-        """The files that set ``key``; the last one's value is in force.  Empty: it has its default."""
+        """Return the files that set ``key``, the effective one last; none if the key has its default."""
         return [s for s in self.sources if key in s.table]
 
 
 def load(path: Path | None = None) -> Config:
-    """The configuration in ``path`` and its drop-ins; :func:`load_all` tells more."""
+    """Return the configuration in ``path`` and its drop-ins; see :func:`load_all`."""
     return load_all(path).config
 
 
@@ -346,7 +346,7 @@ _REASONS = 20
 
 
 class _Shown(reprlib.Repr):
-    """Values for messages: ``repr`` raises for very large numbers and deep nesting."""
+    """Formats values for error messages, because ``repr`` raises for very large numbers and deep nesting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -357,7 +357,7 @@ class _Shown(reprlib.Repr):
 
 
 def _checked(m: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    """What of a table has the right type, as :class:`Config` wants it, and by key what is wrong with the rest."""
+    """Split a TOML table into well-typed values for :class:`Config` and an error message for each other key."""
     hints = typing.get_type_hints(Config)
     values: dict[str, Any] = {}
     wrong: dict[str, str] = {}
@@ -374,7 +374,7 @@ def _checked(m: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
 
 
 def split_address(text: str, port: int) -> tuple[str, int]:
-    """``ADDR``, ``ADDR:PORT`` or ``[V6]:PORT`` into address and port; raises ``ValueError`` for anything else."""
+    """Split ``ADDR``, ``ADDR:PORT`` or ``[V6]:PORT`` into address and port; raises ``ValueError`` for anything else."""
     host, p = text, port
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
@@ -427,7 +427,7 @@ _NAMES = {int: "a whole number", float: "a number", bool: "true or false", str: 
 
 
 def toml(v: Any) -> str:
-    """A value as TOML."""
+    """Format a value as TOML."""
     if isinstance(v, bool):
         return "true" if v else "false"
     if isinstance(v, tuple):

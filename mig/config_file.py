@@ -1,4 +1,4 @@
-"""The configuration as one file with every key, made from the comments and defaults of :class:`mig.config.Config`: it cannot drift."""
+"""Generates the commented configuration file from the comments and defaults of :class:`mig.config.Config`, so the two cannot drift."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from mig.records import record
 _HEAD = """\
 # /etc/mig/omdiscd.toml: the configuration of omdiscd, with every key at its default.
 #
-# Made by: omdiscd --print-config.  A line that is not needed may stay a comment: then the default holds, also a future one.
-# Files /etc/mig/omdiscd.toml.d/*.toml are read after this one, in the order of their names: what a later one says wins.
-# omdiscd --check-config tells what is in force, and from which file; mosctl reload (or SIGHUP) lets a running omdiscd read them again.
+# Made by: omdiscd --print-config.  A key that stays commented out follows the default, also in later versions.
+# Files /etc/mig/omdiscd.toml.d/*.toml are read after this one, in the order of their names; later files override earlier ones.
+# omdiscd --check-config prints the effective values and their files; mosctl reload (or SIGHUP) makes omdiscd reread them.
 # Seconds, bytes and bytes/s unless the text says otherwise.
 """
 
 
 @record(frozen=True)
 class Knob:
-    """One key: the section that it is in, its comment (empty: that of the key before), its default as TOML."""
+    """One configuration key with its section, its comment (empty if it shares the previous key's) and its default as TOML."""
 
     section: str
     name: str
@@ -31,7 +31,7 @@ class Knob:
 
 
 def knobs() -> Iterator[Knob]:
-    """All keys, in the order of the source."""
+    """Yield all configuration keys in source order."""
     defaults = dict(line.split(" = ", 1) for line in Config().describe().splitlines())
     section, comment = "", list[str]()
     for line in inspect.getsource(Config).splitlines():
@@ -48,7 +48,7 @@ def knobs() -> Iterator[Knob]:
 
 
 def commented() -> str:
-    """The file."""
+    """Return the text of ``omdiscd.toml`` with every key commented out at its default."""
     out, section = [_HEAD.rstrip()], ""
     for k in knobs():
         if k.section != section:
@@ -61,7 +61,7 @@ def commented() -> str:
 
 
 def in_force(loaded: Loaded) -> str:
-    """The values in force, each a line of TOML, and below, as comments, from which file those come that are no defaults."""
+    """Return the effective configuration as TOML, followed by comments that name the file from which each non-default value comes."""
     rows = []
     for name, value in loaded.config.items():
         if origins := loaded.origins(name):

@@ -8,14 +8,14 @@ from pathlib import Path
 from mig.errors import BadInput
 
 BYTES = 1 << 20
-"""Of all files together, as are the next two."""
+"""Maximum size of all configuration files together. ``KEYS`` and ``LIST_ITEMS`` also count all files."""
 KEYS = 2048
 LIST_ITEMS = 16384
 FILES = 256
 PUNCTUATION = 128
-"""Dots, and opening brackets, outside the strings and comments of one file.  A file that sets every key has fewer than 40 of each."""
+"""Maximum number of dots, and of opening brackets, outside the strings and comments of one file. Setting every key takes fewer than 40."""
 STRING = 255
-"""Characters of one value."""
+"""Maximum number of characters in one string value."""
 
 _TEXT = re.compile(
     r"#[^\n]*+"
@@ -28,12 +28,12 @@ _TEXT = re.compile(
 
 
 def structure(toml: str) -> str:
-    """The same length of text, in which each string and comment is its first character followed by NULs."""
+    """Blank out the strings and comments of TOML text: each becomes its first character followed by NULs, so offsets are preserved."""
     return _TEXT.sub(lambda m: m[0][0].ljust(len(m[0]), "\0"), toml)
 
 
 class Budget:
-    """What the files that were read so far have left of the limits."""
+    """The part of each limit that remains after the configuration files read so far."""
 
     def __init__(self) -> None:
         self.bytes, self._keys, self._items = BYTES, KEYS, LIST_ITEMS
@@ -45,7 +45,7 @@ class Budget:
             raise over(file, f"{BYTES} bytes in all files together")
 
     def parse(self, file: Path, toml: str) -> None:
-        """Count what a file is made of; raises :class:`BadInput`."""
+        """Charge a file's keys and list items to the budget; raise :class:`BadInput` if any limit is exceeded."""
         bare = structure(toml)
         self._keys -= bare.count("=")
         self._items -= bare.count(",")
@@ -59,5 +59,5 @@ class Budget:
 
 
 def over(file: Path, limit: str) -> BadInput:
-    """The refusal."""
+    """Return the error for a configuration file that exceeds ``limit``."""
     return BadInput(f"{file} exceeds the configuration's limit of {limit}")

@@ -1,4 +1,4 @@
-"""The files of the configuration: the main one, and the drop-ins beside it, ``FILE.d/*.toml`` in the order of their names."""
+"""Reads the configuration files: the main file, then its drop-ins ``FILE.d/*.toml`` in the order of their names."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from mig.records import record
 
 @record(frozen=True)
 class Source:
-    """One file that was read."""
+    """One configuration file, with its text and its parsed table."""
 
     file: Path
     text: str
     table: dict[str, Any]
 
     def place(self, key: str) -> str:
-        """``FILE, line N``, where ``key`` is set; without the line when that cannot be told."""
+        """Return ``FILE, line N`` for the line that sets ``key``, or only ``FILE`` if the line is unknown."""
         line = line_of(self.text, key)
         return f"{self.file}, line {line}" if line else str(self.file)
 
 
 def drop_ins(main: Path) -> Path:
-    """The directory of the files that add to ``main``."""
+    """Return the drop-in directory of the configuration file ``main``."""
     return main.with_name(main.name + ".d")
 
 
 def read_all(main: Path, *, needed: bool) -> list[Source]:
-    """The main file and its drop-ins; what a later one says wins.  ``needed``: a main file that is missing is an error.
+    """Read the main file and its drop-ins, in order of increasing precedence. With ``needed``, a missing main file is an error.
 
-    Raises :class:`BadInput` with the file, and the line where there is one.
+    Raises :class:`BadInput` that names the file and, if known, the line.
     """
     files = [main]
     if not needed and _missing(main):
         files = []
     try:
-        # as shells do, a name that begins with a dot is left out: editors leave such files
+        # skip dot files, as shell globs do: editors leave them behind
         more = [f for f in drop_ins(main).iterdir() if f.suffix == ".toml" and not f.name.startswith(".")]
     except (FileNotFoundError, NotADirectoryError):
         more = []
@@ -54,7 +54,7 @@ def read_all(main: Path, *, needed: bool) -> list[Source]:
 
 
 def _read(file: Path, budget: config_limits.Budget, *, named: bool) -> Source:
-    """One file.  Only one that is ``named`` on the command line may be a pipe: nobody would write to another."""
+    """Read and parse one file. It may be a pipe only if it was ``named`` on the command line; any other pipe would block forever."""
     try:
         if not named and file.is_fifo():
             raise BadInput(f"{file} is a pipe, not a configuration file")
@@ -74,12 +74,12 @@ def _read(file: Path, budget: config_limits.Budget, *, named: bool) -> Source:
 
 
 def shortened(text: str) -> str:
-    """At most 300 characters of a message that quotes the file: its beginning and its end."""
+    """Cut the middle out of a message that quotes a configuration file, so that at most 300 characters remain."""
     return text if len(text) <= 300 else f"{text[:147]} ... {text[-148:]}"
 
 
 def _shown(text: str, why: str) -> str:
-    """The line that an error of tomllib is about, as what is wrong may not be seen in an editor: a no-break space, a fence of Markdown."""
+    """Return the line that a tomllib error refers to, escaped, because an editor may hide the culprit (a no-break space, for example)."""
     m = re.search(r"\(at line (\d+), column \d+\)", why)
     lines = text.split("\n")
     line = lines[int(m[1]) - 1].strip("\r") if m and int(m[1]) <= len(lines) else ""
@@ -95,7 +95,7 @@ def _missing(file: Path) -> bool:
 
 
 def line_of(text: str, key: str) -> int:
-    """The number of the line that sets ``key``, or begins the table of that name; 0 when it cannot be told."""
+    """Return the number of the line that sets ``key`` or opens a table of that name, or 0 if there is none."""
     if len(key) > config_limits.STRING:
         return 0
     bare = config_limits.structure(text)

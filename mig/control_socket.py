@@ -1,7 +1,7 @@
-"""The unix socket on which omdiscd (or anybody of root) watches an agent or a keeper and gives it orders.
+"""The unix socket of an agent or keeper, on which omdiscd (or any root process) subscribes to its state and sends it orders.
 
-Who watches hears the state and the events (:mod:`mig.messages.watch`); every other message goes to the owner's ``order`` callback, whose
-messages go back to the client that gave the order, with its number.
+Subscribers receive state updates and events (:mod:`mig.messages.watch`). Every other message is passed to the ``order`` callback, whose
+replies go back to the requesting client under the request's id.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ Reply = Callable[[Message], Awaitable[None]]
 Order = Callable[[wire.Map, Reply], Awaitable[None]]
 
 
-class Watchers:
-    """Serves ``path`` until :meth:`close`; ``state`` is called for the current row whenever one is due."""
+class ControlSocket:
+    """Serves the control socket at ``path`` until :meth:`close`. ``state`` returns the guest's current ``mosps`` row."""
 
     def __init__(self, path: Path, state: Callable[[], GuestState], order: Order) -> None:
         self.path, self.state, self.order = path, state, order
@@ -38,7 +38,7 @@ class Watchers:
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
     def start(self) -> None:
-        """Bind, replacing what a dead predecessor left, and accept; only root may connect."""
+        """Bind the socket, replacing a stale one, and start accepting. Only root may connect."""
         self.path.unlink(missing_ok=True)
         old = os.umask(0o077)
         try:
@@ -68,7 +68,7 @@ class Watchers:
         except (OSError, TimeoutError, KeyError):
             self._watching.discard(s)
             with contextlib.suppress(OSError):
-                s.shutdown(socket.SHUT_RDWR)  # half a message may be on its way: who does not read connects again when he does
+                s.shutdown(socket.SHUT_RDWR)  # a partial message may have been sent; the client must reconnect
 
     async def _client(self, s: socket.socket) -> None:
         try:
@@ -97,15 +97,15 @@ class Watchers:
             await reply(Failed())
 
     async def changed(self) -> None:
-        """Send the current state to all who watch."""
+        """Send the current state to all subscribers."""
         await self.tell(State(state=self.state()))
 
     async def event(self, **event: Any) -> None:
-        """Send an event to all who watch."""
+        """Send an event to all subscribers."""
         await self.tell(Event(event=event))
 
     async def tell(self, m: Message) -> None:
-        """Send a message to all who watch."""
+        """Send a message to all subscribers."""
         words = m.to_map()
         for s in list(self._watching):
             await self._send(s, words)

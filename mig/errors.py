@@ -1,8 +1,7 @@
-"""Everything that can go wrong, as a user meets it.
+"""The errors that users see, one class per exit code.
 
-One class per exit code of the command line; docs/errors.md is made from their docstrings (``python -m omdev.manual``).  A message
-says what failed, on which process and node, and in what state it was left; ``hint`` says what to do.  Nothing in ``mig`` exits: only the
-tools turn an error into an exit status.
+docs/errors.md is generated from the docstrings (``python -m omdev.manual``). A message says what failed, on which process and node, and
+in what state it was left; ``hint`` says what to do. Nothing in ``mig`` exits: only the tools turn an error into an exit status.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import Any, ClassVar, TypedDict
 
 
 class ErrorMap(TypedDict):
-    """An error as it travels, and as commands print it with ``--json``."""
+    """An error in serialized form, as sent between processes and printed by ``--json``."""
 
     code: str
     message: str
@@ -36,25 +35,25 @@ class MigError(Exception):
         self.hint = hint
 
     def to_wire(self) -> ErrorMap:
-        """The map that travels."""
+        """Serialize the error."""
         return {"code": self.code, "message": self.message, "reasons": self.reasons, "hint": self.hint}
 
     @staticmethod
     def from_wire(m: Mapping[str, Any] | None) -> MigError:
-        """The inverse of :meth:`to_wire`; an unknown code becomes a plain :class:`MigError`.  None: nothing was told."""
+        """Deserialize an error. An unknown code, or None, becomes a plain :class:`MigError`."""
         m = m or {}
         cls = _BY_CODE.get(str(m.get("code")), MigError)
         return cls(str(m.get("message", "unknown error")), reasons=[str(r) for r in m.get("reasons", ())], hint=str(m.get("hint", "")))
 
     def lines(self) -> list[str]:
-        """What a tool prints: the message, a line per reason, the hint."""
+        """Return the lines that a command prints: the message, each reason, and the hint."""
         return [self.message, *(f"  - {r}" for r in self.reasons), *([f"  ({self.hint})"] if self.hint else ())]
 
 
 class BadInput(MigError):
-    """No such process, node or argument, or the process is there already; nothing was touched.
+    """The process, node or argument does not exist, or the process is already on that node; nothing was changed.
 
-    The hint names what would be right: the known nodes, the process that a thread belongs to, the usage.
+    The hint lists valid choices: the known nodes, the process that a thread belongs to, or the usage.
     """
 
     code = "bad-input"
@@ -62,9 +61,9 @@ class BadInput(MigError):
 
 
 class CannotMove(MigError):
-    """The process or the destination does not allow the move; ``reasons`` lists every obstacle; nothing was touched.
+    """The process or the destination does not allow the move; ``reasons`` lists every obstacle; nothing was changed.
 
-    Each reason ends with its remedy; cannot-move.md explains them.  ``migrate --dry-run`` lists them without a move.
+    Each reason ends with its remedy; cannot-move.md explains them. ``migrate --dry-run`` lists them without moving anything.
     """
 
     code = "cannot-move"
@@ -74,8 +73,8 @@ class CannotMove(MigError):
 class MoveFailed(MigError):
     """The move failed before its commit and was rolled back: the process runs where it was.
 
-    The message names the cause; where CRIU failed, its own words follow.  Trying again is safe.  If it fails again in the same way, run
-    ``mosctl doctor`` on both nodes and look at the logs in ``/run/mig/log``.
+    The message names the cause, followed by CRIU's own error if CRIU failed. Retrying is safe. If it fails the same way again, run
+    ``mosctl doctor`` on both nodes and read the logs in ``/run/mig/log``.
     """
 
     code = "rolled-back"
@@ -83,10 +82,11 @@ class MoveFailed(MigError):
 
 
 class OutcomeUnknown(MigError):
-    """The commit was given and no answer came: the process stays frozen until the destination says what became of its copy.
+    """The move was committed but the destination did not answer: the process stays frozen until the destination reports whether its copy
+    runs.
 
-    Get the other node or the link back: it is asked twice a second, and then the process goes on in exactly one place.  Until then
-    ``mosps`` shows it as ``in-doubt``.  Do not thaw it by hand: its copy may be running.
+    Bring the other node or the link back. It is polled twice a second, and the process then resumes in exactly one place. Until then
+    ``mosps`` shows it as ``in-doubt``. Do not thaw it by hand: its copy may be running.
     """
 
     code = "unknown"
@@ -94,9 +94,9 @@ class OutcomeUnknown(MigError):
 
 
 class NotPermitted(MigError):
-    """The caller could not have killed this process either, or the command is for root only; nothing was touched.
+    """The caller may not signal this process, or the command is for root only; nothing was changed.
 
-    Do it as the process's user, or as root.
+    Run the command as the process's user or as root.
     """
 
     code = "not-permitted"
@@ -106,7 +106,7 @@ class NotPermitted(MigError):
 class NoDaemon(MigError):
     """No omdiscd answers on this machine.
 
-    Start ``omdiscd`` as root, and look at what it prints.  Guests run on without it.
+    Start ``omdiscd`` as root and check its output. Guests keep running without it.
     """
 
     code = "no-daemon"

@@ -1,8 +1,8 @@
-"""Names are bytes.
+"""Escapes names that come from the kernel, which are bytes and not necessarily text.
 
-What comes from the kernel (the name of a program, an argument, a path, a host's name) may be any bytes but NUL, and the kernel itself cuts
-the name of a program at 15 bytes, in the middle of a letter if need be.  In our strings a byte that belongs to no UTF-8 character is a lone
-surrogate, as :func:`os.fsdecode` makes it.  So names travel (:mod:`mig.wire`) and are compared; here is how they are shown.
+A program name, argument, path or host name may contain any byte but NUL, and the kernel truncates program names at 15 bytes, even inside
+a character. In our strings each byte that is not valid UTF-8 is a lone surrogate, as in :func:`os.fsdecode`. Names are sent
+(:mod:`mig.wire`) and compared in that form; this module prepares them for display.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ _SHORT = {"\n": r"\n", "\t": r"\t", "\r": r"\r"}
 
 
 def shown(text: str) -> str:
-    r"""``text`` for people, on one line: what would steer a terminal, and bytes that are no character, as ``\n``, ``\x1b``, ``\u202e``."""
+    r"""Return ``text`` as one printable line, with control characters and invalid bytes escaped as ``\n``, ``\x1b`` or ``\u202e``."""
     return text if text.isprintable() else "".join(c if c.isprintable() else _escaped(c) for c in text)
 
 
@@ -23,17 +23,17 @@ def _escaped(c: str) -> str:
 
 
 def raw(name: str) -> bytes:
-    """The bytes that it is."""
+    """Return the original bytes of a name."""
     return name.encode("utf-8", "surrogateescape")
 
 
 def text(name: str) -> str:
-    """For readers that know text only: U+FFFD stands for what is no character."""
+    """Return a name as valid Unicode, with U+FFFD in place of invalid bytes."""
     return name if is_text(name) else raw(name).decode("utf-8", "replace")
 
 
 def is_text(name: str) -> bool:
-    """Whether all of it is characters."""
+    """Return whether a name is valid Unicode."""
     try:
         name.encode()
     except UnicodeEncodeError:

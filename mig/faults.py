@@ -1,8 +1,8 @@
-"""Named fault points: tests stop, fail or kill a participant exactly there.
+"""Named fault injection points, at which tests hang, fail or kill a participant of a move.
 
-A point is switched on by a file of its name in ``paths.FAULTS`` whose content is ``die`` (SIGKILL to this process), ``fail`` (raise) or
-``hang`` (stand still until the file is gone).  ``<name>.hit`` appears when it is reached.  Production nodes have ``faults = false`` and
-never look.
+A file in ``paths.FAULTS`` arms the point of the same name. It contains ``die`` (SIGKILL this process), ``fail`` (raise) or ``hang``
+(block until the file is removed). ``<name>.hit`` is created when the point is reached. Production nodes have ``faults = false`` and
+never check.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from mig import paths
 
 
 class Fault(StrEnum):
-    """Where a move can be made to fail.  Those from AFTER_COMMIT on are past the point of no return."""
+    """The points at which a move can be made to fail. AFTER_COMMIT and all later ones are past the point of no return."""
 
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
     BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input
     BEFORE_FREEZE = "before_freeze"  # source
     AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
-    AFTER_FREEZE = "after_freeze"  # and all that is for its sockets waits at home
+    AFTER_FREEZE = "after_freeze"  # source, frozen, with its packets queued at home
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent
     BEFORE_RESTORE = "before_restore"  # destination, all images there
@@ -32,8 +32,8 @@ class Fault(StrEnum):
     AFTER_COMMIT = "after_commit"  # source, journal written, GO not sent
     BEFORE_RUNNING = "before_running"  # destination, GO received, not yet accepted
     BEFORE_THAW = "before_thaw"  # destination, accepted, the copy still frozen
-    AFTER_GO = "after_go"  # destination, running, not yet said
-    BEFORE_PLACED = "before_placed"  # pager, all memory is on its node and not all in its place; the source does not know it yet
+    AFTER_GO = "after_go"  # destination, running, not yet reported
+    BEFORE_PLACED = "before_placed"  # pager, all memory received but not all mapped; the source does not know yet
     MID_POSTCOPY = "mid_postcopy"  # pager (destination) or page source, half of the memory after the resume
 
 
@@ -42,7 +42,7 @@ class InjectedFault(Exception):
 
 
 enabled = False
-"""Set once at start from the configuration."""
+"""Whether fault points are checked; set once at startup from the configuration."""
 
 
 def _forget() -> None:
@@ -50,26 +50,26 @@ def _forget() -> None:
     enabled = False
 
 
-os.register_at_fork(after_in_child=_forget)  # a helper sets it anew, if it has points
+os.register_at_fork(after_in_child=_forget)  # a helper that has fault points sets it again
 
 
 async def reach(point: Fault) -> None:
-    """Pass a fault point: returns at once unless it is switched on."""
+    """Pass a fault point: return at once unless it is armed."""
     if _met(point):
         while (paths.FAULTS / point.value).exists():
             await asyncio.sleep(0.02)
 
 
-def pass_by(point: Fault) -> None:
-    """As :func:`reach`, for who has no loop; blocking."""
+def reach_blocking(point: Fault) -> None:
+    """Pass a fault point like :func:`reach`, in code that has no event loop."""
     if _met(point):
         while (paths.FAULTS / point.value).exists():
             time.sleep(0.02)
 
 
 def _met(point: Fault) -> bool:
-    """Die or fail as the point says; whether to stand still."""
-    if not enabled or not (paths.FAULTS / point.value).exists():  # which needs no descriptor: a test may have taken them away
+    """Die or raise if the point is armed to; return whether it is armed to hang."""
+    if not enabled or not (paths.FAULTS / point.value).exists():  # exists() needs no descriptor, and a test may have exhausted them
         return False
     try:
         action = (paths.FAULTS / point.value).read_text().strip()

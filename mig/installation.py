@@ -1,6 +1,6 @@
-"""Which kind of installation this is, and what is typed to mend it.
+"""Detects how the project was installed, and names the command that repairs such an installation.
 
-Only the standard library, and of the project what has just that: set-up begins before anything else is there.
+This module and its imports use only the standard library, because setup runs before any dependency is installed.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from typing import Literal
 from mig import paths
 
 Kind = Literal["clone", "package", "python"]
-"""A clone with the ``.venv`` that ``make env`` made; a Debian package; what pip or pipx installed, anywhere."""
+"""The kinds of installation: a clone with the ``.venv`` of ``make env``, the Debian package, or an installation by pip or pipx."""
 PACKAGE = "openmosix-userspace"
-"""The Debian package."""
-_EVERYBODYS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+"""The name of the Debian package."""
+_DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def kind(prefix: Path | None = None, modules: Path | None = None) -> Kind:
     """The kind of this installation, or of one below ``prefix`` whose Python packages are in ``modules``."""
     prefix, modules = prefix or paths.prefix(), modules or paths.MODULES
-    if modules.parts[-2:] == ("python3", "dist-packages"):  # without Python's minor number it is the distribution's alone
+    if modules.parts[-2:] == ("python3", "dist-packages"):  # only the distribution installs here (no minor version in the path)
         return "package"
     if prefix.name == ".venv" and (prefix.parent / "tools" / "omdev" / "setup" / "bootstrap.sh").exists():
         return "clone"
@@ -30,7 +30,7 @@ def kind(prefix: Path | None = None, modules: Path | None = None) -> Kind:
 
 
 def remedy(lacks: Literal["helpers", "criu"]) -> str:
-    """What to do where compiled helpers or a fitting CRIU are missing, as part of a sentence: "run `make env`"."""
+    """Return the advice for missing compiled helpers or an unsuitable CRIU, as a clause such as "run `make env`"."""
     which = kind()
     if which == "clone":
         return "run `make env`"
@@ -40,12 +40,12 @@ def remedy(lacks: Literal["helpers", "criu"]) -> str:
 
 
 def setup() -> str:
-    """``mosctl setup`` as it can be typed here: with its full path where not everybody's PATH leads to it."""
+    """Return the command line of ``mosctl setup``, with the full path if the default PATH does not find it."""
     import shlex
     import shutil
 
     ours = paths.prefix() / "bin" / "mosctl"
     if not ours.exists():
         return f"{shlex.quote(sys.executable)} -m omtools.setup"
-    found = shutil.which("mosctl", path=_EVERYBODYS)
+    found = shutil.which("mosctl", path=_DEFAULT_PATH)
     return f"{'mosctl' if found and os.path.realpath(found) == os.path.realpath(ours) else shlex.quote(str(ours))} setup"

@@ -1,9 +1,9 @@
-"""The log of omdiscd and its helpers on standard error: for the journal where that reads it, else with the time; and never a flood.
+"""Rate-limited logging to standard error, for omdiscd and its helpers.
 
-A line is an event.  Those of a helper say what it is, and the number of the move that it is about.
+Each event is one line. A helper's lines carry its name and the id of the current move.
 
-systemd tells a service by ``JOURNAL_STREAM`` which descriptor its journal reads (systemd.exec(5)); lines there begin with their severity as
-``<3>`` to ``<7>`` (sd-daemon(3)), and the journal adds the time.
+If ``JOURNAL_STREAM`` shows that systemd's journal reads standard error (systemd.exec(5)), lines begin with their severity, ``<3>`` to
+``<7>`` (sd-daemon(3)), and the journal adds the time. Otherwise they begin with a timestamp.
 """
 
 from __future__ import annotations
@@ -19,20 +19,19 @@ from mig import escaping
 from mig.records import record
 
 MOST = 30
-"""Lines of one kind (of one place in the source) in :data:`PERIOD`; more are counted only.  More: nothing is missed; cost: a peer or user
-who makes us complain fills the disk."""
+"""Maximum lines from one call site in :data:`PERIOD`; further ones are only counted, so that a peer or user cannot fill the disk."""
 MOST_OF_HELPERS = 100
-"""The same for a helper, which has a dozen steps of each move to tell."""
+"""The same limit for helpers, which log a dozen steps for each move."""
 PERIOD = 10.0
 TRACEBACKS = 60.0
-"""Seconds in which a mistake of one kind at one place shows its traceback once: whatever is tried again and again fails again and again."""
+"""Seconds for which repeats of the same exception from the same place are suppressed: a retry loop would log it endlessly."""
 
 _MOVE = "MIG_MOVE"
 _SEVERITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 
 
 def to_stderr(level: int = logging.INFO, who: str = "") -> None:
-    """Set the log of this process up.  ``who``: which helper it is."""
+    """Set up logging for this process. ``who`` is the helper's name, which prefixes every line."""
     handler = logging.StreamHandler(sys.stderr)
     begin = f"{who}: " if who else ""
     file = LineFormatter(f"%(asctime)s %(levelname)s {begin}%(message)s")
@@ -43,7 +42,7 @@ def to_stderr(level: int = logging.INFO, who: str = "") -> None:
 
 
 def about(move: str) -> None:
-    """What is logged from now on, here and by helpers that are started from here, is about this move; "": about none."""
+    """Tag all further log lines of this process and of helpers that it starts with the move id ``move``; "" removes the tag."""
     if move:
         os.environ[_MOVE] = move
     else:
@@ -67,33 +66,32 @@ def journal_reads(fd: int) -> bool:
 
 
 class LineFormatter(logging.Formatter):
-    """A message is one line, whatever names are in it: nobody writes lines of his own into the log by the name of a program."""
+    """Formats each message as one line, so that a crafted program name cannot forge log lines."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """The line of a record, without its traceback."""
+        """Return the escaped message of a record, without its traceback."""
         record.message = escaping.shown(record.message)
         return super().formatMessage(record)
 
 
 class JournalFormatter(LineFormatter):
-    """One record, each of its lines with its severity, and no time."""
+    """Formats records for systemd's journal: a severity prefix on each line, and no timestamp."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The text of a record."""
         mark = next((m for least, m in _SEVERITIES if record.levelno >= least), 7)
         return "\n".join(f"<{mark}>{line}" for line in super().format(record).split("\n"))
 
 
 @record()
 class Rates:
-    """How many lines of each kind came lately.  No I/O, no clock."""
+    """Counts the recent log lines of each kind. It does no I/O and reads no clock."""
 
     most: int = MOST
     period: float = PERIOD
     _kinds: dict[object, tuple[float, int]] = field(default_factory=dict)
 
     def take(self, kind: object, now: float) -> tuple[bool, int]:
-        """Whether a line of this kind may be written, and how many were left out since the last one that was."""
+        """Count one line of ``kind``; return whether it may be written, and how many were suppressed since the last written one."""
         began, count = self._kinds.get(kind, (now, 0))
         left_out = 0
         if now - began >= self.period:
@@ -103,8 +101,10 @@ class Rates:
 
 
 class RateFilter(logging.Filter):
-    """Lets :class:`Rates` decide by the place in the source where a record was made; errors and what is debugged always pass, but of
-    those with a traceback, which nobody expected, only one of a kind in :data:`TRACEBACKS` seconds."""
+    """Rate-limits log records by call site.
+
+    Errors and debug records always pass, except that each kind of traceback is logged only once in :data:`TRACEBACKS` seconds.
+    """
 
     def __init__(self, rates: Rates, clock: Callable[[], float]) -> None:
         super().__init__()
@@ -112,7 +112,7 @@ class RateFilter(logging.Filter):
         self._mistakes = Rates(1, TRACEBACKS)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether the record is written; the first one after others were left out says how many."""
+        """Return whether to write the record. The first record after suppressed ones says how many there were."""
         if record.exc_info and (e := record.exc_info[1]) is not None:
             where = e.__traceback__
             while where is not None and where.tb_next is not None:

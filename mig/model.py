@@ -1,7 +1,7 @@
-"""The nouns of the system, as plain data that travels: identities, nodes, what is known of a process.
+"""The records that nodes and processes exchange: identities, node state, and facts about a process tree.
 
-Every class here turns into a map of plain values with ``dataclasses.asdict`` and back with ``from_map``; unknown keys are ignored, so
-that a newer node can talk to an older one.
+Every class serializes to a map of plain values with ``to_map`` and back with ``from_map``. Unknown keys are ignored, so that nodes of
+different versions can talk to each other.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ class Mapped:
         return cls(**{k: v for k, v in m.items() if k in names})
 
     def to_map(self) -> dict[str, Any]:
-        """The map that travels."""
+        """Serialize the record as a map."""
         return dataclasses.asdict(self)  # type: ignore[call-overload, no-any-return]
 
 
 @record(frozen=True)
 class ProcessId(Mapped):
-    """A process, not a number: the pid, its start time in clock ticks since boot, and the boot it belongs to."""
+    """Identifies a process despite PID reuse: its PID, its start time in clock ticks since boot, and the boot id."""
 
     pid: int
     start: int
@@ -40,7 +40,9 @@ class ProcessId(Mapped):
 
 @record()
 class NodeInfo(Mapped):
-    """What one node knows of another.  Memory in bytes, load in processes per standard CPU, speed relative to a standard CPU (1.0)."""
+    """The state of a node as gossip reports it. Memory is in bytes, load in processes per standard CPU, speed relative to a standard CPU
+    (1.0).
+    """
 
     id: int
     name: str
@@ -67,18 +69,17 @@ class NodeInfo(Mapped):
     swap_free: int = 0
     psi_cpu: float = -1.0  # pressure of the last 10 s in per cent; -1: the kernel has none
     psi_mem: float = -1.0
-    mem_unused: int = -1  # what nothing uses, not even caches (mem_free counts what they would give up); -1: not told
-    pool: str = ""  # adaptive pool: in | leaving | out; "" where it does not say
-    can: str = ""  # what its CPU can do for programs (mig.cpu.features); "": an older version does not tell
-    steps: bool = False  # its incarnations are counted as in mig.pool.incarnations; older versions' are not
-    everywhere: bool = False  # it listens on all its addresses, of which it tells one
-    patience: float = 1.0  # its factor for limits of time (mig.timeouts)
+    mem_unused: int = -1  # free memory without caches (mem_free includes reclaimable ones); -1: not reported
+    pool: str = ""  # adaptive pool: in | leaving | out; "": not reported
+    can: str = ""  # its CPU's features (mig.cpu.features); "": an older version
+    steps: bool = False  # it counts incarnations as in mig.pool.incarnations; older versions do not
+    everywhere: bool = False  # it listens on all its addresses, and advertises one
+    patience: float = 1.0  # its timeout scale factor (mig.timeouts)
 
 
 @record()
 class External(Mapped):
-    """Something of the moving tree that is shared with the world at home and is therefore proxied: a pipe end, a terminal, or a connection
-    to a service."""
+    """A pipe end, terminal or service connection that a moving tree shares with processes at home, and that is therefore proxied."""
 
     id: int
     kind: str  # pipe | tty | socket
@@ -91,12 +92,12 @@ class External(Mapped):
     termios: list[Any] = field(default_factory=list)  # tty: as termios.tcgetattr, control characters as ints or bytes
     winsize: bytes = b""  # tty: struct winsize
     type: int = 0  # socket: SOCK_STREAM, …
-    ended: bool = False  # pipe, in a checkpoint: all that was ever written into it is saved
+    ended: bool = False  # pipe, in a checkpoint: its writers are gone and all their data is saved
     x11: bool = False  # socket: to an X server, made at home (mig.cell.namespaces.mounts)
 
 
-MADE_AWAY = 1 << 16
-"""From here on: the ids of connections to services that a guest has made elsewhere."""
+FIRST_REMOTE_ID = 1 << 16
+"""The first :class:`External` id of service connections that a guest opens while it is on a host."""
 
 
 @record()
@@ -112,27 +113,28 @@ class SharedFile(Mapped):
 
 
 EventMap = dict[str, Any]
-"""Something that has happened, as ``mosctl events --json`` prints it: ``t`` (wall time), ``kind``, and what belongs to the kind: pid, comm,
-home, from, to, outcome, reason…"""
+"""An event as ``mosctl events --json`` prints it: ``t`` (wall time), ``kind``, and the fields of that kind (pid, comm, home, from, to,
+outcome, reason…).
+"""
 
 
 _From = TypedDict("_From", {"from": str}, total=False)
 
 
 class MoveResult(_From, total=False):
-    """What a move has come to, as ``migrate --json`` prints it.  The guest's host tells a part of it, the home agent adds the rest."""
+    """The result of a move, as ``migrate --json`` prints it. The host reports some fields and the home agent adds the rest."""
 
     pause_ms: float
     steps: dict[str, float]  # milliseconds of each
     bytes: int  # sent
-    rounds: int  # in which memory was sent before the pause
-    mode: str  # how memory travelled
-    mode_why: str  # why not in a better way
+    rounds: int  # of pre-copy
+    mode: str  # the memory transfer mode
+    mode_why: str  # why no faster mode was used
     cpu_ms: int  # CPU time of the helpers at both ends
     pid: int
     to: str
     total_ms: float
-    was: str  # stored: until then it ran nowhere
+    was: str  # "stored" if the guest was on disk until this move
 
 
 class SaveResult(TypedDict, total=False):
@@ -144,11 +146,11 @@ class SaveResult(TypedDict, total=False):
     pause_ms: float
     total_ms: float
     bytes: int
-    sent: int  # bytes: what home had not got of it
+    sent: int  # bytes transferred; home already had the rest
 
 
 class HeldLock(TypedDict):
-    """A lock that a guest has on a file of home's, as home's file server tells it."""
+    """A lock that a guest holds on a file at home, as the file server reports it."""
 
     kind: str  # flock | posix | ofd
     type: str  # read | write
@@ -161,12 +163,12 @@ class HeldLock(TypedDict):
     pid: int  # that asked for it, as the keeper numbers it
     mount: str
     shown: NotRequired[int]  # the inode's number on the guest's host; missing: an older home has one for both
-    at: NotRequired[list[int]]  # pid and descriptor of the description that has it at home; missing: an older home has let go of it
+    at: NotRequired[list[int]]  # pid and descriptor of the open file that holds it at home; missing: an older home released it
 
 
 @record()
 class Rights(Mapped):
-    """What the processes of a tree have that an ordinary user could not have given them."""
+    """The privileges of a process tree that an ordinary user could not have granted."""
 
     caps: int = 0  # capabilities in any of their sets, by number: a mask
     nice: int = 0  # the lowest nice value, if below 0
@@ -176,9 +178,9 @@ class Rights(Mapped):
 
 @record()
 class ProcessFacts(Mapped):
-    """Everything a destination must know to prepare a cell, and everything that speaks against a move.
+    """Everything that a destination must know about a process tree to prepare its cell, and every obstacle to the move.
 
-    ``tree`` lists the pids that move as one, the root first.  ``reasons`` is empty when the process can move.
+    ``tree`` lists the PIDs that move together, the root first. ``reasons`` is empty if the tree can move.
     """
 
     pid: int
@@ -209,14 +211,14 @@ class ProcessFacts(Mapped):
     reasons: list[str] = field(default_factory=list)
     device: int = 0  # st_dev of its files in a cell that mounts home's; 0: it has home's own, or an older version does not tell
     compares: list[str] = field(default_factory=list)  # reasons against a move that changes that number
-    passing: bool = False  # the reasons, or some of them, are those of a moment: looking again may find none
+    passing: bool = False  # some reasons are transient: a retry may find none
     privileges: list[str] = field(default_factory=list)  # what a host refuses unless it takes root's processes
-    uses: str = ""  # what it may use of a CPU (mig.cpu.features); "": an older version does not tell
+    uses: str = ""  # the CPU features that it may use (mig.cpu.features); "": an older version
     terminals: int = -1  # pseudo-terminals that the tree has open or serves, hung up ones too; -1: an older version does not count them
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> Self:
-        """As :meth:`Mapped.from_map`, with the nested records built too."""
+        """Build the facts from a map, including the nested records."""
         f = super().from_map(m)
         f.rights = f.rights if isinstance(f.rights, Rights) else Rights.from_map(f.rights)
         f.externals = [e if isinstance(e, External) else External.from_map(e) for e in f.externals]
@@ -251,6 +253,6 @@ class GuestState(Mapped):
     waiting_for: str = ""  # the node that should send them and is silent
     waiting_s: float = 0.0  # for how many seconds
     holder: int = 0  # agent: pid of the process at home that holds them
-    uses: str = ""  # what it may use of a CPU, as in ProcessFacts
-    ports: list[str] = field(default_factory=list)  # agent: "tcp 8080": at which home takes connections for it while it is away
-    stands: str = ""  # why it stands still until another node is back or somebody decides, and what to do; its state stays `running`
+    uses: str = ""  # the CPU features that it may use, as in ProcessFacts
+    ports: list[str] = field(default_factory=list)  # agent: ports on which home accepts connections for it while it is away ("tcp 8080")
+    stands: str = ""  # why it is stalled until a node returns or somebody acts, and what to do; its state stays `running`

@@ -1,8 +1,8 @@
 /*
- * mosrun [-bhLSq] CMD [ARG...]: what tools/omtools/mosrun.py does, for the options that most jobs have, and without an interpreter.
+ * mosrun [-bhLSq] CMD [ARG...]: a fast path of tools/omtools/mosrun.py for the most common options, without an interpreter.
  *
- * Everything else is left to that one, "mosrun.py" beside this program, which then does all of it from the beginning: other options, no
- * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So only it has messages, but for the one after Ctrl-C.
+ * In every other case it executes "mosrun.py" beside this program, which starts over from the beginning: other options, no
+ * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So all messages come from there, except that for Ctrl-C.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -92,7 +92,7 @@ static unsigned char *flag(unsigned char *at, const char *name, int on)
 	return at;
 }
 
-/* what begins a connection to a socket of ZeroMQ: https://rfc.zeromq.org/spec/23/ */
+/* the greeting of a ZeroMQ connection: https://rfc.zeromq.org/spec/23/ */
 static size_t greet(unsigned char *out)
 {
 	memset(out, 0, 64);
@@ -149,7 +149,7 @@ static int peek(int fd, size_t n, int ms)
 	return 1;
 }
 
-/* whether omdiscd has taken us for a job; `ms`: how long it may take for that, -1: any time */
+/* return whether omdiscd registered us as a job within `ms` milliseconds; -1: no timeout */
 static int register_job(const char *given, char **command, int ms)
 {
 	static const char yes[] = "\xa4more\xc2\xa2ok\xc3"; /* of a map that begins with "v" and "id" */

@@ -1,6 +1,6 @@
-"""``pages.so``, the compiled part of :mod:`mig.memory`, :mod:`mig.trust.direct` and :mod:`mig.network.options`.
+"""Loads ``pages.so``, the compiled part of :mod:`mig.memory`, :mod:`mig.trust.direct` and :mod:`mig.network.options`.
 
-It is loaded when it is first needed.  A call of it lets the other threads of this process run.
+The library is loaded on first use. Calls into it release the GIL.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ _DECLARED = {
 
 @cache
 def problem() -> str:
-    """Why it cannot be used; "" when it can."""
+    """Return why ``pages.so`` cannot be used, or "" if it can."""
     return binaries.problem(NAME)
 
 
 @cache
 def library() -> ctypes.CDLL:
-    """Raises ``OSError`` when it is missing, or belongs to another version."""
+    """Load ``pages.so``; raise ``OSError`` if it is missing or was built for another version."""
     if why := problem():
         raise OSError(errno.ENOENT, why)
     # its OpenSSL is the system's, whatever the interpreter was linked with
@@ -57,7 +57,7 @@ def library() -> ctypes.CDLL:
 
 
 class _Buffer(ctypes.Structure):
-    """``Py_buffer``."""
+    """The C API's ``Py_buffer``."""
 
     _fields_ = [
         ("buf", c_void_p), ("obj", c_void_p), ("len", ctypes.c_ssize_t), ("itemsize", ctypes.c_ssize_t),
@@ -70,7 +70,7 @@ _get.argtypes, _release.argtypes = [ctypes.py_object, c_void_p, c_int], [c_void_
 
 
 def address(buffer: bytes | bytearray | memoryview) -> int:
-    """Where the contents lie, for as long as the caller keeps them and does not change their size."""
+    """Return the address of a buffer's contents. It is valid while the caller keeps the buffer alive and does not resize it."""
     found = _Buffer()
     _get(buffer, ctypes.byref(found), 0)
     where = int(found.buf or 0)

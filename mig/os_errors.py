@@ -1,4 +1,4 @@
-"""An exception of the kernel's or of Python's, as an error that a user can read."""
+"""Translates exceptions from the kernel or from Python into errors that a user can act on."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mig.errors import MigError
 
 _AGAIN = "try again"
 _NODES = "see `mosctl status`, and try again when both nodes are there"
-_ROOM = {
+_SHORTAGES = {
     errno.ENOMEM: "there is not enough memory",
     errno.ENOSPC: "the disk or tmpfs for the images is full",
     errno.EMFILE: "too many files are open",
@@ -20,9 +20,11 @@ _ROOM = {
 
 
 def shortage(e: BaseException | None) -> OSError | None:
-    """What this node lacks, if that is the cause of ``e``: the same may work later."""
+    """Return the resource shortage (memory, disk, descriptors, processes) that caused ``e``, or None. Such a failure may be retried
+    later.
+    """
     while e is not None:
-        if isinstance(e, OSError) and e.errno in _ROOM:
+        if isinstance(e, OSError) and e.errno in _SHORTAGES:
             return e
         if isinstance(e, MemoryError):
             return OSError(errno.ENOMEM, "Cannot allocate memory")
@@ -33,30 +35,32 @@ def shortage(e: BaseException | None) -> OSError | None:
 
 
 def failure(what: str, e: BaseException, left: str = "") -> MigError:
-    """``what`` failed for ``e``, and how that has ``left`` things."""
-    said = in_words(e)
-    return MigError(f"{what}: {said.message}" + (f"; {left}" if left else ""), reasons=said.reasons, hint=said.hint)
+    """Return an error saying that ``what`` failed because of ``e``; ``left`` describes the state that it was left in."""
+    details = explain_exception(e)
+    return MigError(f"{what}: {details.message}" + (f"; {left}" if left else ""), reasons=details.reasons, hint=details.hint)
 
 
-def in_words(e: BaseException) -> MigError:
-    """The error itself if it is one of ours; else one that says what it means and what to do, the exception's own words as a reason."""
+def explain_exception(e: BaseException) -> MigError:
+    """Return ``e`` if it is a :class:`MigError`; otherwise wrap it in one with an explanation, a hint, and the original text as a
+    reason.
+    """
     if isinstance(e, MigError):
         return e
-    said = [f"{type(e).__name__}: {e}"] if str(e) else []
+    details = [f"{type(e).__name__}: {e}"] if str(e) else []
     if isinstance(e, ProcessLookupError):
-        return MigError("a process of it ended just then", reasons=said, hint=_AGAIN)
+        return MigError("a process of it ended just then", reasons=details, hint=_AGAIN)
     if isinstance(e, TimeoutError):
-        return MigError("its time ran out", reasons=said, hint="a node is very busy, or the link is slow: try again later")
+        return MigError("its time ran out", reasons=details, hint="a node is very busy, or the link is slow: try again later")
     if isinstance(e, EOFError):
-        return MigError("the connection to the other node ended", reasons=said, hint=_NODES)
+        return MigError("the connection to the other node ended", reasons=details, hint=_NODES)
     if isinstance(e, ConnectionError):
-        return MigError("the connection to the other node broke", reasons=said, hint=_NODES)
+        return MigError("the connection to the other node broke", reasons=details, hint=_NODES)
     if (short := shortage(e)) and short.errno:
         hint = "mount it for writing; dmesg may tell why" if short.errno == errno.EROFS else "free some on both nodes, or take another node"
-        return MigError(_ROOM[short.errno], reasons=said, hint=hint)
+        return MigError(_SHORTAGES[short.errno], reasons=details, hint=hint)
     if isinstance(e, PermissionError) and e.filename:
-        return MigError(f"there is no permission for {e.filename}", reasons=said, hint="see its owner, mode and attributes (lsattr)")
+        return MigError(f"there is no permission for {e.filename}", reasons=details, hint="see its owner, mode and attributes (lsattr)")
     return MigError(
-        "something happened that this program does not foresee", reasons=said or [type(e).__name__],
+        "something happened that this program does not foresee", reasons=details or [type(e).__name__],
         hint="try again; if it happens again, report this with /run/mig/log of both nodes",
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Where things lie: run-time directories, and the helpers that set-up puts below the installation's prefix."""
+"""Locations of runtime state, persistent state, configuration and compiled helpers."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ import sys
 from pathlib import Path
 
 RUN = Path(os.environ.get("MIG_RUN", "/run/mig"))
-"""Run-time state of this node; a tmpfs in practice, so it ends with the boot, as the processes it describes do."""
+"""Runtime state of this node. It is normally a tmpfs, so it disappears at a reboot together with the processes that it describes."""
 
 STATE = Path(os.environ.get("MIG_STATE") or (RUN / "state" if "MIG_RUN" in os.environ else "/var/lib/mig"))
-"""What this node keeps over boots."""
+"""State that survives a reboot."""
 
 CONTROL = RUN / "control.sock"
 """omdiscd's control socket (ZMQ ipc)."""
 AGENTS = RUN / "agents"
-"""``<home pid>.sock``: one home agent each."""
+"""The control sockets of home agents, named ``<home pid>.sock``."""
 KEEPERS = RUN / "keepers"
-"""``<home node id>-<home pid>-<epoch>.sock``: one keeper each."""
+"""The control sockets of keepers, named ``<home node id>-<home pid>-<epoch>.sock``."""
 JOURNAL = RUN / "journal"
-"""One file per move and side (see mig.migration.journal)."""
+"""The journals of moves, one file per move and side (see mig.migration.journal)."""
 WORK = RUN / "work"
 """Image directories and mount points, one directory per move and side."""
 FAULTS = RUN / "faults"
-"""Named fault points that are switched on (see mig.faults)."""
+"""The armed fault injection points (see mig.faults)."""
 OWN_SOCKETS = RUN / "own-sockets"
-"""One file for each process whose named unix sockets are for its own tree (see mig.inspect.own_sockets)."""
+"""Marker files, one for each process whose named unix sockets are private to its tree (see mig.inspect.own_sockets)."""
 LOGS = RUN / "log"
-"""stderr of agents and keepers; it names users' files."""
+"""The standard error of agents and keepers. Only root may read it, because it names users' files."""
 TRUST = RUN / "trust"
-"""This node's private key, and whose certificate is whose (mig.trust.store); for root alone."""
+"""This node's private key and the certificates of other nodes (mig.trust.store). Only root may read it."""
 
 LOGINS = RUN / "logins"
-"""mospam's notes: one file a session, named by the pid of the process that opened it (see mig/pam/mospam.c)."""
-BELL = RUN / "bell.sock"
-"""Where mospam tells omdiscd that a note has come or gone."""
+"""The login sessions that mospam records: one file each, named by the PID of the process that opened it (see mig/pam/mospam.c)."""
+LOGIN_SOCKET = RUN / "bell.sock"
+"""The datagram socket on which mospam notifies omdiscd that a session has opened or closed."""
 
 CONFIG = Path(os.environ.get("MIG_CONFIG", "/etc/mig/omdiscd.toml"))
 KEY = Path(os.environ.get("MIG_KEY", "/etc/mig/cluster.key"))
@@ -44,19 +44,19 @@ CELL_SHM = "/.cell/shm/"
 """The tmpfs in which a cell on a host restores unlinked files of :data:`SHM` (see mig.criu.unlinked)."""
 
 CELL = "mig-cell"
-"""Name of the first process of a cell, which its guest sees as process 1."""
+"""The command name of a cell's init, which the guest sees as process 1."""
 CELL_GROUP = f"{CELL}-"
-"""How the name of a cell's cgroup begins; the number of its move follows."""
+"""The name prefix of a cell's cgroup; the move id follows."""
 HOME_GROUP = "mig-home-"
-"""The same for the group of a guest at home, which lies in the unit of its deputy."""
+"""The name prefix of the cgroup of a guest that runs at home, inside its deputy's unit."""
 CAPTURED_GROUP, AGE_GROUP = "mig-P", "mig-age-"
-"""The same for a tree during its first move, and for a job with a CPU share by age; the pid of the root follows."""
+"""The cgroup name prefixes of a tree during its first move and of a job with an age-based CPU share; the root's PID follows."""
 GUESTS_GROUP = "mig-guests"
-"""The v1 cpu group in which guests have their priority against local work."""
+"""The cgroup v1 cpu group that sets the priority of all guests against local work."""
 
 
 def in_cell() -> bool:
-    """Whether this process is part of a guest that was moved, so that the omdiscd at that path is not its own (if it can reach one)."""
+    """Return whether this process runs in a cell, where a reachable omdiscd socket is not that of the node it runs on."""
     try:
         with open("/proc/1/comm", "rb") as f:
             return f.read() == CELL.encode() + b"\n"
@@ -65,11 +65,11 @@ def in_cell() -> bool:
 
 
 MODULES = Path(__file__).parent.parent
-"""The directory in which the package ``mig`` lies."""
+"""The directory that contains the package ``mig``."""
 
 
 def prefix() -> Path:
-    """Below what this is installed, for instance a virtual environment, ``/usr`` or ``~/.local``."""
+    """Return the installation prefix, such as a virtual environment, ``/usr`` or ``~/.local``."""
     if MODULES.name in ("site-packages", "dist-packages"):  # <prefix>/lib/python3.11/site-packages
         return MODULES.parents[2]
     return Path(sys.prefix)

@@ -1,4 +1,4 @@
-"""Whether somebody who is waited for gets on: a process that lives and uses the CPU is not given up, however slow its machine is."""
+"""Timeouts that restart on progress, so that a helper which is using CPU time does not time out on a slow machine."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from mig.kernel import procfs
 T = TypeVar("T")
 
 MOST = 15.0
-"""Limits after which somebody is given up who gets on all the same: whoever goes round in circles uses the CPU as well."""
+"""The overall deadline, as a multiple of the timeout. It applies despite progress, because a livelock also uses CPU time."""
 LOOK = 0.5
-"""Seconds between two looks."""
+"""Seconds between two checks for progress."""
 
 
 class Standstill:
-    """Decides when who is waited for has come to a standstill.  ``limit``: seconds without progress; ``most``: limits in all."""
+    """Decides when a wait has timed out: after ``limit`` seconds without progress, or after ``most`` times ``limit`` in all."""
 
     def __init__(self, now: float, limit: float, most: float = MOST) -> None:
         self._limit, self._end, self._last, self._done = limit, now + most * limit, now, 0.0
 
     def over(self, now: float, done: float) -> bool:
-        """Whether ``done``, which grows while he gets on, has not grown for the limit, or he has had his time many times over."""
+        """Return whether the wait has timed out at ``now``. ``done`` is a counter that grows with progress."""
         if done > self._done:
             self._done, self._last = done, now
         return now - self._last >= self._limit or now >= self._end
 
 
 def used(pid: int) -> float:
-    """CPU seconds of a process and all below it; 0 when it has ended."""
+    """Return the CPU seconds of a process and its descendants, or 0 if it has exited."""
     with contextlib.suppress(ProcessLookupError):
         return procfs.cpu_s(pid)
     return 0.0
@@ -41,9 +41,9 @@ def used(pid: int) -> float:
 async def of(
     work: Awaitable[T], done: Callable[[], float], limit: float, *, most: float = MOST, tell: Callable[[], None] = lambda: None
 ) -> T:
-    """What ``work`` comes to, however long it takes: as long as ``done`` grows, and for ``most`` limits.
+    """Await ``work`` for as long as the counter ``done`` grows at least every ``limit`` seconds, but at most ``most`` times ``limit``.
 
-    ``tell`` is called a few times in each limit.  Raises ``TimeoutError`` when it has come to a standstill; ``work`` is cancelled then.
+    ``tell`` is called as a keepalive, a few times per ``limit``. On a timeout, ``work`` is cancelled and ``TimeoutError`` is raised.
     """
     task = asyncio.ensure_future(work)
     still = Standstill(time.monotonic(), limit, most)
@@ -52,7 +52,7 @@ async def of(
         while not (await asyncio.wait({task}, timeout=min(LOOK, limit / 4)))[0]:
             now = time.monotonic()
             if still.over(now, done()):
-                raise TimeoutError(f"nothing has got on for {limit:g} s")
+                raise TimeoutError(f"no progress for {limit:g} s")
             if now - told >= limit / 3:
                 told = now
                 tell()

@@ -1,6 +1,7 @@
 """The decorator ``record``: a ``dataclass`` whose generated methods are shared by all classes.
 
-The original compiles new ones for each class.  That takes up to 1 ms of CPU time, and each of our processes imports some 250 of them.
+The standard decorator compiles new methods for each class. That takes up to 1 ms of CPU time, and each of our processes imports about
+250.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ C = TypeVar("C", bound=type)
 
 @dataclass_transform(field_specifiers=(dataclasses.field,))
 def record(*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
-    """As :func:`dataclasses.dataclass`, whose ``fields``, ``replace`` and ``asdict`` know the class; it has no ``__post_init__``."""
+    """Make a class a dataclass that works with ``fields``, ``replace`` and ``asdict``. ``__post_init__`` is not supported."""
 
     def made(cls: C) -> C:
         dataclasses.dataclass(init=False, repr=False, eq=False, kw_only=kw_only)(cls)
@@ -27,15 +28,15 @@ def record(*, frozen: bool = False, kw_only: bool = False) -> Callable[[C], C]:
 
 
 class _Record(NamedTuple):
-    """What the methods must know of a class."""
+    """The field layout of a record class, used by the shared methods."""
 
     names: frozenset[str]
     places: tuple[str, ...]
-    """Of the fields that may be given without their names."""
+    """The fields that may be passed positionally."""
     defaults: dict[str, Any]
     factories: dict[str, Callable[[], Any]]
     order: tuple[str, ...]
-    """All fields."""
+    """All fields, in declaration order."""
 
     @classmethod
     def of(cls, kind: type) -> _Record:

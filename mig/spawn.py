@@ -1,8 +1,9 @@
-"""Helper processes: each is a module of ours with a ``main()``, run as ``python -m MODULE ARGUMENT …`` or forked from who has it imported.
+"""Starts helper processes. Each is a module with a ``main()``, run as ``python -m MODULE ARGUMENT …`` or forked from a process that has
+imported it.
 
-An interpreter that starts and imports takes 50 to 200 ms of a CPU, a fork 2 ms; a first move has ten helpers.  So omdiscd keeps a process
-that has imported everything (:mod:`omdiscd.guests.forkserver`); what is forked from it, agents and keepers, forks its own helpers in turn
-(:data:`prepared`).  Anybody else, and omdiscd when that process is not there, executes the interpreter; the helper cannot tell.
+Starting an interpreter takes 50 to 200 ms of CPU time, a fork 2 ms, and a first move needs ten helpers. So omdiscd keeps a fork server
+that has imported everything (:mod:`omdiscd.guests.forkserver`). Agents and keepers are forked from it, and fork their own helpers in
+turn (:data:`prepared`). Any other process executes the interpreter; the helper sees no difference.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from mig.kernel import libc
 from mig.kernel.ready import readable
 
 prepared = False
-"""Whether this process was forked from one that has imported everything: then it may fork its helpers."""
+"""Whether this process descends from the fork server, and may therefore fork its helpers."""
 
 _ARG_START, _ARG_END = 48, 49  # fields of /proc/PID/stat; see proc_pid_stat(5)
 
 
 class Process(Protocol):
-    """A child of ours; what :class:`subprocess.Popen` offers of this.  ``returncode``: None until it was waited for."""
+    """A child process, with the subset of :class:`subprocess.Popen` that we use. ``returncode`` is None until the child is reaped."""
 
     pid: int
     returncode: int | None
@@ -53,7 +54,7 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
         command = [sys.executable, "-m", module, *args]
         return subprocess.Popen(command, pass_fds=fds, stdin=subprocess.DEVNULL, process_group=0 if own_group else None)
     for stream in (sys.stdout, sys.stderr):
-        stream.flush()  # else the child has it once more
+        stream.flush()  # or the child would write the buffered output again
     pid = os.fork()
     if not pid:
         if own_group:
@@ -63,18 +64,18 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
 
 
 class Forked:
-    """A child that was forked: :class:`Process`."""
+    """A :class:`Process` that was forked without exec."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        """Its status if it has ended, as in ``Popen``."""
+        """Return the child's status if it has exited, else None."""
         return self._reap(os.WNOHANG)
 
     def wait(self, timeout: float | None = None) -> int:
-        """As in ``Popen``; raises ``TimeoutExpired``."""
+        """Wait for the child to exit and return its status; raise ``TimeoutExpired`` after ``timeout`` seconds."""
         if timeout is not None and self.returncode is None:
             fd = os.pidfd_open(self.pid)  # ours, not reaped: it exists
             try:
@@ -87,11 +88,11 @@ class Forked:
         return status
 
     def terminate(self) -> None:
-        """SIGTERM, if it has not been waited for."""
+        """Send SIGTERM, unless the child has been reaped."""
         self._signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL, if it has not been waited for."""
+        """Send SIGKILL, unless the child has been reaped."""
         self._signal(signal.SIGKILL)
 
     def _signal(self, sig: signal.Signals) -> None:
@@ -107,7 +108,7 @@ class Forked:
 
 
 async def ended(pid: int) -> None:
-    """Wait, without a thread, until a child has ended; it stays to be reaped."""
+    """Wait, without a thread, until a child has exited. The child is not reaped."""
     loop = asyncio.get_running_loop()
     fd = os.pidfd_open(pid)
     try:
@@ -122,12 +123,12 @@ async def ended(pid: int) -> None:
 
 
 def run(module: str, args: Iterable[str], keep: Iterable[int]) -> NoReturn:
-    """In a child just forked: become the helper.  Of the parent's descriptors ``keep`` and the standard ones stay."""
+    """Turn a newly forked child into the helper ``module``. All descriptors but ``keep`` and the standard ones are closed."""
     global prepared
     code = 1
     try:
         prepared = True
-        gc.freeze()  # nothing of the parent's is finalized here: the descriptors in it are not ours
+        gc.freeze()  # never finalize the parent's objects: they would close descriptors that are not theirs any more
         keep = set(keep)
         _forget_parent()
         _close_but(keep)
@@ -153,7 +154,7 @@ def run(module: str, args: Iterable[str], keep: Iterable[int]) -> NoReturn:
 
 
 def _forget_parent() -> None:
-    """Its signal handlers, event loop and log; what it ignored stays ignored, as in a program that is executed."""
+    """Reset the signal handlers, event loop and logging inherited from the parent. Ignored signals stay ignored, as across an exec."""
     signal.set_wakeup_fd(-1)
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
@@ -173,7 +174,7 @@ def _close_but(keep: set[int]) -> None:
 
 
 def set_title(argv: list[str]) -> None:
-    """What ``ps`` shows of this process: written over the arguments that it, or who forked it, was executed with; cut at their length."""
+    """Set the command line that ``ps`` shows, by overwriting the original arguments; it is truncated to their length."""
     with open("/proc/self/stat", encoding="utf-8", errors="surrogateescape") as f:
         fields = f.read().rpartition(")")[2].split()  # from the third on
     begin, end = int(fields[_ARG_START - 3]), int(fields[_ARG_END - 3])

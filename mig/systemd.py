@@ -1,4 +1,4 @@
-"""Queries to the service manager.  A machine without systemd answers no."""
+"""Queries to systemd. On a machine without systemd every query returns False."""
 
 from __future__ import annotations
 

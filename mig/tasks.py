@@ -1,5 +1,4 @@
-"""Background tasks of one owner: none is lost to the garbage collector, none fails unheard, all end with their owner; and the beat in
-which regular work is done."""
+"""asyncio utilities: supervised background tasks, and periodic timers that share wakeups."""
 
 from __future__ import annotations
 
@@ -16,18 +15,19 @@ B = TypeVar("B")
 C = TypeVar("C")
 
 _PHASE = random.random()
-"""Of a second: several daemons on one machine, as in the lab, do not all wake at once."""
+"""A random offset of up to a second, so that several daemons on one machine, as in the lab, do not wake at once."""
 
 
 def until_beat(now: float, interval: float) -> float:
-    """Seconds from ``now`` to the next multiple of ``interval`` that is not just ahead."""
+    """Return the seconds from ``now`` to the next multiple of ``interval``, skipping one that is less than an eighth of the interval
+    away.
+    """
     rest = interval - now % interval
     return rest if rest > interval / 8 else rest + interval
 
 
 async def beat(interval: float) -> None:
-    """Sleep for about ``interval``, until one of its multiples: parts that look equally often, or half as often, look in one awakening of
-    the process.  At rest, awakenings are most of what a daemon costs."""
+    """Sleep until the next multiple of ``interval``, so that periodic tasks share one wakeup. Wakeups are most of an idle daemon's cost."""
     await asyncio.sleep(until_beat(asyncio.get_running_loop().time() + _PHASE, interval))
 
 
@@ -36,7 +36,9 @@ async def all_of(a: Awaitable[A], b: Awaitable[B], /) -> tuple[A, B]: ...
 @overload
 async def all_of(a: Awaitable[A], b: Awaitable[B], c: Awaitable[C], /) -> tuple[A, B, C]: ...
 async def all_of(*work: Awaitable[Any]) -> tuple[Any, ...]:
-    """Their results.  If one fails, that is raised when the others have ended, too: who undoes what they have done must not meet them."""
+    """Await all of ``work`` and return the results. An exception is raised only after all have finished, so cleanup cannot race with
+    them.
+    """
     results = await asyncio.gather(*work, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
@@ -45,7 +47,9 @@ async def all_of(*work: Awaitable[Any]) -> tuple[Any, ...]:
 
 
 async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> None:
-    """Run a part that never ends by itself.  When it fails for a mistake or for what it found, it begins anew: the others need not end."""
+    """Run the endless loop ``part``. If it raises, log the exception and restart it after ``again_s`` seconds, so that other loops
+    survive.
+    """
     while True:
         try:
             await part()
@@ -55,14 +59,17 @@ async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> 
 
 
 class Tasks:
-    """A set of running tasks; ``spawn`` needs a running loop.  ``on_error`` is called with the exception of a task that fails."""
+    """Owns background tasks: keeps them from garbage collection, logs their exceptions, and cancels them together.
+
+    ``spawn`` needs a running loop. ``on_error`` is called with the exception of each task that fails.
+    """
 
     def __init__(self, on_error: Callable[[BaseException], None] | None = None) -> None:
         self._on_error = on_error
         self._running: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Awaitable[Any]) -> asyncio.Future[Any]:
-        """Run ``work`` beside the caller; an exception that it raises is logged."""
+        """Run ``work`` in the background, and log any exception that it raises."""
         t = asyncio.ensure_future(work)
         self._running.add(t)
         t.add_done_callback(self._done)

@@ -1,6 +1,6 @@
-"""Text files as people save them: with a byte-order mark, in another encoding, with the line ends of another system.
+"""Decodes text files as editors really save them: with a byte order mark, in another encoding, or with foreign line endings.
 
-What is clear is read.  What could mean several things is refused with a line that names the cause and how to save the file anew.
+Unambiguous input is accepted. Anything else is refused with the cause and a command that converts the file.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _MARKS = (
     (codecs.BOM_UTF16_BE, "UTF-16"),
 )
 _NON_ASCII = re.compile(r"[\0-\x7f]?[^\0-\x7f]{1,256}")
-"""What is normalized at a time: the cost grows with the square of a run of accents."""
+"""The chunks that are normalized one at a time, because normalization is quadratic in the length of a run of combining accents."""
 
 
 def wide(data: bytes) -> str:
-    """The encoding of two or four bytes a letter that ``data`` is in, as Python and iconv name it; "" when it is none."""
+    """Return the UTF-16 or UTF-32 encoding of ``data``, as Python and iconv name it, or "" if it is neither."""
     for mark, name in _MARKS:
         if data.startswith(mark):
             return name
@@ -34,19 +34,20 @@ def wide(data: bytes) -> str:
 
 
 def utf8(data: bytes, file: str) -> str:
-    """The text of a file that must be UTF-8, without its byte-order mark; raises :class:`BadInput`, also for lone carriage returns.
+    """Decode a file that must be UTF-8, without its byte order mark. Raise :class:`BadInput` for other encodings and lone carriage
+    returns.
 
-    Accents are one character with their letter, as they are typed; macOS stores them as two.
+    The text is normalized to NFC, because macOS stores accented letters decomposed.
     """
     if found := wide(data):
-        raise BadInput(f"{file} is saved as {found}, not as UTF-8", hint=_save_anew(file, found))
+        raise BadInput(f"{file} is saved as {found}, not as UTF-8", hint=_conversion_hint(file, found))
     try:
         text = _NON_ASCII.sub(lambda m: unicodedata.normalize("NFC", m[0]), data.decode().removeprefix("\ufeff"))
     except UnicodeDecodeError as e:
         line = _line(data[: e.start].decode())
         raise BadInput(
             f"{file} is not saved as UTF-8, but as Latin-1 or in another old encoding: line {line} has the byte 0x{data[e.start]:02X}",
-            hint=_save_anew(file, "WINDOWS-1252"),
+            hint=_conversion_hint(file, "WINDOWS-1252"),
         ) from None
     if lone := re.search(r"\r(?!\n)", text):
         raise BadInput(
@@ -56,7 +57,7 @@ def utf8(data: bytes, file: str) -> str:
     return text
 
 
-def _save_anew(file: str, encoding: str) -> str:
+def _conversion_hint(file: str, encoding: str) -> str:
     name, new = shlex.quote(file), shlex.quote(f"{file}.new")
     return f"choose UTF-8 where your editor saves it, or: iconv -f {encoding} -t UTF-8 {name} >{new} && mv {new} {name}"
 

@@ -1,16 +1,16 @@
-"""How long is waited: every limit that keeps something from waiting for ever, in seconds of an ordinary machine, with its kind.
+"""All timeouts, in seconds on an ordinary machine.
 
-A machine that is much slower has a factor by which its limits grow, at least 1 and exactly 1 on ordinary ones.  omdiscd finds it when it
-starts (:func:`omdiscd.load.resources.patience`), or is told it by the setting ``patience``; whatever it starts inherits it, and gossip
-tells the other nodes.  Where two nodes have to agree, as in a move, the larger factor of both counts (:func:`meet`, or an argument).
+A much slower machine multiplies them by a scale factor, which is 1 on ordinary machines. omdiscd measures the factor at startup or takes
+it from the setting ``patience``. Its helpers inherit the factor and gossip spreads it. Where two nodes must agree, as in a move, the
+larger factor applies (:func:`adopt_peer_factor`, or an argument).
 
-The kind says who waits for what, and so how far a limit may grow:
+The class of a timeout bounds how far it scales:
 
-* :class:`Work`: for somebody who lives and computes, while nobody stands still.  As far as the machine is slow.
-* :class:`Silence`: how long a partner on another node is believed in who says nothing.  At most half a minute: a cut must be noticed.
-* :class:`Still`: while it passes, somebody's process stands still.  The same: a move that is given up does no harm.
+* :class:`Work`: waits for a live process that is computing, while no user process is frozen. It scales without bound.
+* :class:`Silence`: waits for a silent peer on another node. It scales to at most 30 s, because a network outage must be noticed.
+* :class:`WhileFrozen`: runs while a user's process is frozen. It also scales to at most 30 s; aborting a move does no harm.
 
-What waits for something else than a machine's work (a person, a gossip interval) is not here.
+Waits that do not depend on a machine's speed (a person, a gossip interval) are not listed here.
 """
 
 from __future__ import annotations
@@ -20,24 +20,26 @@ import os
 from mig import paths
 
 LARGEST = 100.0
-"""No factor is larger, whoever says so."""
+"""The upper bound of the scale factor, whatever a peer or the configuration says."""
 _SLOW, _SPARE = 10.0, 4.0
-"""A machine is slow that takes so many times as long as a standard one; and so much the limits have to spare."""
+"""Scaling starts at machines ``_SLOW`` times slower than a standard one. The timeouts have a safety margin of ``_SPARE`` times."""
 _NAME, _GRACE = "MIG_PATIENCE", "MIG_ORPHAN_GRACE"
 
 
 def by_slowness(times: float) -> float:
-    """The factor of a machine that takes ``times`` as long as a standard one: the limits have room for what is slower by less."""
+    """Return the scale factor for a machine that is ``times`` slower than a standard one. Moderate slowness fits in the safety margin."""
     return 1.0 if times < _SLOW else sane(round(times / _SPARE, 1))
 
 
 def sane(factor: float) -> float:
-    """What ``factor`` counts, which another node may have said."""
+    """Clamp a scale factor, which may come from another node, to the valid range."""
     return min(max(1.0, factor), LARGEST) if factor == factor else 1.0
 
 
 def factor() -> float:
-    """That of this process: inherited or set, else, in a command that somebody typed, what omdiscd has left for it."""
+    """Return the scale factor of this process: from the environment or, for a command typed by a user, from the file that omdiscd
+    publishes.
+    """
     text = os.environ.get(_NAME)
     if text is None:
         try:
@@ -51,28 +53,28 @@ def factor() -> float:
 
 
 def use(factor: float) -> None:
-    """From now on this is the factor of this process and of all that it starts."""
+    """Set the scale factor of this process and of all that it starts."""
     os.environ[_NAME] = f"{sane(factor):g}"
 
 
-def meet(other: float) -> None:
-    """This process has to do with a node of that factor."""
+def adopt_peer_factor(other: float) -> None:
+    """Raise this process's scale factor to that of a peer node, if the peer's is larger."""
     if other > factor():
         use(other)
 
 
 def grace() -> float:
-    """Seconds for which what connects a guest with its home may be silent: ``orphan_grace`` of the omdiscd that started this process."""
+    """Return the seconds for which the link between a guest and its home may be silent: ``orphan_grace`` of the omdiscd that started us."""
     return float(os.environ.get(_GRACE, 300))
 
 
 def use_grace(seconds: float) -> None:
-    """For all that this process starts from now on."""
+    """Set the value of :func:`grace` for this process and all that it starts."""
     os.environ[_GRACE] = f"{seconds:g}"
 
 
-def tell_commands(factor: float) -> None:
-    """Leave the factor for the commands of this machine: no file where it is 1."""
+def publish_factor(factor: float) -> None:
+    """Publish the scale factor in a file for this machine's commands. The file is absent if the factor is 1."""
     file, text = paths.RUN / "patience", f"{sane(factor):g}\n"
     if text == "1\n":
         file.unlink(missing_ok=True)
@@ -83,7 +85,7 @@ def tell_commands(factor: float) -> None:
 
 
 class Limit:
-    """A limit of time; called, it says how many seconds it has now.  ``beside``: the factor of a node that is waited for."""
+    """A timeout. Calling it returns its scaled length in seconds; ``beside`` is the scale factor of the node that is waited for."""
 
     most = float("inf")
 
@@ -95,182 +97,188 @@ class Limit:
 
 
 class Work(Limit):
-    """For somebody who lives and computes."""
+    """A timeout for a live process that is computing."""
 
 
 class Silence(Limit):
-    """How long a silent partner on another node is believed in."""
+    """A timeout for a silent peer on another node."""
 
     most = 30.0
 
 
-class Still(Limit):
-    """While somebody's process stands still."""
+class WhileFrozen(Limit):
+    """A timeout that runs while a user's process is frozen."""
 
     most = 30.0
 
 
-# -- omdiscd, and who asks it -----------------------------------------------------------------------------------------------------
+# -- omdiscd and its clients ------------------------------------------------------------------------------------------------------
 
 HELPER = Work(20.0)
-"""A helper that was started appears: it imports Python modules.  Counted anew as long as it gets on (:mod:`mig.progress`)."""
+"""Timeout for a helper to import its modules and appear. It restarts while the helper makes progress (:mod:`mig.progress`)."""
 FORK = Work(5.0)
-"""The nursery forks a helper, which takes 2 ms."""
+"""Timeout for the fork server to fork a helper, which takes 2 ms."""
 BETTER_PLACE = Work(5.0)
-"""A job waits at home for a better node that is just busy with other starts."""
+"""How long a new job waits at home for a better node that is busy with other starts."""
 HOLDER = Work(10.0)
-"""A holder has attached to a job that starts elsewhere."""
+"""Timeout for the exec holder to attach to a job that starts on another node."""
 EXEC = Work(30.0)
-"""mosrun has called exec."""
+"""Timeout for mosrun to call exec."""
 UNDONE = Work(30.0)
-"""Beyond the time-out of a move: it is rolled back, or somebody says that he does not know."""
+"""Extra time after a move's timeout, for it to be rolled back or reported as in doubt."""
 SAVED = Work(60.0)
-"""A guest stands dumped for a checkpoint: until then it cannot be moved."""
+"""Timeout for a checkpoint's dump to finish; the guest cannot move until then."""
 UNDOING = Work(3600.0)
-"""Home's files are put back to where they were at a checkpoint."""
+"""Timeout for rolling home's files back to a checkpoint."""
 RECOVERED = Work(15.0)
-"""What an agent left that died in the middle of a move is resolved."""
+"""Timeout for resolving a move whose agent died."""
 FIRST_ORDER = Work(60.0)
-"""An agent gets its first order; omdiscd has one when it starts it."""
+"""Timeout for a new agent to receive its first order, which omdiscd sends right after starting it."""
 LOCAL = Work(5.0)
-"""A process of ours takes a connection or a message of another one on the same node."""
+"""Timeout for one of our processes to accept a connection or message from another on the same node."""
 SHELVED = Work(10.0)
-"""A keeper has frozen its guest, or let it go on."""
+"""Timeout for a keeper to freeze or thaw its guest on request."""
 CONNECTED = Work(2.0)
-"""A daemon that lives has taken a command's connection."""
+"""Timeout for omdiscd to accept a command's connection."""
 ANSWERED = Work(10.0)
-"""It answers what needs no other node."""
+"""Timeout for omdiscd to answer a request that involves no other node."""
 STARTED = Work(60.0)
-"""omdiscd has started, or started anew, and sees the other nodes."""
+"""Timeout for omdiscd to start or restart and see the other nodes."""
 PLACED = Work(60.0)
-"""It has found a place for a job: a node that is overloaded, or starts a hundred jobs at once, takes a while."""
+"""Timeout for omdiscd to place a job. That is slow on a node that is overloaded or starts a hundred jobs at once."""
 
 # -- between nodes ----------------------------------------------------------------------------------------------------------------
 
 PROOF = Silence(10.0)
-"""A connection and its proof: milliseconds as a rule, but nodes are busy, which is our normal case."""
+"""Timeout for connecting and authenticating to a node. It usually takes milliseconds, but busy nodes are our normal case."""
 STRANGER = Silence(2.0)
 STRANGER.most = PROOF.most / 3
-"""A certificate that nobody knows is waited for: two rounds of gossip.  That is a part of PROOF, and who wants to join waits as well."""
+"""How long to wait for gossip to deliver an unknown peer's certificate: two rounds. It is part of PROOF, and delays joining nodes too."""
 ASKED = Silence(2.0)
-"""Another omdiscd says how it is."""
+"""Timeout for another omdiscd to report its state."""
 STEERED = Silence(5.0)
-"""Another omdiscd begins to do what it is asked."""
+"""Timeout for another omdiscd to acknowledge an administrative order."""
 SILENCE = Silence(10.0)
-"""A silent partner of a move: a process stands frozen meanwhile, and giving up only means rolling back.  Both ends count the same."""
+"""Timeout for a silent peer during a move, the same at both ends. The process is frozen meanwhile, and expiry only rolls the move back."""
 VERDICT = Silence(5.0)
-"""A destination's omdiscd says what became of a move."""
+"""Timeout for the destination's omdiscd to report the outcome of a move."""
 ABORTED = Silence(3.0)
-"""A destination has dropped its copy.  The end of the connection tells it to as well."""
+"""Timeout for the destination to confirm that it dropped its copy. Closing the connection has the same effect."""
 GREETING = Silence(10.0)
-"""Whoever connects to an agent or to home's file server says who he is."""
+"""Timeout for a client of an agent or file server to identify itself."""
 INVITED = Silence(30.0)
-"""A machine that wants to join a pool, and the node that has invited it, say what they have to say."""
+"""Timeout for the exchange between a joining machine and the node that invited it."""
 FACTS = Silence(5.0)
-"""A guest's host says what it sees of the guest."""
+"""Timeout for a host to report the facts of its guest."""
 
 # -- the steps of a move ----------------------------------------------------------------------------------------------------------
 
 STEPS: dict[str, Limit] = {
-    "ask": Work(60.0), "capture": Work(30.0), "pre-copy": Work(60.0), "hold": Still(10.0), "freeze": Still(10.0), "dump": Still(120.0),
-    "drain": Still(20.0), "locks": Still(5.0), "ship": Still(600.0), "restore": Still(120.0), "fill": Still(600.0), "verify": Still(5.0),
+    "ask": Work(60.0), "capture": Work(30.0), "pre-copy": Work(60.0), "hold": WhileFrozen(10.0), "freeze": WhileFrozen(10.0),
+    "dump": WhileFrozen(120.0), "drain": WhileFrozen(20.0), "locks": WhileFrozen(5.0), "ship": WhileFrozen(600.0),
+    "restore": WhileFrozen(120.0), "fill": WhileFrozen(600.0), "verify": WhileFrozen(5.0),
 }  # fmt: skip
-"""By the step's name.  Not there to judge speed: the steps inside the freeze whose length depends on memory (dump, ship, restore, fill)
-have the time that a slow link needs, the others what a loaded machine needs.  pre-copy: without
-progress; it ends by itself."""
-GO = Still(10.0)
-"""The answer to GO; then the destination's node is asked on a new connection."""
+"""The timeout of each step of a move, by name. Steps whose length depends on memory size (dump, ship, restore, fill) allow for a slow
+link, the others for a loaded machine. The timeout of pre-copy counts only time without progress.
+"""
+GO = WhileFrozen(10.0)
+"""Timeout for the answer to GO. After it, the destination's omdiscd is asked on a new connection."""
 DOUBT = Work(15.0)
-"""In doubt before the caller is told so; a restarted omdiscd or a short cut resolves itself in less."""
-BETWEEN = Still(3.0)
-"""A tree that starts programs or connects all the time is caught between two of them; each takes a millisecond."""
-EXITING = Still(0.5)
-"""A process that is about to end has ended."""
-WRITTEN = Still(3.0)
-"""Somebody reads what has no room in a pipe; afterwards the write stays as short as it is."""
-LOCK_HOLDER = Still(1.0)
-"""Who holds a lock for the guest's copy, and has just been killed, has ended."""
-LOCKS_TAKEN = Still(10.0)
-"""Home's file server takes over the record locks of one process."""
-LOCK_LOST = Still(5.0)
-"""The guest stands still for a lock that somebody has got all the same."""
-TERMINAL_QUEUE = Still(1.0)
-"""The kernel brings bytes to the other side of a terminal, which takes it 0.05 ms."""
+"""How long a move may be in doubt before the caller is told. A restart of omdiscd or a short outage resolves sooner."""
+BETWEEN = WhileFrozen(3.0)
+"""Timeout for catching a tree between two of its execs or connects, each of which takes a millisecond."""
+EXITING = WhileFrozen(0.5)
+"""Timeout for an exiting process to finish."""
+WRITTEN = WhileFrozen(3.0)
+"""Timeout for a reader to drain the rest of a blocked pipe write. After it, the write remains short."""
+LOCK_HOLDER = WhileFrozen(1.0)
+"""Timeout for a killed process that held a lock for the guest's copy to exit."""
+LOCKS_TAKEN = WhileFrozen(10.0)
+"""Timeout for home's file server to take over the record locks of one process."""
+LOCK_LOST = WhileFrozen(5.0)
+"""How long the guest stays frozen waiting for a lock that another process acquired during the handover."""
+TERMINAL_QUEUE = WhileFrozen(1.0)
+"""Timeout for the kernel to pass bytes to the other side of a terminal, which takes 0.05 ms."""
 
 # -- agent, keeper, cell ----------------------------------------------------------------------------------------------------------
 
 CELL = Work(20.0)
-"""A cell stands ready, which takes 0.1 s: more means that home's files do not answer."""
+"""Timeout for a cell to become ready. That takes 0.1 s unless home's file server does not answer."""
 CELL_REAPED = Work(1.0)
-"""The process that reaps a cell's pid 1 has ended."""
-DYING = Still(2.0)
-"""A keeper says whether its cell is being killed, while a close of its guest waits that would free a lock."""
-NAMES = Still(1.0)
-"""Home says which of the guest's files have lost their names.  Within the step "verify"."""
-AGENT = Still(10.0)
-"""The home agent answers its keeper."""
+"""Timeout for the reaper of a cell's init to exit."""
+DYING = WhileFrozen(2.0)
+"""Timeout for a keeper to say whether its cell is being killed, while a guest's close that would release a lock is blocked."""
+NAMES = WhileFrozen(1.0)
+"""Timeout for home to report which of the guest's files were renamed or unlinked, within the step "verify"."""
+AGENT = WhileFrozen(10.0)
+"""Timeout for the home agent to answer its keeper."""
 LAST_WORDS = Work(600.0)
-"""The other ends of connections that a guest had closed take what it had said; its host keeps their socket so long."""
+"""How long a former host keeps a socket that the guest closed, so that the peer can receive the remaining data."""
 CHANNELS = Work(10.0)
-"""The channels of a new cell have connected to the agent."""
+"""Timeout for the channels of a new cell to connect to the agent."""
 OUTPUT = Work(30.0)
-"""Output of an ended guest reaches a reader at home that does not read."""
+"""How long the output of an exited guest waits for a reader at home that is not reading."""
 CONVERSION = Work(30.0)
-"""The original becomes the deputy: milliseconds as a rule, but the exec frees the old memory (0.1 s a GiB)."""
+"""Timeout for converting the original process into the deputy. It takes milliseconds, plus 0.1 s per GiB for the exec to free the
+memory.
+"""
 CONVERSION_EXEC = Work(20.0)
-"""The exec in it."""
+"""Timeout for the exec within the conversion into a deputy."""
 DEPUTY = Work(5.0)
-"""The deputy's first word."""
+"""Timeout for the deputy's first message."""
 DEPUTY_REACHES = Work(10.0)
-"""It has connected to a unix socket of home, which never waits."""
+"""Timeout for the deputy to connect to a unix socket at home; that connect never blocks."""
 DEPUTY_ENDED = Work(10.0)
-"""The deputy has ended as its guest did; then it is killed."""
+"""Timeout for the deputy to exit with its guest's status. After it, the deputy is killed."""
 HOLDER_ENDED = Work(30.0)
-"""A killed process has freed its memory."""
+"""Timeout for a killed process to free its memory."""
 POLLING = Work(1.0)
-"""A guest that is never seen waiting, as it only polls, is given one line of the terminal all the same."""
+"""Time after which a guest that only polls its terminal, and so is never seen blocked in a read, is given one line of input anyway."""
 
 # -- home's files -----------------------------------------------------------------------------------------------------------------
 
 FILES = Work(30.0)
-"""The file server says its port: it imports Python modules.  As HELPER."""
-FILES_ANSWER = Still(10.0)
-"""It answers its agent."""
+"""Timeout for the file server to start and report its port. Like HELPER, it restarts on progress."""
+FILES_ANSWER = WhileFrozen(10.0)
+"""Timeout for the file server to answer its agent."""
 FILES_ENDED = Work(3.0)
-"""It has ended."""
+"""Timeout for the file server to exit."""
 MOUNTED = Work(10.0)
-"""It takes a mount's connections."""
-HOLDINGS = Still(5.0)
-"""It has looked what the frozen original holds."""
+"""Timeout for the file server to accept a mount's connections."""
+HOLDINGS = WhileFrozen(5.0)
+"""Timeout for the file server to list the files that the frozen original has open."""
 DROPPED = Silence(5.0)
-"""A program at home waits for a host to drop what it keeps of a file.  It then goes on, and the guest may read what the file was until its
-host can be reached again."""
+"""How long a program at home waits for a host to invalidate its cached copy of a file. After that the program continues, and the guest
+may read stale contents until its host is reachable again.
+"""
 NOTICED = Silence(2.0)
-"""Answers are held back until the host has done what it was told; it may be waiting for these very answers."""
+"""How long replies are held back until the host has applied pending invalidations. It is bounded because those may wait for these very
+replies.
+"""
 BARRIER = Silence(5.0)
-"""A host works through all that it was told."""
+"""Timeout for a host to process all pending invalidations."""
 INTERRUPT = Silence(10.0)
-"""An interrupt is remembered that overtook its request (they travel on different connections)."""
+"""How long a FUSE interrupt that overtook its request is remembered; the two use different connections."""
 GOING = Silence(5.0)
-"""Who must not wait for a lock waits all the same where a process has it that the guest was at home, and that is about to end."""
+"""How long a non-blocking lock request waits anyway if the lock's holder is the guest's former process at home, which is about to exit."""
 
 # -- memory -----------------------------------------------------------------------------------------------------------------------
 
 ROUNDS = Work(600.0)
-"""Until the beginning of the last round of pre-copy: at 1 Gbit/s enough to send 70 GB once."""
+"""Timeout for reaching the last round of pre-copy: enough to send 70 GB once at 1 Gbit/s."""
 PAGER = Work(15.0)
-"""The pager is connected to the page source."""
+"""Timeout for the pager to start and connect to the page source."""
 PAGER_CONNECTS = Silence(5.0)
-"""One connection of it."""
-PAGER_READY = Still(10.0)
-"""It knows what will be missing; it has the userfaultfd of every process."""
+"""Timeout for each connection from the pager to the page source."""
+PAGER_READY = WhileFrozen(10.0)
+"""Timeout for the pager to learn which pages are missing, and to obtain the userfaultfd of every process."""
 PAGER_ENDED = Work(6.0)
-"""It has ended."""
+"""Timeout for the pager to exit."""
 SOURCE_SILENT = Silence(2.0)
-"""Without a word from the page source: worth telling."""
+"""Silence of the page source after which the stall is reported."""
 TRACKED = Work(10.0)
-"""The injector has made a process watch its own writes."""
-STOPPED = Still(0.1)
-"""All threads of a process come to a stop, in which those that did already wait.  One in vfork() or on a dead disk does not."""
+"""Timeout for the injector to set up dirty page tracking in a process."""
+STOPPED = WhileFrozen(0.1)
+"""Timeout for all threads of a process to stop; those already stopped wait meanwhile. A thread in vfork() or on a dead disk never stops."""
 CELL_ENDED = Work(30.0)
-"""All that was in a cell is gone, before a guardian lets go of its memory."""
+"""Timeout for all processes of a cell to exit before an fd holder closes their userfaultfds."""

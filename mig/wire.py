@@ -19,31 +19,31 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 VERSION = 1
-"""What we speak; a peer that says less is understood down to :data:`OLDEST`."""
+"""The protocol version that we speak. Peers with a lower version are supported down to :data:`OLDEST`."""
 OLDEST = 1
 MAX_FRAME = 4 << 20
-"""Bytes of one message; bulk data (images, pipe contents) travels as raw streams announced by a message."""
+"""Maximum size of one message in bytes. Bulk data (images, pipe contents) follows a message as a raw stream."""
 Map = dict[str, Any]
 
 
 class Reads(Protocol):
-    """What messages are received from: a socket, or what looks like one."""
+    """A socket-like object from which messages can be received."""
 
     def recv_into(self, buffer: memoryview, /) -> int: ...
 
 
 class Writes(Protocol):
-    """What messages are sent to."""
+    """A socket-like object to which messages can be sent."""
 
     def sendall(self, data: bytes | memoryview, /) -> None: ...
 
 
 class WireError(ConnectionError):
-    """The peer sent something that is not ours: too long, not a map, wrong magic or key."""
+    """The peer violated the protocol: a frame is too long or not a map, or the magic or key is wrong."""
 
 
 def dumps(value: Any) -> bytes:
-    """msgpack of plain data."""
+    """Encode plain data as msgpack."""
     return cast(bytes, msgpack.packb(value, use_bin_type=True, unicode_errors="surrogateescape"))
 
 
@@ -54,7 +54,7 @@ def loads(b: bytes | bytearray | memoryview) -> Any:
 
 
 def pack(m: Map) -> bytes:
-    """One frame."""
+    """Encode a message as one length-prefixed frame."""
     b = dumps(m)
     if len(b) > MAX_FRAME:
         raise WireError(f"message of {len(b)} bytes is over the limit of {MAX_FRAME}")
@@ -76,7 +76,7 @@ def unpack(b: bytes | bytearray | memoryview) -> Map:
 
 
 def recv_exact(s: Reads, n: int) -> bytearray:
-    """Exactly ``n`` bytes; raises ``EOFError`` when the peer closes before."""
+    """Receive exactly ``n`` bytes; raise ``EOFError`` if the peer closes first."""
     b = bytearray(n)
     mv = memoryview(b)
     while mv:
@@ -93,7 +93,7 @@ def send(s: Writes, **m: Any) -> None:
 
 
 def recv(s: Reads, most: int = MAX_FRAME) -> Map:
-    """Receive one message of at most so many bytes, blocking; raises ``EOFError`` at the end of the stream."""
+    """Receive one message of at most ``most`` bytes, blocking; raise ``EOFError`` at the end of the stream."""
     (n,) = struct.unpack("<I", recv_exact(s, 4))
     if n > most:
         raise WireError(f"frame of {n} bytes announced; the limit is {most}")
@@ -104,7 +104,7 @@ def recv(s: Reads, most: int = MAX_FRAME) -> Map:
 
 
 def _running_loop() -> AbstractEventLoop:
-    import asyncio  # helpers that only block do without it: it is half of what they would import
+    import asyncio  # imported late: blocking helpers do not need it, and it is half of their import time
 
     return asyncio.get_running_loop()
 
@@ -128,7 +128,7 @@ async def asend(s: socket.socket, **m: Any) -> None:
 
 
 async def arecv(s: socket.socket, most: int = MAX_FRAME) -> Map:
-    """Receive one message of at most so many bytes; raises ``EOFError`` at the end of the stream."""
+    """Receive one message of at most ``most`` bytes; raise ``EOFError`` at the end of the stream."""
     (n,) = struct.unpack("<I", await arecv_exact(s, 4))
     if n > most:
         raise WireError(f"frame of {n} bytes announced; the limit is {most}")
@@ -137,18 +137,20 @@ async def arecv(s: socket.socket, most: int = MAX_FRAME) -> Map:
 
 _TCP_RTO_MAX_MS, _TCP_RTO_MIN_US, _TCP_DELACK_MAX_US = 44, 45, 46
 RTO_MAX_MS = 2000
-"""Milliseconds between two tries at the most.  TCP doubles them up to two minutes: after a cut of a minute the first word of a guest to its
-home would come up to a minute late, and whoever waits for the answer gives up."""
+"""Upper bound of TCP's retransmission timeout, in milliseconds. The default backs off to two minutes, so after an outage of a minute a
+guest's first request could be another minute late and time out.
+"""
 RTO_MIN_US, DELACK_MAX_US = 20_000, 10_000
-"""Microseconds until what may be lost is sent again at the least, and until a receiver acknowledges at the most: TCP's are 200 ms for both.
-A move is a few dozen short messages each way, one waiting for the other: each that is lost would prolong the pause by 200 ms."""
+"""Minimum retransmission timeout and maximum delayed ACK, in microseconds; TCP's default is 200 ms for both. A move is a few dozen short
+request-reply pairs, and each lost packet would add 200 ms to the pause.
+"""
 
 
 def tune(s: socket.socket, dead_after: float = 300) -> None:
-    """No Nagle; a silent peer is given up after about ``dead_after`` seconds.
+    """Disable Nagle's algorithm on a TCP socket, and make the connection fail after about ``dead_after`` seconds of silence.
 
-    The default outlasts a cut cable that somebody plugs in again; a move's control connection, beside which a process stands frozen,
-    uses less.  Our end of an encrypted connection is a unix socket: nothing is done, the relay's TCP connection was tuned when it was made.
+    The default outlasts a cable that is unplugged and plugged in again. A move's control connection uses less, because a process is
+    frozen meanwhile. Unix sockets are left alone: they are our end of a relay, whose TCP connection is tuned already.
     """
     if s.family == socket.AF_UNIX:
         return

@@ -176,7 +176,7 @@ class Daemon:
         try:
             self.owner.start()
         except OSError as e:
-            raise MigError(f"cannot listen on {paths.BELL}: {e.strerror}") from e
+            raise MigError(f"cannot listen on {paths.LOGIN_SOCKET}: {e.strerror}") from e
         self.control.start()
         where = ", ".join(self.discovery.interfaces) or "no interface"
         log.info(
@@ -247,7 +247,7 @@ class Daemon:
         nodes = [*sorted(self.discovery.records(), key=lambda n: n.incarnation), self.me()]
         self.known.write((n.id, n.name, n.fingerprint) for n in nodes)
         links.addresses().write((n.id, n.addr) for n in nodes)
-        timeouts.tell_commands(max(n.patience for n in nodes))
+        timeouts.publish_factor(max(n.patience for n in nodes))
 
     # -- what parts tell each other -----------------------------------------------------------------------------------------------
 

@@ -34,7 +34,7 @@ from mig.agent.resources.mmap_conflict import Together
 from mig.agent.resources.resources import Belongings
 from mig.agent.resources.services import Services
 from mig.agent.stall_reason import Cause, Standing
-from mig.control_socket import Reply, Watchers
+from mig.control_socket import ControlSocket, Reply
 from mig.criu.log import CriuKilled
 from mig.deputy import link
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
@@ -101,7 +101,7 @@ class Agent:
         self.standing = Standing(self.row)
         self.ending = Ending(pid, self.standing)
         self.together.is_saved, self.together.on_unwritten = lambda: self.survival.checkpoints.wanted, self._report_loss
-        self.watchers = Watchers(paths.AGENTS / f"{pid}.sock", lambda: self.row, self._obey)
+        self.watchers = ControlSocket(paths.AGENTS / f"{pid}.sock", lambda: self.row, self._obey)
         self.survival = Survival(self)
 
     async def run(self) -> None:

@@ -31,7 +31,7 @@ from mig.homefs.special.service_sockets import nobody_offers
 from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
-from mig.os_errors import failure, in_words, shortage
+from mig.os_errors import explain_exception, failure, shortage
 from mig.trust import links, listening
 
 
@@ -168,7 +168,7 @@ def serve(server: HomeServer, doors: Doors, recorder: Recorder, control: socket.
         except Exception as e:
             if not shortage(e):
                 raise
-            reply = f.Failed(error=in_words(e).to_wire())  # our end would be the guest's
+            reply = f.Failed(error=explain_exception(e).to_wire())  # our end would be the guest's
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
             return

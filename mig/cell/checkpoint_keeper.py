@@ -166,7 +166,7 @@ def main() -> int:
     request = KeepersRequest.from_map(m["request"])
     logs.to_stderr(who=f"keeper {request.facts.pid}")
     logs.about(request.mid)
-    timeouts.meet(request.patience)
+    timeouts.adopt_peer_factor(request.patience)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     links.start()
     conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)

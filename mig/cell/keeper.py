@@ -322,7 +322,7 @@ class Keeper(TakingIn):
     async def _move(self, order: home.Move) -> None:
         """The agent wants the guest elsewhere: be the source of that move."""
         to, timeout = order.to, order.timeout
-        timeouts.meet(to.patience)
+        timeouts.adopt_peer_factor(to.patience)
         what = f"{self.facts.comm} ({self.facts.pid}) could not be moved to {to.name}"
         if self._moving is not None:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
@@ -397,7 +397,7 @@ def main() -> int:
         request = KeepersRequest.from_map(wire.loads(f.read()))
     logs.to_stderr(who=f"keeper {request.facts.pid}")
     logs.about(request.mid)
-    timeouts.meet(request.patience)
+    timeouts.adopt_peer_factor(request.patience)
     conn = socket.socket(fileno=a.conn)
     os.set_inheritable(a.conn, False)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)

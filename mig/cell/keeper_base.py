@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from mig import paths, wire
 from mig.cell.agent_link import AgentLink
-from mig.control_socket import Reply, Watchers
+from mig.control_socket import ControlSocket, Reply
 from mig.errors import BadInput, MigError
 from mig.faults import Fault, reach
 from mig.kernel import pidfd, procfs, reserve
@@ -28,7 +28,7 @@ from mig.messages.message import Message
 from mig.messages.migration import Abort, Aborted, Failed, Go, KeepersRequest, Known, Running
 from mig.migration.journal import ABORTED, PREPARED, Journal
 from mig.model import GuestState, NodeInfo
-from mig.os_errors import failure, in_words, shortage
+from mig.os_errors import explain_exception, failure, shortage
 from mig.tasks import Tasks, lasting
 from mig.trust import links
 
@@ -72,7 +72,7 @@ class KeeperBase:
             comm=self.facts.comm, start=self.facts.start, since=time.time(), helper=os.getpid(), rss=self.facts.rss, cpu_s=self.facts.cpu_s,
             nmigs=request.nmigs,
         )  # fmt: skip
-        self.watchers = Watchers(paths.KEEPERS / f"{self.home.id}-{known}-{self.epoch}.sock", lambda: self.row, self._order)
+        self.watchers = ControlSocket(paths.KEEPERS / f"{self.home.id}-{known}-{self.epoch}.sock", lambda: self.row, self._order)
 
     @property
     def work(self) -> Path:
@@ -155,7 +155,7 @@ class KeeperBase:
             self.journal.conclude(ABORTED)
         with contextlib.suppress(OSError):
             if not isinstance(why, (GivenUp, EOFError, OSError)) or shortage(why):
-                await self._say(Failed(error=in_words(why).to_wire()))
+                await self._say(Failed(error=explain_exception(why).to_wire()))
             await self._say(Aborted())
         self.close()
 

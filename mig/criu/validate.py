@@ -297,6 +297,6 @@ def _foreign(name: str, flags: int, pids: set[int]) -> str:
     if top == "dev":
         inside = len(parts) >= 4 and (parts[2] == "shm" or (parts[2] == "pts" and parts[3].isdigit()))
         return "" if name in _DEVICES or inside else "a device of this node"
-    if top == "proc" and not kernel_files.go_along(name, flags, pids) and name not in (f"/proc/{p}/{kernel_files.MEMORY}" for p in pids):
+    if top == "proc" and not kernel_files.can_reopen(name, flags, pids) and name not in (f"/proc/{p}/{kernel_files.MEMORY}" for p in pids):
         return "a file of this node's kernel"
     return ""

@@ -26,7 +26,7 @@ from mig.guard.job_output import open_output
 from mig.kernel.fullio import write_all
 from mig.messages import nodes
 from mig.messages.guard import Output, Ready
-from mig.os_errors import in_words
+from mig.os_errors import explain_exception
 from mig.trust import links
 
 
@@ -115,7 +115,7 @@ def main() -> int:
     try:
         said = fetch(kept) if a.fetch else supply(kept) if a.supply else complete(kept) if a.complete else put_back(kept, a.to)
     except (MigError, OSError, EOFError) as e:
-        said = {"error": in_words(e).to_wire()}
+        said = {"error": explain_exception(e).to_wire()}
     print(json.dumps(said))
     return 0
 

@@ -18,7 +18,7 @@ from mig.guard import replicate
 from mig.guard.files import send
 from mig.kernel import libc
 from mig.messages.guard import Given, Ready
-from mig.os_errors import in_words
+from mig.os_errors import explain_exception
 
 _NICE = 10
 
@@ -48,7 +48,7 @@ def main() -> int:
         try:
             said = Given(bytes=give(conn, Kept(Path(a.kept)), a.number))
         except Exception as e:  # whatever it is, the agent tells it
-            said = Given(error=in_words(e).to_wire())
+            said = Given(error=explain_exception(e).to_wire())
         wire.send(answer, **said.to_map())
     return 0
 

@@ -21,7 +21,7 @@ from mig.inspect.outside_holders import Around, used_in_turns
 from mig.inspect.reasons import cannot_move
 from mig.inspect.snapshot import Scene, Socket
 from mig.kernel import mounts, pidfd, procfs
-from mig.model import MADE_AWAY, External, ProcessFacts, SharedFile
+from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -71,7 +71,7 @@ def _look(
     outer, status = list(seen), list(seen.values())
     externals = _pipes(scene, known)
     externals += _services(scene, known, len(externals))
-    free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < MADE_AWAY)]) + 1
+    free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < FIRST_REMOTE_ID)]) + 1
     externals += outer_terminals(scene, outer, known, free_id)
     st = procfs.stat(pid)
     root = scene.root

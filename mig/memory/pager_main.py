@@ -155,10 +155,10 @@ class Process:
             pager.step(fds)
             half = half or (pager.missing // 2 if faults.enabled and pager.pushing else 0)
             if half and pager.missing < half:
-                faults.pass_by(Fault.MID_POSTCOPY)
+                faults.reach_blocking(Fault.MID_POSTCOPY)
                 half = -1
             if pager.whole and not whole and faults.enabled:
-                faults.pass_by(Fault.BEFORE_PLACED)
+                faults.reach_blocking(Fault.BEFORE_PLACED)
             whole = pager.whole
             if pager.pushing and time.monotonic() - reported > 1:
                 reported = time.monotonic()

@@ -353,7 +353,7 @@ class PageServer:
         while chunk := self._take(todo, size):
             size = least if push.send(chunk) else min(2 * size, WIDEST)  # nothing that a demanded page could have to wait behind
             if half and faults.enabled and todo.bytes < half:
-                faults.pass_by(Fault.MID_POSTCOPY)
+                faults.reach_blocking(Fault.MID_POSTCOPY)
                 half = 0
             if _readable(push.sender.sock):
                 return  # a last word: the guest has ended

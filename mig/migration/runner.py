@@ -19,7 +19,7 @@ from mig.faults import Fault, reach
 from mig.kernel import reserve
 from mig.migration import machine as m
 from mig.model import MoveResult
-from mig.os_errors import in_words
+from mig.os_errors import explain_exception
 from mig.records import record
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ _AFTER = {m.Step.FREEZE: Fault.AFTER_FREEZE, m.Step.DUMP: Fault.AFTER_DUMP, m.St
 
 def describe(e: BaseException) -> str:
     """One line of an exception, for a sentence that says what it has prevented."""
-    return e.strerror if isinstance(e, OSError) and e.strerror else in_words(e).message
+    return e.strerror if isinstance(e, OSError) and e.strerror else explain_exception(e).message
 
 
 class Runner:
@@ -189,7 +189,7 @@ class Runner:
                 if isinstance(e, TimeoutError) and not str(e):
                     e = TimeoutError(f"step {step.value} took longer than {limit:g} s")
             self.result.cause = e
-            return m.Failed(step, in_words(e).message)
+            return m.Failed(step, explain_exception(e).message)
         finally:
             self.result.spent[step.value] = time.monotonic() - t
             self._step = None
@@ -218,5 +218,5 @@ def as_error(result: Result, what: str, where: str, *, left: str = "running") ->
     """The error of a move that was rolled back: the refusal itself if it was one, else a :class:`MoveFailed` naming the state left."""
     if isinstance(result.cause, MigError) and result.cause.exit_code in (2, 3, 6):
         return result.cause
-    said = in_words(result.cause) if result.cause else MigError(result.error)
+    said = explain_exception(result.cause) if result.cause else MigError(result.error)
     return MoveFailed(f"{what}: {result.error}; still {left} on {where}", reasons=said.reasons, hint=said.hint)

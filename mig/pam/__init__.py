@@ -1,1 +1,1 @@
-"""The program that PAM calls; see ``mospam.c``."""
+"""The login hook that PAM runs when a session opens or closes; it is written in C, see ``mospam.c``."""

@@ -1,15 +1,15 @@
-/* mospam: what pam_exec runs when a session of a person opens or closes.  It notes it down and rings omdiscd's bell.
+/* mospam: run by pam_exec when a login session opens or closes.  It records the session in a file and notifies omdiscd.
  *
  *     session  optional  pam_exec.so  quiet seteuid  /…/mospam
  *
  * A login must never wait for us: nothing here can block (files of a tmpfs, datagrams that are dropped rather than queued without end),
  * and after 50 ms a timer ends us whatever we do.  It must never fail for us either: called by PAM we always end with 0.
  *
- * The note is the truth, the bell only saves omdiscd from looking every second.  The note names the process that called us (sshd's
- * monitor, login, su: it lives exactly as long as its session), so that a close which never comes heals by that process's end, and an
- * omdiscd that was dead or hung finds all notes when it looks.  The layout is read in mig/adaptive/notes.py.
+ * The file is authoritative; the notification only saves omdiscd from polling.  The file names the process that called us (sshd's
+ * monitor, login, su: it lives exactly as long as its session), so a missing close is detected when that process exits, and an
+ * omdiscd that was dead or hung finds all sessions when it returns.  mig/adaptive/sessions.py parses the file.
  *
- * Static: the environment comes from PAM, and in part from the user's files; no LD_ variable of it shall mean anything to us. */
+ * Static: the environment comes from PAM, and in part from the user's files; LD_ variables in it must have no effect. */
 
 #define _GNU_SOURCE
 #include <errno.h>

@@ -13,7 +13,7 @@ from mig import paths, progress, timeouts
 from mig.config import Config
 from mig.errors import BadInput
 from mig.progress import MOST, Standstill
-from mig.timeouts import Limit, Silence, Still, Work
+from mig.timeouts import Limit, Silence, WhileFrozen, Work
 
 ALL = [x for x in vars(timeouts).values() if isinstance(x, Limit)] + list(timeouts.STEPS.values())
 
@@ -35,8 +35,8 @@ def test_a_slow_machine_waits_longer_but_not_for_somebody_who_stands_still() -> 
     timeouts.use(12)
     assert Work(20.0)() == 240
     assert Silence(10.0)() == 30 and Silence(2.0)() == 24
-    assert Still(10.0)() == 30 and Still(1.0)() == 12
-    assert Still(600.0)() == 600, "what depends on memory has its time, and no more"
+    assert WhileFrozen(10.0)() == 30 and WhileFrozen(1.0)() == 12
+    assert WhileFrozen(600.0)() == 600, "what depends on memory has its time, and no more"
     for x in ALL:
         assert x.seconds <= x() <= max(x.seconds, x.most)
 
@@ -51,9 +51,9 @@ def test_between_two_nodes_the_larger_factor_counts() -> None:
     assert Silence(5.0)(3.0) == 15
     timeouts.use(4)
     assert Silence(5.0)(3.0) == 20 and Silence(5.0)() == 20
-    timeouts.meet(2)
+    timeouts.adopt_peer_factor(2)
     assert timeouts.factor() == 4
-    timeouts.meet(5)
+    timeouts.adopt_peer_factor(5)
     assert timeouts.factor() == 5 and os.environ["MIG_PATIENCE"] == "5", "what is started from here has it too"
 
 
@@ -67,11 +67,11 @@ def test_commands_have_it_from_omdiscd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MIG_PATIENCE")
     assert timeouts.factor() == 1
     for factor in (7.5, 7.5, 3):
-        timeouts.tell_commands(factor)
+        timeouts.publish_factor(factor)
         assert timeouts.factor() == factor
     (paths.RUN / "patience").write_text("rubbish")
     assert timeouts.factor() == 1
-    timeouts.tell_commands(1)
+    timeouts.publish_factor(1)
     assert not (paths.RUN / "patience").exists()
 
 

@@ -56,7 +56,7 @@ class Owner:
         self.membership = Membership(rules)
         self.presence = Presence(sampler.table, self._not_theirs)
         self.share = GuestShare(guests, sampler.info.name, config.guest_nice)
-        self.bell = Bell(paths.BELL, self.look)
+        self.bell = Bell(paths.LOGIN_SOCKET, self.look)
         self.sessions: tuple[Session, ...] = ()
         self._begun = False
 

@@ -32,7 +32,7 @@ class MoveOrder:
         self.to = self.wanted.to
         self.boots = {self.to.boot}
         """Of that node, up to the one in which the copy's keeper runs: any other means that the copy is gone."""
-        timeouts.meet(self.to.patience)
+        timeouts.adopt_peer_factor(self.to.patience)
         self.memory = self.wanted.memory_mode, self.wanted.limit_bps
         self.held = Cgroup(self.wanted.cgroup) if self.wanted.frozen and self.wanted.cgroup else None
         """Where it stands frozen before its first instruction."""

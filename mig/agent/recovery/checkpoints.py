@@ -37,7 +37,7 @@ from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
 from mig.messages import home
 from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId, SaveResult
-from mig.os_errors import failure, in_words
+from mig.os_errors import explain_exception, failure
 
 log = logging.getLogger(__name__)
 
@@ -156,7 +156,8 @@ class Checkpoints:
             saved, size = await self._outcome(arrival, coming)
         except (OSError, EOFError, TimeoutError) as e:
             raise MoveFailed(
-                f"the checkpoint of {what} did not arrive: {arrival.why or in_words(e).message}", reasons=in_words(e).reasons
+                f"the checkpoint of {what} did not arrive: {arrival.why or explain_exception(e).message}",
+                reasons=explain_exception(e).reasons,
             ) from e
         finally:
             arrival.give_up("it was given up")

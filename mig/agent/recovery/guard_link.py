@@ -20,7 +20,7 @@ from mig.guard.state import Guarded
 from mig.messages import nodes
 from mig.messages.guard import Given
 from mig.model import NodeInfo
-from mig.os_errors import in_words
+from mig.os_errors import explain_exception
 from mig.tasks import Tasks
 from mig.trust import links
 
@@ -175,7 +175,7 @@ class Guarding:
                 if self._over:
                     return
                 log.exception("the guard could not be given checkpoint %d", number)
-                await self._failed(in_words(e))
+                await self._failed(explain_exception(e))
                 await asyncio.sleep(_AGAIN_S)
                 self._new.set()
             finally:

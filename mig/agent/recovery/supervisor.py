@@ -25,7 +25,7 @@ from mig.agent.stall_reason import Cause
 from mig.checkpoints import CUT_OFF, disk
 from mig.checkpoints.disk import ENDED
 from mig.checkpoints.lease import stands_after
-from mig.control_socket import Reply, Watchers
+from mig.control_socket import ControlSocket, Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as notes
 from mig.guard.client import clock
@@ -58,7 +58,7 @@ class Agent(checkpoints.Owner, lease_server.Owner, Protocol):
     links: dict[int, KeeperLink]
     ending: Ending
     stand_in: StandIn
-    watchers: Watchers
+    watchers: ControlSocket
 
     def answer_hop(self, answer: home.Moved) -> None: ...
     def finish(self) -> None: ...

@@ -20,7 +20,7 @@ from mig.channels.sockets import SocketEnd
 from mig.errors import MoveFailed
 from mig.inspect.outer_terminals import CONTROLLING
 from mig.kernel import libc, procfs
-from mig.model import MADE_AWAY, External, ProcessFacts
+from mig.model import FIRST_REMOTE_ID, External, ProcessFacts
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class Externals:
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
         self.on_refused: Callable[[str], object] = log.warning
         """Called with what its user is told when a connection to a service is ended for what was sent on it."""
-        self._made = itertools.count(MADE_AWAY)
+        self._made = itertools.count(FIRST_REMOTE_ID)
         self.terminal: HomeTerminal | None = None
         """The controlling terminal among them."""
         self._files: dict[int, int] = {}  # index of a shared file -> our copy of its descriptor

@@ -125,7 +125,7 @@ def of_process(scene: Scene, m: Member) -> Iterator[Obstacle]:
 
 def _is_this_machines(scene: Scene, path: str, flags: int) -> bool:
     if path.startswith("/proc/"):
-        return not kernel_files.go_along(path, flags, scene.pids)
+        return not kernel_files.can_reopen(path, flags, scene.pids)
     return path.startswith("/dev/") and path.split("/")[2] not in ("shm", "pts")
 
 

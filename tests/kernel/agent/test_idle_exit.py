@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from mig import logs, wire
-from mig.control_socket import Watchers
+from mig.control_socket import ControlSocket
 from mig.model import GuestState, NodeInfo
 
 
@@ -50,7 +50,7 @@ def test_a_helper_that_fails_again_and_again_says_so_once(tmp_path: Path, caplog
     row.comm = object()  # type: ignore[assignment]  # no message can carry that
 
     async def main() -> None:
-        watchers = Watchers(tmp_path / "1.sock", lambda: row, lambda m, reply: asyncio.sleep(0))
+        watchers = ControlSocket(tmp_path / "1.sock", lambda: row, lambda m, reply: asyncio.sleep(0))
         watchers.start()
         for _ in range(50):
             reader, writer = await asyncio.open_unix_connection(tmp_path / "1.sock")

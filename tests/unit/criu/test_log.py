@@ -10,7 +10,7 @@ from mig.criu.log import CriuError, first_error
 from mig.errors import MigError
 from mig.migration.machine import Outcome
 from mig.migration.runner import Result, as_error
-from mig.os_errors import in_words
+from mig.os_errors import explain_exception
 
 LOG = """\
 (00.000071) Version: 4.2.1 (gitid 0)
@@ -64,7 +64,7 @@ def test_what_is_meant_arrives_at_the_user() -> None:
         (KeyError("pages"), "does not foresee", "KeyError: 'pages'"),
         (EOFError(), "connection to the other node ended", ""),
     ):
-        result = Result(Outcome.ROLLED_BACK, in_words(cause).message, cause)
+        result = Result(Outcome.ROLLED_BACK, explain_exception(cause).message, cause)
         e = MigError.from_wire(as_error(result, "job (7) could not be moved to n2", "n1").to_wire())
         assert e.message.startswith("job (7) could not be moved to n2: ") and e.message.endswith("; still running on n1")
         assert says in e.message and detail in " ".join(e.reasons) and e.hint
