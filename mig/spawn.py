@@ -23,6 +23,7 @@ import traceback
 from collections.abc import Iterable
 from typing import NoReturn, Protocol
 
+from mig import process_names
 from mig.kernel import libc
 from mig.kernel.ready import readable
 
@@ -139,6 +140,7 @@ def run(module: str, args: Iterable[str], keep: Iterable[int]) -> NoReturn:
             os.set_inheritable(fd, True)  # as an exec would have it
         sys.argv = [module, *args]
         set_title([sys.executable, "-m", module, *args])
+        process_names.apply(module)
         code = importlib.import_module(module).main() or 0
     except SystemExit as e:
         code = e.code if isinstance(e.code, int) else 0 if e.code is None else 1

@@ -15,7 +15,7 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from mig import logs, timeouts, wire
+from mig import logs, process_names, timeouts, wire
 from mig.agent.resources.fileserver_queries import Questions
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
@@ -223,4 +223,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

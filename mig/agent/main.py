@@ -8,7 +8,7 @@ import json
 import os
 import sys
 
-from mig import faults, logs, paths
+from mig import faults, logs, paths, process_names
 from mig.errors import MigError
 from mig.kernel import priority
 from mig.kernel.cgroup import leave_unit
@@ -51,4 +51,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    process_names.run_main(main)

@@ -18,7 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from mig import logs, native, timeouts, wire
+from mig import logs, native, process_names, timeouts, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.held_files import add_ghosts
@@ -177,4 +177,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    process_names.run_main(main)

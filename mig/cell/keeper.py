@@ -14,11 +14,10 @@ import logging
 import os
 import signal
 import socket
-import sys
 import threading
 import time
 
-from mig import faults, logs, paths, timeouts, wire
+from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
 from mig.cell import checkpoint, lease
 from mig.cell.criu_crash import Harm
@@ -423,4 +422,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    process_names.run_main(main)

@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from mig import wire
+from mig import process_names, wire
 from mig.criu import hide_memory, images, layout, options, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_ttys import Terminals
@@ -228,4 +228,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -12,6 +12,7 @@ import json
 import socket
 import sys
 
+from mig import process_names
 from mig.deputy.convert import Deputy, DeputyError, convert
 from mig.deputy.repair import Journal, repair
 from mig.kernel.cgroup import Cgroup
@@ -55,4 +56,4 @@ def _say(control: socket.socket, m: Converted | Failed, *fds: int) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

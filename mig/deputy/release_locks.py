@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
-from mig import spawn, timeouts, wire
+from mig import process_names, spawn, timeouts, wire
 from mig.deputy.remote_syscalls import lent
 from mig.kernel.filelocks import F_UNLCK, LAST, Lock, hand_over, may_read, records
 from mig.kernel.libc import process_vm_readv, process_vm_writev
@@ -127,4 +127,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from mig import logs, timeouts, wire
+from mig import logs, process_names, timeouts, wire
 from mig.checkpoints import home_files
 from mig.checkpoints.disk import About, Kept
 from mig.errors import MigError
@@ -121,4 +121,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    process_names.run_main(main)

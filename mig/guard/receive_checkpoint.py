@@ -10,7 +10,7 @@ import os
 import shutil
 import socket
 
-from mig import logs, wire
+from mig import logs, process_names, wire
 from mig.checkpoints.disk import KEPT, About, Kept
 from mig.errors import MigError, MoveFailed
 from mig.guard import replicate, state
@@ -79,4 +79,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    process_names.run_main(main)

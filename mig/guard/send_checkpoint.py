@@ -11,7 +11,7 @@ import os
 import socket
 from pathlib import Path
 
-from mig import logs, timeouts, wire
+from mig import logs, process_names, timeouts, wire
 from mig.checkpoints.disk import Kept
 from mig.criu.opened_paths import opened
 from mig.guard import replicate
@@ -54,4 +54,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    process_names.run_main(main)

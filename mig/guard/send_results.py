@@ -11,7 +11,7 @@ import os
 import socket
 import stat
 
-from mig import logs, timeouts, wire
+from mig import logs, process_names, timeouts, wire
 from mig.guard import replicate, state
 from mig.guard.files import results
 from mig.guard.files.store import Store
@@ -76,4 +76,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    process_names.run_main(main)

@@ -23,7 +23,7 @@ import sys
 import time
 from pathlib import Path
 
-from mig import spawn, timeouts
+from mig import process_names, spawn, timeouts
 from mig.kernel import cgroup, libc, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
@@ -133,4 +133,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from mig import spawn, timeouts, wire
+from mig import process_names, spawn, timeouts, wire
 from mig.deputy import short_writes
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import Tracee, TraceeDied
@@ -216,4 +216,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from mig import faults, logs, timeouts, wire
+from mig import faults, logs, process_names, timeouts, wire
 from mig.faults import Fault, InjectedFault
 from mig.kernel import libc, uffd
 from mig.memory.pager import fd_holder
@@ -258,10 +258,9 @@ def main() -> None:
     """Run one pager."""
     logs.to_stderr(who="pager")
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    libc.set_name("mig-pager")
     faults.enabled = os.environ.get("MIG_FAULTS") == "1"
     Process(socket.socket(fileno=int(sys.argv[1]))).run()
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -20,7 +20,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from mig import faults, logs, timeouts, wire
+from mig import faults, logs, process_names, timeouts, wire
 from mig.faults import Fault
 from mig.kernel import libc
 from mig.memory import frames
@@ -430,4 +430,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -30,7 +30,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from mig import progress, spawn, timeouts
+from mig import process_names, progress, spawn, timeouts
 from mig.cpu import features
 from mig.criu import validate
 from mig.kernel import libc
@@ -91,7 +91,6 @@ def _make_room() -> None:
     addresses[5] = sbrk(0)  # where the heap ends now: nothing that allocates may come before the call
     _MM_MAP.pack_into(of, 0, *addresses, 0, -1)
     libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, ctypes.addressof(of), _MM_MAP.size)
-    libc.set_name(os.path.basename(sys.executable))
 
 
 class Nursery:
@@ -310,4 +309,4 @@ def _become(request: Fork, fds: list[int]) -> NoReturn:
 
 
 if __name__ == "__main__":
-    main()
+    process_names.run_main(main)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import argparse
 import socket
-import sys
 from pathlib import Path
 
+from mig import process_names
 from mig.deputy.hold_at_exec import hold_at_exec
 from mig.kernel.cgroup import Cgroup
 
@@ -51,4 +51,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    process_names.run_main(main)

@@ -66,6 +66,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         pid = os.fork()
         if pid:
             os.close(alive)
+            libc.set_name("mig-cell-reaper")
             say(control, messages.Init(pid=pid))
             for fd in (control.fileno(), desk.fileno(), spec.img_fd, *spec.given_fds):
                 os.close(fd)  # our copies would hide that all others are gone
