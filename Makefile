@@ -28,7 +28,7 @@ bench: env ## measure pauses, moves and start-up, beside runc and plain CRIU
 	@sh tools/omdev/setup/bootstrap.sh bench
 	@$(PYTHON) -m omdev.bench
 
-economy: env ## simulate the economy on 32 seeds and write docs/economy-figures.md (half an hour; goes on where it was)
+economy: env ## simulate the economy on 32 seeds and write docs/internals/economy-figures.md (half an hour; goes on where it was)
 	@$(PYTHON) -m omdev.sim
 
 lint: env ## ruff and mypy

@@ -63,14 +63,14 @@ class Config:
     # cost: a datagram to the group and to each dead seed.  In pools of more than 16 nodes all together send about 16 in this time.
     hello_s: float = 5.0
     # Interval of load samples and of liveness probes.  Shorter: fresher loads; cost: bytes and CPU time grow with
-    # 1/interval.  The balancer asks its targets for their live state anyway (docs/gossip.md).
+    # 1/interval.  The balancer asks its targets for their live state anyway (docs/internals/gossip.md).
     gossip_s: float = 1.0
     # Datagrams in each interval, each to one random node with the freshest loads, once a pool has more than about 90 nodes (smaller ones
     # need 1 to 3).  More: fresher; cost: 1.2 KB/s each.  With 10, 95 % of 1,000 loads are younger than 5 s.
     fanout: int = 10
     # A suspect node (no answer to a probe, neither to us nor to our helpers) is dead after this long if two others suspect it too, or if
-    # there are no others.  Shorter: deaths are known sooner; cost: busy nodes are taken for dead.  See docs/gossip.md for nodes that only
-    # stall.
+    # there are no others.  Shorter: deaths are known sooner; cost: busy nodes are taken for dead.  See docs/internals/gossip.md for nodes
+    # that only stall.
     suspect_s: float = 4.0
     # The same when nobody else suspects the node.  Longer: a node with a bad link declares fewer others dead; cost: a death that only one
     # has seen is known later.  Twice `suspect_s`, because one witness is worth less than three.
@@ -126,7 +126,7 @@ class Config:
     # the mosix policy.  More: calmer; cost: larger imbalance stays.  1.3 is more than the error of a sample.
     stability: float = 1.30
     # How long past load counts.  1: as in MOSIX, about 2 s for a rise here and 8 s for a fall as reported to others; 0: each sample is
-    # believed at once; 2: twice as long.  More: fewer moves for short bursts; cost: later reactions (docs/economy-figures.md).
+    # believed at once; 2: twice as long.  More: fewer moves for short bursts; cost: later reactions (docs/internals/economy-figures.md).
     decay: float = 1.0
 
     # -- balancing and jobs ---------------------------------------------------------------------------------------------------------

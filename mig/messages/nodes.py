@@ -1,7 +1,7 @@
 """omdiscd to omdiscd.
 
 Port 7230 of a node takes any number of these questions on one connection.  ``prepare`` makes it the connection of a move, ``order`` and
-``steer`` that of one order.  What gossip says goes by UDP (docs/gossip.md).
+``steer`` that of one order.  What gossip says goes by UDP (docs/internals/gossip.md).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A move is a plan of steps, each with an undo.  Before the commit every doubt is an abort: what was begun is undone in reverse order and
 the process goes on where it was.  The commit is one instruction (:class:`WriteCommit`).  After it the process is never thawed here by our
-own decision: an answer that does not come makes us ask the destination's node until it knows (docs/states.md).
+own decision: an answer that does not come makes us ask the destination's node until it knows (docs/internals/states.md).
 
 The runner (:mod:`mig.migration.runner`) executes instructions and feeds back what happened.  Nothing here reads a clock.
 """

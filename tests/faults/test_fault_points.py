@@ -1,7 +1,7 @@
 """Every named fault point, on each side, for a first move, a later one and one home: nothing is lost, nothing runs twice.
 
-The rules (docs/states.md): before the commit the process goes on where it was; after it the destination's word decides.  A keeper owns
-its guest's pipes and files, so a guest ends with its keeper: that is told, and home's process ends as if it had been killed.
+The rules (docs/internals/states.md): before the commit the process goes on where it was; after it the destination's word decides.
+A keeper owns its guest's pipes and files, so a guest ends with its keeper: that is told, and home's process ends as if it had been killed.
 """
 
 from __future__ import annotations

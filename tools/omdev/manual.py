@@ -2,7 +2,7 @@
 
 The scripts for the completion of shells come from the commands' parsers, ``docs/cannot-move.md`` from the kinds of obstacles,
 ``docs/man/omdiscd.toml.md`` from the comments of the configuration's fields, ``docs/errors.md`` from the classes of errors,
-``docs/what-moves.md`` from the programs that a test moves, ``docs/messages.md`` from the classes of messages.
+``docs/what-moves.md`` from the programs that a test moves, ``docs/internals/messages.md`` from the classes of messages.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def pages() -> dict[Path, str]:
         ROOT / "docs/man/omdiscd.toml.md": configuration(),
         ROOT / "docs/errors.md": error_classes(),
         ROOT / "docs/what-moves.md": kernel_objects(),
-        ROOT / "docs/messages.md": messages.page(),
+        ROOT / "docs/internals/messages.md": messages.page(),
         **{ROOT / "tools/omtools/completion" / SCRIPTS[shell]: text for shell, text in completion().items()},
     }
 

@@ -17,7 +17,7 @@ What the processes of a pool say to each other. `mig/messages` has a file for ea
 and its fields. `a` → `b` is a question and its answer.
 
 A message is a map in MessagePack with its name under `op`, after its length in four bytes (`mig/wire.py`). Between nodes it travels by TLS
-([security.md](security.md)).
+([security.md](../security.md)).
 
 ## Between different versions
 
@@ -63,7 +63,7 @@ def _module(name: str) -> ModuleType:
 
 
 def _link(name: str) -> str:
-    return f"[{name}.py](../mig/messages/{name}.py)"
+    return f"[{name}.py](../../mig/messages/{name}.py)"
 
 
 def _said(name: str) -> list[tuple[type[Message], str]]:

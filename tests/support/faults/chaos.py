@@ -1,7 +1,7 @@
 """Everything at once: nodes lose power, links are cut, helpers are killed, people log in, disks are full, and all the time jobs move.
 
 The jobs of :mod:`tests.guests.surviving` run at most once each, keep their lock, and end as if nothing had happened.  Those without
-checkpoints may be lost, but only with their host or home, or with a helper on which docs/states.md says that they depend.
+checkpoints may be lost, but only with their host or home, or with a helper on which docs/internals/states.md says that they depend.
 """
 
 from __future__ import annotations
@@ -280,7 +280,7 @@ class Chaos:
         if victim.kind in {*FATAL, "mig.cell.checkpoint_keeper"}:
             self._hit.add(victim.guest)
         cell_at_home = victim.node == HOME and victim.kind in ("mig.cell.keeper", "mig-cell", "mig-foster")
-        if victim.kind in ("mig.agent.fileserver", "criu") or cell_at_home:  # where docs/states.md says that its locks may be free
+        if victim.kind in ("mig.agent.fileserver", "criu") or cell_at_home:  # its locks may be free (docs/internals/states.md)
             self._no_locks.add(victim.guest)
         if (victim.node, victim.kind) == (HOME, "criu"):
             self._harmed.add(victim.guest)

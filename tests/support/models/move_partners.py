@@ -226,7 +226,7 @@ def _with(w: World, helper: Helper) -> World:
 
 
 def _mishaps(rules: Rules, w: World) -> Iterator[Step[World]]:
-    """With whom the guest may be lost is told by the tables of docs/states.md."""
+    """With whom the guest may be lost is told by the tables of docs/internals/states.md."""
     first, accepted = rules.leg is Leg.FIRST, w.keeper in _ACCEPTED
     if (w.near or w.far) and not w.cut:
         yield Step("the connection breaks", w._replace(cut=True), mishap=True)

@@ -119,7 +119,7 @@ class World(NamedTuple):
     ran: bool = False
     """The copy has run."""
     pardoned: bool = False
-    """Somebody has died with whom the guest may be lost (docs/states.md)."""
+    """Somebody has died with whom the guest may be lost (docs/internals/states.md)."""
 
 
 def begun(rules: Rules) -> World:

@@ -1,4 +1,4 @@
-"""The tables of docs/gossip-figures.md and the figures they come from."""
+"""The tables of docs/internals/gossip-figures.md and the figures they come from."""
 
 import json
 

@@ -93,7 +93,7 @@ def test_goals_on_four_seeds() -> None:
 
 
 def test_new_tables_replace_the_old_ones_of_the_page_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = Path(__file__).parents[3] / "docs" / "economy-figures.md"
+    page = Path(__file__).parents[3] / "docs" / "internals" / "economy-figures.md"
     shutil.copy(page, tmp_path)
     monkeypatch.setattr(report.Table, "text", lambda _: "new tables\n")
     monkeypatch.setattr(report, "plot", lambda _: "<svg/>")

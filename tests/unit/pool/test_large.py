@@ -1,4 +1,4 @@
-"""The goals of a large pool, simulated from a fixed seed (docs/gossip-figures.md has more of them)."""
+"""The goals of a large pool, simulated from a fixed seed (docs/internals/gossip-figures.md has more of them)."""
 
 from __future__ import annotations
 

@@ -92,6 +92,8 @@ def _share(source: Path, share: Path, version: str) -> None:
     doc.mkdir(parents=True)
     for page in sorted((source / "docs").glob("*.md")):
         shutil.copyfile(page, doc / page.name)
+    for folder in ("internals", "pictures"):
+        shutil.copytree(source / "docs" / folder, doc / folder, copy_function=shutil.copyfile)
     shutil.copyfile(source / "CHANGELOG.md", doc / "changelog")
     _compress(doc / "changelog")
     shutil.copyfile(control.SCRIPTS / "copyright", doc / "copyright")

@@ -1,5 +1,5 @@
-"""Simulate pools and write the tables of docs/gossip-figures.md: ``python -m omdev.poolsim`` (``--help``); the figures are in
-docs/gossip.json."""
+"""Simulate pools and write the tables of docs/internals/gossip-figures.md: ``python -m omdev.poolsim`` (``--help``); the figures are in
+docs/internals/gossip.json."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mig.pool.timing import Timing, memberlist
 from omdev.poolsim import page, scenes
 
 ROOT = Path(__file__).resolve().parents[3]
-FIGURES, PAGE = ROOT / "docs" / "gossip.json", ROOT / "docs" / "gossip-figures.md"
+FIGURES, PAGE = ROOT / "docs" / "internals" / "gossip.json", ROOT / "docs" / "internals" / "gossip-figures.md"
 PRESETS = {"ours": Timing, "memberlist": memberlist}
 CALM_S = 20.0
 """Virtual seconds at rest: ages and bytes are steady then."""

@@ -1,4 +1,4 @@
-"""The tables of docs/gossip-figures.md from the figures of simulations; the words around them are written there."""
+"""The tables of docs/internals/gossip-figures.md from the figures of simulations; the words around them are written there."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m omdev.sim``: run every row on the published seeds and write the tables and the plot of ``docs/economy-figures.md``.
+"""``python -m omdev.sim``: run every row on the published seeds and write the tables and the plot of ``docs/internals/economy-figures.md``.
 
 Results go to a file of JSON lines as they come, so that a run that was interrupted goes on where it was.
 """
@@ -38,13 +38,13 @@ def plan(seeds: range) -> list[tuple[str, str, int, float]]:
 def main() -> int:
     """The whole thing, half an hour on two CPUs."""
     p = argparse.ArgumentParser(
-        prog="omdev.sim", description="simulate the economy and write the tables and the plot of docs/economy-figures.md"
+        prog="omdev.sim", description="simulate the economy and write the tables and the plot of docs/internals/economy-figures.md"
     )
     p.add_argument("--seeds", type=int, default=len(rows.SEEDS), help="only the first N seeds (default: all)")
     p.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="simulations at once (default: one a CPU)")
     p.add_argument("--results", type=Path, default=Path("build/economy.jsonl"), help="where results are kept")
     p.add_argument("--fresh", action="store_true", help="forget results of an earlier run")
-    p.add_argument("--docs", type=Path, default=Path("docs"), help="where economy-figures.md lies")
+    p.add_argument("--docs", type=Path, default=Path("docs/internals"), help="where economy-figures.md lies")
     p.add_argument("--decay", action="store_true", help="only print the table of what the knob decay does (a minute)")
     a = p.parse_args()
     if a.decay:

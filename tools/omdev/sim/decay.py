@@ -1,4 +1,4 @@
-"""``python -m omdev.sim --decay``: what the knob ``decay`` does, as a table of docs/economy-figures.md.
+"""``python -m omdev.sim --decay``: what the knob ``decay`` does, as a table of docs/internals/economy-figures.md.
 
 Loads are smoothed as omdiscd does: a node believes its local load of itself and tells others the advertised one.  Bursts are work of the
 machine's own that a sample shows for a second.

@@ -99,7 +99,7 @@ class Table:
         return out
 
     def text(self) -> str:
-        """The generated part of docs/economy-figures.md."""
+        """The generated part of docs/internals/economy-figures.md."""
         busy = "mean, median, p95 | largest 2 % | moves a job | mean at 100 Mbit/s, worst seed"
         out = [f"Mean of {len(self.seeds('A', PLACED))} seeds, the same for each row.", ""]
         out += [f"| | A: {busy} | H: {busy} |", "|---|---:|---:|---:|---:|---:|---:|---:|---:|"]
