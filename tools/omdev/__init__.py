@@ -1,4 +1,5 @@
-"""What only a clone needs, called by ``make``: set-up, the Debian package, generated pages, demonstration, benchmark, simulators.
+"""Development tools that exist only in a clone and are run by ``make``: setup, Debian package, generated pages, demo, benchmark,
+simulators.
 
-No installation has it; what it shares with the commands is theirs (``omtools``).
+They are never installed. Code that they share with the commands lives in ``omtools``.
 """

@@ -83,7 +83,7 @@ home again, as root and as an ordinary user; each time the program checks its ob
 
 
 def pages() -> dict[Path, str]:
-    """Path and content of each page that is made from the source."""
+    """Return the path and content of each generated page."""
     return {
         ROOT / "docs/cannot-move.md": obstacles(),
         ROOT / "docs/man/omdiscd.toml.md": configuration(),
@@ -95,12 +95,12 @@ def pages() -> dict[Path, str]:
 
 
 def completion() -> dict[str, str]:
-    """The scripts by shell."""
+    """Return the completion script for each shell."""
     return {"bash": bash.script(commands()), "zsh": zsh.script(commands()), "fish": fish.script(commands())}
 
 
 def error_classes() -> str:
-    """The page of errors: a row for each class of :mod:`mig.errors`, from its docstring."""
+    """Return the errors page, with a row for each class of :mod:`mig.errors`, taken from its docstring."""
     found = [c for c in vars(errors).values() if inspect.isclass(c) and issubclass(c, errors.MigError)]
     rows = []
     for c in sorted(found, key=lambda c: (c.exit_code, c.code)):
@@ -111,7 +111,7 @@ def error_classes() -> str:
 
 
 def obstacles() -> str:
-    """The page of reasons why a process cannot move: a row for each kind, which other pages can link to."""
+    """Return the page of reasons why a process cannot move, with a linkable row for each kind."""
     lines = [_OBSTACLES_HEAD]
     for subject, kinds in reasons.SUBJECTS.items():
         lines.append(f"| **{subject}** | | |")
@@ -145,7 +145,7 @@ def kernel_objects() -> str:
 
 
 def configuration() -> str:
-    """The page of omdiscd.toml: sections, keys, defaults and comments of :class:`Config`, in their order."""
+    """Return the manual page of omdiscd.toml, from the sections, keys, defaults and comments of :class:`Config`."""
     out, section = [_HEAD.rstrip()], ""
     for k in knobs():
         key = f"**{k.name}** = `{k.default}`"
@@ -161,7 +161,7 @@ def configuration() -> str:
 
 
 def _one_line(text: str) -> str:
-    """Words of the source in a cell of a table."""
+    """Convert source text into a Markdown table cell."""
     return " ".join(text.replace("``", "`").replace("|", "\\|").split())
 
 

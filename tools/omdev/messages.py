@@ -1,4 +1,4 @@
-"""The page of all connections between our processes, from the modules and classes of :mod:`mig.messages`."""
+"""Generates the page that lists all protocols between our processes, from the modules and classes of :mod:`mig.messages`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ The ends of these connections may differ in version: two nodes do, and omdiscd a
 on. So every new field has a default, which holds where the other end does not send it, and unknown fields are ignored.
 """
 _BETWEEN_VERSIONS = ("watch", "orders", "keeper_orders", "migration", "home", "pages", "nodes", "join", "guard", "replicas")
-"""In the order in which a move needs them."""
+"""The protocols whose ends may differ in version, in the order in which a move uses them."""
 _HELPERS = """
 ## Between a process and its helpers
 
@@ -34,7 +34,7 @@ _HELPERS = """
 
 
 def page() -> str:
-    """The page."""
+    """Return the text of the messages page."""
     out = [_HEAD]
     for name in _BETWEEN_VERSIONS:
         title, *paragraphs = str(inspect.getdoc(_module(name))).split("\n\n")
@@ -53,7 +53,7 @@ def page() -> str:
 
 
 def item(text: str) -> str:
-    """An item of a list, with its mark, from words of the source."""
+    """Wrap source text as a Markdown list item, including its bullet."""
     text = " ".join(text.replace("``", "`").split()) if text[0] != " " else text
     return textwrap.fill(text, 140, subsequent_indent=" " * (text.index("*") + 2), break_long_words=False, break_on_hyphens=False)
 
@@ -67,7 +67,7 @@ def _link(name: str) -> str:
 
 
 def _said(name: str) -> list[tuple[type[Message], str]]:
-    """Each message of a module that is no answer, and the same with its answers as text.  One that is told in parts counts once."""
+    """Return each request of a protocol module, with a text that names it and its replies. A message sent in parts counts once."""
     own = [c for c in vars(_module(name)).values() if isinstance(c, type) and c.__module__ == _module(name).__name__]
     kinds = {c: vars(c).get("answered", ()) for c in own if issubclass(c, Message) and c.__name__[0] != "_" and c is not Message}
     answers = {a for answered in kinds.values() for a in answered}

@@ -17,7 +17,9 @@ _CHARACTERS = {"\\": "\\e", "-": "\\-", "–": "\\(en", "…": "...", "→": "\\
 
 
 def page(text: str, source: str = "") -> tuple[str, str]:
-    """File name (``mosctl.1``) and content of a page.  Raises ``ValueError`` when it does not begin with its title."""
+    """Convert a Markdown page; return its file name (``mosctl.1``) and roff source. Raise ``ValueError`` if it does not start with its
+    title.
+    """
     title = re.match(r"# ([\w.-]+)\((\d)\)\n", text)
     if title is None:
         raise ValueError("a page begins with '# name(section)'")
@@ -68,7 +70,7 @@ def _blocks(text: str) -> Iterator[list[str]]:
 
 
 def _example_goes_on(lines: list[str], at: int, end: int) -> bool:
-    """An empty line inside of an indented example."""
+    """Return whether an indented example continues after the empty line at ``end``."""
     return lines[at].startswith("    ") and end + 1 < len(lines) and lines[end + 1].startswith("    ")
 
 
@@ -109,7 +111,7 @@ def _table(block: list[str]) -> list[str]:
 
 
 def _text(text: str) -> str:
-    """Running text: one line of input, whatever lines it had."""
+    """Convert running Markdown text into one line of roff input."""
     text = " ".join(text.split())
     out, at = [], 0
     for m in _INLINE.finditer(text):
@@ -130,5 +132,5 @@ def _escape(text: str) -> str:
 
 
 def _guard(line: str) -> str:
-    """A line of text that begins like a request."""
+    """Escape a line of text that roff would take for a request."""
     return "\\&" + line if line.startswith((".", "'")) else line

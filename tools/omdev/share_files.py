@@ -1,4 +1,6 @@
-"""The files that man and shells look for below a prefix's ``share``.  Only the standard library: setup.py uses it, too."""
+"""Writes the manual pages and completion scripts below a prefix's ``share``. It imports only the standard library, because setup.py uses
+it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from pathlib import Path
 from omdev import roff
 
 COMMANDS = ("migrate", "moslab", "mosctl", "mosmon", "mosps", "mosrun", "omdiscd")
-"""Commands with completion.  (mospam is typed by nobody.)"""
+"""The commands that have shell completion; nobody types mospam."""
 _SCRIPTS = Path(__file__).parents[1] / "omtools" / "completion"
 
 

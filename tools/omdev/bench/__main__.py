@@ -25,20 +25,20 @@ from omdev.bench.samples import PEERS, RUNC, Sample, rows
 
 OUT = Path(__file__).parents[3] / "out"
 FULL = {4: 7, 64: 7, 1024: 3, 4096: 3}
-"""Rounds by MiB."""
+"""The number of rounds for each process size in MiB."""
 QUICK = {4: 1}
 LINK = ((memory.RANDOM, 64, 3), (memory.RANDOM, 1024, 3), (memory.HEAP, 1024, 3))
 LINK_QUICK = ((memory.RANDOM, 16, 1), (memory.HEAP, 16, 1))
 TRACKED = (256, 7)
 TRACKED_QUICK = (16, 1)
 FILES = (64, 7)
-"""MiB of a file, rounds."""
+"""The file benchmark's size in MiB and number of rounds."""
 FILES_QUICK = (4, 1)
 CONNECTIONS = (256, 15)
-"""MiB of a stream, rounds."""
+"""The connection benchmark's stream size in MiB and number of rounds."""
 CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 5}
-"""Rounds by the MiB of a process."""
+"""The checkpoint benchmark's number of rounds for each process size in MiB."""
 SAVED_QUICK = {4: 1}
 PARTS = "moves", "shapes", "link", "connections", "checkpoints"
 Saved = dict[int, saving.Seen]
@@ -51,7 +51,7 @@ class Peers:
         self._process = subprocess.Popen(peers.command(program, nodes.name), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def measure(self, peer: str, mib: int, number: int, *more: int) -> Sample:
-        """One run; ``more``: as for :class:`omdev.bench.lab.Guest`.  Raises :class:`MigError`."""
+        """Measure one move by ``peer``; ``more`` is as for :class:`omdev.bench.lab.Guest`. Raises :class:`MigError`."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write(json.dumps({"peer": peer, "mib": mib, "more": more}) + "\n")
         self._process.stdin.flush()
@@ -62,13 +62,13 @@ class Peers:
         return Sample(peer, mib, number, m["felt"], m["total"], steps=m["steps"])
 
     def close(self) -> None:
-        """End it with all that it has started."""
+        """Stop the measuring process and everything that it started."""
         self._process.communicate()
 
 
 @contextlib.contextmanager
 def _scratch() -> Iterator[Path]:
-    """A directory that nodes see as well: they show the file system on which the project lies."""
+    """Create a scratch directory on the project's file system, which the lab's nodes can see."""
     OUT.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="bench-", dir=OUT) as name:
         os.chmod(name, 0o755)
@@ -80,7 +80,7 @@ def _say(text: str) -> None:
 
 
 def _fitting(plan: dict[int, int]) -> dict[int, int]:
-    """The sizes for which there is memory: the process twice and its images twice stand beside each other for a moment."""
+    """Drop the sizes that do not fit in memory; two copies of the process and two of its images coexist briefly."""
     free = machine.available()
     for mib in [m for m in plan if (m << 20) * 5 > free]:
         _say(f"{mib} MiB is left out: {free / machine.GIB:.1f} GiB of memory are free, five times its size are needed")
@@ -88,7 +88,7 @@ def _fitting(plan: dict[int, int]) -> dict[int, int]:
 
 
 def measure_moves(plan: dict[int, int], samples: list[Sample], failures: list[str]) -> None:
-    """All moves, ours and the peers', in rounds: what disturbs the machine disturbs all of a round."""
+    """Measure our moves and the peers' in interleaved rounds, so that noise on the machine affects both alike."""
     cores = len(os.sched_getaffinity(0))
     with _scratch() as scratch, contextlib.ExitStack() as stack:
         program = target.build(scratch)
@@ -115,7 +115,7 @@ def measure_moves(plan: dict[int, int], samples: list[Sample], failures: list[st
 
 
 def measure_shapes(plan: dict[shapes.Shape, int], failures: list[str]) -> list[shapes.Round]:
-    """Trees and shared memory, beside plain CRIU."""
+    """Measure moves of process trees and of shared memory against plain CRIU."""
     _say("trees, and shared memory")
     with _scratch() as scratch, contextlib.ExitStack() as stack:
         program = target.build(scratch)
@@ -126,7 +126,7 @@ def measure_shapes(plan: dict[shapes.Shape, int], failures: list[str]) -> list[s
 
 
 def measure_starts(quick: bool) -> dict[str, list[float]]:
-    """Starts of a lab and of programs, in milliseconds."""
+    """Measure the startup times of a lab and of programs, in milliseconds."""
     times: dict[str, list[float]] = {}
     for _ in range(1 if quick else 5):
         for what, took in starts.lab_times().items():
@@ -137,7 +137,7 @@ def measure_starts(quick: bool) -> dict[str, list[float]]:
 
 
 def measure_memory(quick: bool, failures: list[str]) -> tuple[list[memory.Link], list[float]]:
-    """Memory over a gigabit link; work done while tracked, as a part of that done untracked."""
+    """Measure moves over a gigabit link, and the slowdown caused by dirty page tracking."""
     with _scratch() as scratch:
         program = target.build(scratch)
         links = memory.over_gigabit(program, LINK_QUICK if quick else LINK, _say, failures)
@@ -150,7 +150,7 @@ def measure_memory(quick: bool, failures: list[str]) -> tuple[list[memory.Link],
 
 
 def measure_spread(quick: bool, failures: list[str]) -> list[spread.Spread]:
-    """Ten loops that start on one of three nodes."""
+    """Measure how quickly ten loops that start on one node spread over three."""
     _say("ten loops are spread over three nodes")
     try:
         return [spread.measure(quick=quick) for _ in range(1 if quick else 3)]
@@ -160,7 +160,7 @@ def measure_spread(quick: bool, failures: list[str]) -> list[spread.Spread]:
 
 
 def measure_files(quick: bool, failures: list[str]) -> files.Times:
-    """Home's files, at home and for a guest."""
+    """Measure file access at home and from a guest."""
     _say("home's files")
     try:
         with lab.up() as nodes:
@@ -171,7 +171,7 @@ def measure_files(quick: bool, failures: list[str]) -> files.Times:
 
 
 def measure_network(quick: bool, failures: list[str]) -> network.Seen:
-    """A server that moves with its connections."""
+    """Measure moves of a server with open connections."""
     _say("connections")
     try:
         # a quota would slow the stream by TLS, and not the relays
@@ -183,7 +183,7 @@ def measure_network(quick: bool, failures: list[str]) -> network.Seen:
 
 
 def measure_saving(quick: bool, failures: list[str]) -> Saved:
-    """Checkpoints, and a job whose host dies, by its size."""
+    """Measure checkpoints, and recovery from a dead host, for each process size."""
     _say("checkpoints")
     try:
         with _scratch() as scratch, lab.up() as nodes:
@@ -234,7 +234,7 @@ def _report(
 
 
 def run_part(part: str, quick: bool) -> int:
-    """Measure one of :data:`PARTS` alone, and print that; as :func:`run`."""
+    """Measure and print only one of :data:`PARTS`; the result is as for :func:`run`."""
     samples: list[Sample] = []
     failures: list[str] = []
     if part == "moves":
@@ -293,7 +293,7 @@ def run(quick: bool, out: Path) -> int:
 
 
 def main() -> int:
-    """The command line."""
+    """Run the benchmark as the command line asks."""
     p = argparse.ArgumentParser(prog="python -m omdev.bench", description=__doc__)
     p.add_argument("--quick", action="store_true", help="one round of 4 MiB: does it work?")
     p.add_argument("--only", choices=PARTS, help="one part: pauses by size, of trees and shared memory, over 1 Gbit/s, ...")

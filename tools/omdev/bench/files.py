@@ -21,7 +21,7 @@ from mig.kernel.fullio import write_all
 
 PLACES = ALONE, GUEST, SHARED = "at home", "on n2", "on n2, shared"
 SMALL = 200
-"""Files of 4 KiB."""
+"""The number of small files, of 4 KiB each."""
 Times = dict[str, dict[str, list[float]]]
 """Seconds by place and kind of work."""
 WORK = {
@@ -49,7 +49,7 @@ def _write(path: Path, mib: int) -> None:
 
 
 def _work(directory: Path, mib: int) -> dict[str, float]:
-    """Seconds of each kind."""
+    """Run each kind of file work in ``directory`` and return its time in seconds."""
     small = [directory / str(i) for i in range(SMALL)]
     steps: list[tuple[str, Callable[[], object]]] = [
         ("cold", lambda: _read(directory / "large")),
@@ -106,7 +106,7 @@ def _measure(mib: int, runs: int) -> Times:
 
 
 def times(lab: labs.Lab, mib: int, runs: int) -> Times:
-    """A large file of ``mib`` MiB and small ones, ``runs`` times, in ``lab``; raises :class:`MigError`."""
+    """Time the work on a file of ``mib`` MiB and on small files, ``runs`` times in ``lab``; raises :class:`MigError`."""
     program = str(Path(sys.prefix) / "bin" / "moslab")
     argv = [program, "--lab", lab.name, "run", "n1", "--", sys.executable, "-m", __name__, str(mib), str(runs)]
     done = subprocess.run(argv, capture_output=True, text=True)

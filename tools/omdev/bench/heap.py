@@ -9,7 +9,7 @@ from typing import Any
 
 
 def main() -> None:
-    """Fill, then look at the clock for ever, visiting an object now and then."""
+    """Fill the heap, then poll the clock forever, touching an object now and then."""
     mib, path = int(sys.argv[1]), sys.argv[2]
     asked: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, _: asked.append(number))

@@ -1,4 +1,4 @@
-"""A lab of our own, and moves in it."""
+"""Runs the benchmark's own lab and measures moves in it."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _ROUTE = ((HERE_TO_N2, "n2"), (ONWARD, "n3"), (HOME, "home"))
 _STANDS_STILL = "freeze"
 _LOG_LINES = 8
 ALL = 120.0
-"""Seconds for all memory to arrive: 9 for a GiB at 1 Gbit/s."""
+"""Timeout in seconds for all memory to arrive; a GiB takes 9 s at 1 Gbit/s."""
 
 
 def moslab(name: str, *args: str) -> None:
-    """Run moslab for lab ``name``; raises :class:`MigError` with its words."""
+    """Run moslab for the lab ``name``; raise :class:`MigError` with its output if it fails."""
     script = str(Path(sys.prefix) / "bin" / "moslab")
     done = subprocess.run([script, "--lab", name, *args], capture_output=True, text=True)
     if done.returncode:
@@ -39,7 +39,7 @@ def moslab(name: str, *args: str) -> None:
 
 @contextlib.contextmanager
 def up(*args: str) -> Iterator[labs.Lab]:
-    """Three nodes for as long as the context lasts; nothing is left of them."""
+    """Run a lab of three nodes for the duration of the context, and remove it afterwards."""
     name = f"bench-{os.getpid()}-{secrets.token_hex(2)}"
     try:
         moslab(name, "up", "3", "--set", "auto=none", *args)
@@ -50,7 +50,7 @@ def up(*args: str) -> Iterator[labs.Lab]:
 
 
 def _remove_groups(name: str) -> None:
-    """A container in a node's cpu group has groups of that path in all v1 hierarchies; runc removes only the last directory of each."""
+    """Remove the cgroups that runc leaves behind: it creates a node's path in every v1 hierarchy but removes only the last directory."""
     for line in Path("/proc/mounts").read_text().splitlines():
         _, where, kind, *_ = line.split(" ")
         if kind == "cgroup" and (group := Cgroup(f"{where}/moslab-{name}")).exists():
@@ -61,7 +61,9 @@ class Guest:
     """A target that was started in n1 and that we move; use it as a context manager."""
 
     def __init__(self, lab: labs.Lab, program: Path, mib: int, *more: int, with_: str = "") -> None:
-        """``more``: children, MiB of shared memory; ``with_``: the program that runs ``program``, an interpreter."""
+        """Start the target. ``more`` is its number of children and MiB of shared memory; ``with_`` is the interpreter of ``program``, if
+        any.
+        """
         self.lab, self.mib = lab, mib
         node = lab.node("n1")
         tree = ready.tree(lab, node)
@@ -77,7 +79,7 @@ class Guest:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Kill it, and wait until every helper of it is gone: the next run shall not share the machine with them."""
+        """Kill the target and wait for all its helpers to exit, so that they do not disturb the next run."""
         try:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
@@ -89,7 +91,7 @@ class Guest:
             self._client.close()
 
     def move(self, what: str, to: str, number: int) -> Sample:
-        """Move it, in round ``number``.  Raises :class:`MigError` when that fails."""
+        """Move the target to ``to`` and return the sample for round ``number``; raise :class:`MigError` on failure."""
         self._diary.longest()
         began = time.monotonic()
         at: list[tuple[str, float]] = []
@@ -105,9 +107,8 @@ class Guest:
         raise MigError(f"the move to {to} has no answer")
 
     def wait_for_all(self, since: float) -> float:
-        """Wait until all of its memory has arrived; returns when that was (``time.time``), by the event of it: this may be asked later.
-
-        ``since``: when it was ordered to move.  Raises :class:`MigError`.
+        """Wait until all memory of the move ordered at ``since`` has arrived; return the wall time of that event. Raises
+        :class:`MigError`.
         """
         deadline = time.monotonic() + ALL
         while time.monotonic() < deadline:
@@ -118,18 +119,18 @@ class Guest:
         raise MigError(f"the memory of process {self.pid} has not arrived in {ALL:g} s")
 
     def resident(self) -> int:
-        """Bytes of memory that it has, where it is at home."""
+        """Return the target's resident memory in bytes; it must be at home."""
         here = procfs.host_pid(procfs.tree(int(self.lab.pid_file(self.lab.node("n1")).read_text())), self.pid)
         return procfs.status(here).rss
 
     def work(self) -> int:
-        """Steps done so far."""
+        """Return the number of work steps that the target has done so far."""
         self._diary.longest()
         return self._diary.steps()
 
 
 def journey(lab: labs.Lab, program: Path, mib: int, number: int, *more: int) -> list[Sample]:
-    """A new process goes from home to n2, to n3 and home again; ``more``: as for :class:`Guest`."""
+    """Move a new target from home to n2, to n3 and back home; ``more`` is as for :class:`Guest`."""
     with Guest(lab, program, mib, *more) as guest:
         try:
             return [guest.move(what, to, number) for what, to in _ROUTE]
@@ -139,7 +140,7 @@ def journey(lab: labs.Lab, program: Path, mib: int, number: int, *more: int) -> 
 
 
 def _last_words(lab: labs.Lab) -> list[str]:
-    """The ends of the logs of all agents and keepers, the newest log of each node."""
+    """Return the tail of the newest agent or keeper log of each node."""
     words = []
     for node in lab.nodes:
         logs = sorted((ready.tree(lab, node) / "run/mig/log").glob("*.log"), key=lambda p: p.stat().st_mtime)

@@ -1,7 +1,7 @@
-"""CRIU's own lazy pages, from the network of a lab's first node to that of its second, where our moves go as well.
+"""Measures CRIU's own lazy pages between the network namespaces of a lab's first two nodes, the same path that our moves take.
 
-``python -m omdev.bench.lazy PROGRAM LAB MIB FD FD`` is one run; the descriptors are those of the two network namespaces.  It is started
-as :mod:`omdev.bench.peers` is (:func:`command`), for the same reasons, and prints one JSON map.
+``python -m omdev.bench.lazy PROGRAM LAB MIB FD FD`` does one run and prints one JSON map; the descriptors are the two network
+namespaces. It is started in the same way as :mod:`omdev.bench.peers` (:func:`command`), for the same reasons.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def measure(program: Path, nodes: labs.Lab, mib: int) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _large_pipes() -> Iterator[None]:
-    """CRIU's page server wants pipes of 4 MiB, and without CAP_SYS_RESOURCE (in a container) fails at the first page where it gets none."""
+    """Raise the pipe size limit temporarily: CRIU's page server needs pipes of 4 MiB, and fails without CAP_SYS_RESOURCE otherwise."""
     limit = Path("/proc/sys/fs/pipe-max-size")
     before = limit.read_text()
     limit.write_text(str(max(int(before), _PIPE)))
@@ -60,7 +60,7 @@ def _large_pipes() -> Iterator[None]:
 
 
 def command(program: Path, lab: str, mib: int, networks: list[int]) -> list[str]:
-    """How to start this module."""
+    """Return the command line that runs this module in its own namespaces."""
     return [*peers.OWN_WORLD, sys.executable, "-m", "omdev.bench.lazy", str(program), lab, str(mib), *map(str, networks)]
 
 
@@ -104,7 +104,7 @@ def _run(program: Path, nodes: labs.Lab, mib: int, networks: list[int]) -> dict[
 
 
 def _until_it_listens(argv: list[str], log: Path) -> None:
-    """Start a CRIU that stays; returns when it listens.  Raises :class:`MigError`."""
+    """Start a CRIU daemon and wait until it listens; raises :class:`MigError`."""
     read, write = os.pipe()
     with open(read, "rb", buffering=0) as said:
         process = subprocess.Popen(
@@ -128,7 +128,7 @@ def _copy(original: int, criu: subprocess.Popen[bytes], log: Path) -> int:
 
 
 def main() -> int:
-    """One run."""
+    """Measure one move and print the result as JSON."""
     program, lab, mib, *networks = sys.argv[1:]
     nodes = labs.load(lab)
     peers.settle(nodes)

@@ -1,4 +1,4 @@
-"""What was measured on: figures without their machine say nothing."""
+"""Describes the machine on which the benchmark runs."""
 
 from __future__ import annotations
 

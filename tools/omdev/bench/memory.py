@@ -1,4 +1,4 @@
-"""Memory over a gigabit link, and what tracking its writes costs: measurements beside the table of moves."""
+"""Measures moves over a gigabit link, and the cost of dirty page tracking."""
 
 from __future__ import annotations
 
@@ -24,15 +24,16 @@ from omdev.bench.samples import HERE_TO_N2, LAZY
 from omdev.bench.target import Diary
 
 GIGABIT = 125e6
-"""Bytes a second."""
+"""1 Gbit/s in bytes per second."""
 RANDOM, HEAP = "random", "Python heap"
 HEAP_PROGRAM = Path(__file__).with_name("heap.py")
 
 
 @dataclass(frozen=True)
 class Link:
-    """One move of ``mib`` over 1 Gbit/s: pause felt, total until the answer, until all memory had arrived (ms; 0: not waited for), the work
-    of the first second after the answer, and of one before the order."""
+    """One move of ``mib`` MiB over 1 Gbit/s: the pause, the time to the answer and to the last page (ms; 0 if not awaited), and the work
+    done in the second after the answer and in one before the order.
+    """
 
     kind: str
     mib: int
@@ -46,12 +47,12 @@ class Link:
 
     @property
     def of_line(self) -> float:
-        """Time until all had arrived, in times that the resident memory takes at the line's rate."""
+        """The time until all memory had arrived, divided by the time that the resident memory takes at link speed."""
         return self.all_ms / 1e3 / (self.resident / GIGABIT)
 
 
 def over_gigabit(program: Path, plan: Sequence[tuple[str, int, int]], say: Callable[[str], None], failures: list[str]) -> list[Link]:
-    """``plan``: kind, MiB and rounds."""
+    """Measure the moves in ``plan``, a list of (kind, MiB, rounds), over a gigabit link."""
     out = []
     with lab.up("--cpus", str(len(os.sched_getaffinity(0))), "--link", "1gbit") as nodes:
         for kind, mib, rounds in plan:
@@ -82,13 +83,13 @@ def _one(g: lab.Guest, kind: str, mib: int, number: int) -> Link:
 
 
 def first_second(found: Sequence[Link], mib: int) -> list[float]:
-    """Our work in the first second after arrival, in times that of CRIU's lazy pages in the same round."""
+    """Return our work in the first second after arrival, divided by that under CRIU's lazy pages in the same round."""
     ours = {x.round: x.first_second for x in found if x.kind == RANDOM and x.mib == mib}
     return [ours[x.round] / max(x.first_second, 1) for x in found if x.kind == LAZY and x.mib == mib and x.round in ours]
 
 
 def link_table(found: Sequence[Link]) -> str:
-    """Medians by kind and size; "" without any."""
+    """Format the medians by kind and size; "" if there are no samples."""
     if not found:
         return ""
     body = []
@@ -112,20 +113,20 @@ def link_table(found: Sequence[Link]) -> str:
 
 
 class _Nowhere:
-    """A sink that drops what it gets."""
+    """A page sink that discards everything."""
 
     def store(self, index: int, addr: int, contents: memoryview) -> int:
-        """Nothing is sent."""
+        """Discard the pages and report them as sent."""
         return len(contents)
 
     def carry(self, *_: object) -> None:
-        """One by one."""
+        """Decline the batch, so that pages are passed to :meth:`store` one by one."""
 
 
 def slowdown(program: Path, mib: int, turns: int, seconds: float = 1.0) -> list[float]:
-    """Work done while tracked (no scan running) as a part of that done untracked, in pairs of neighbouring windows.
+    """Return the work done under dirty page tracking, with no scan running, divided by that in an adjacent untracked window.
 
-    Raises :class:`MigError` where writes cannot be tracked.
+    Raises :class:`MigError` if the kernel cannot track writes.
     """
     with tempfile.TemporaryDirectory() as d:
         process = subprocess.Popen([program, str(mib), f"{d}/diary"], stdin=subprocess.DEVNULL)

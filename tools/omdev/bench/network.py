@@ -1,7 +1,6 @@
-"""What connections cost a guest: a longer pause, and the way by home of all that they say.
+"""Measures what connections cost a guest: a longer pause, and the detour of all traffic through home.
 
-Its server runs on n1 and moves to n2.  Its clients are on n3, which is no more to them than any other machine.  Each is this module as a
-program in a node (:data:`_WORK`).
+The server starts on n1 and moves to n2; its clients run on n3. Each of them is this module, run as a program in a node (:data:`_WORK`).
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from omtools.moslab import ready
 from mig.errors import MigError
 
 Seen = dict[str, list[float]]
-"""By what was measured: one figure for each run."""
+"""Maps each measured quantity to its figure in each run."""
 ALONE, CONNECTED, STALL = "pause without a connection, ms", "pause with 100, ms", "the longest wait of a client meanwhile, ms"
 HOME, AWAY = "a question to it at home, µs", "a question to it on n2, µs"
 LONGER, LINE = "which is longer by, µs", "a question from n1 to n2, µs"
 TLS, TO, FROM = "by TLS between two nodes, Gbit/s", "to the guest, Gbit/s", "from the guest, Gbit/s"
 COMPARED = {CONNECTED: ALONE, STALL: CONNECTED, AWAY: HOME, LONGER: LINE, TO: TLS, FROM: TLS}
-"""Each beside what it should be like."""
+"""Maps each quantity to the baseline that it is compared with."""
 CONNECTIONS = 100
 _QUESTIONS = 500
 _TURN_S = 0.001
@@ -44,7 +43,7 @@ _TLS_PORT = 7290
 
 
 def times(lab: labs.Lab, mib: int, runs: int) -> Seen:
-    """Streams of ``mib`` MiB, ``runs`` times; raises :class:`MigError`."""
+    """Measure pauses, round trips and streams of ``mib`` MiB, ``runs`` times; raises :class:`MigError`."""
     found: Seen = {}
     for _ in range(runs):
         for name, value in _run(lab, mib).items():
@@ -81,7 +80,7 @@ def _run(lab: labs.Lab, mib: int) -> dict[str, float]:
 
 
 def _pause(lab: labs.Lab, server: _Program, pid: int) -> float:
-    """Move it to n2; the milliseconds for which it did not run, as it has noticed itself."""
+    """Move the server to n2 and return the pause that it observed itself, in milliseconds."""
     server.ask("longest")
     with Client(ready.tree(lab, lab.node("n1")) / ready.CONTROL) as control:
         control.call("migrate", wait=120, pid=pid, to="n2")
@@ -89,13 +88,13 @@ def _pause(lab: labs.Lab, server: _Program, pid: int) -> float:
 
 
 class _Program:
-    """One that runs in a node, and answers each line with a number."""
+    """A helper program in a node that answers each input line with a number."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
     def ask(self, line: str = "") -> float:
-        """The next number; after ``line``, if there is one."""
+        """Send ``line``, if any, and return the next number that the program prints."""
         assert self._process.stdin is not None and self._process.stdout is not None
         if line:
             self._process.stdin.write(line + "\n")
@@ -126,7 +125,7 @@ def _tell(number: float) -> None:
 
 
 def _serve() -> None:
-    """Tell pid and port; then answer, take and give until the input ends.  For each line there, tell the longest time without a turn."""
+    """Print PID and port, then serve clients until standard input ends. For each input line, print the longest stall since the last."""
     listener = socket.create_server(("", 0), backlog=2 * CONNECTIONS)
     _tell(os.getpid())
     _tell(listener.getsockname()[1])
@@ -159,7 +158,7 @@ def _word(kind: str, mib: int = 0) -> bytes:
 
 
 def _attend(s: socket.socket) -> bool:
-    """Answer a question, take all and say how much that was, or give so many MiB; whether there is more to come."""
+    """Serve one request (echo, receive a stream, or send one); return whether the connection stays open."""
     word = s.recv(8, socket.MSG_WAITALL)
     if word.startswith(b"q"):
         s.sendall(word)
@@ -176,7 +175,7 @@ def _attend(s: socket.socket) -> bool:
 
 
 def _talk(host: str, port: int, connections: int) -> None:
-    """Clients of that server; tell what they see when they are asked."""
+    """Keep ``connections`` clients talking to the server, and print their measurements on request."""
     longest = 0.0
 
     def question(s: socket.socket) -> float:
@@ -232,7 +231,7 @@ def _take(s: socket.socket, mib: int) -> None:
 
 
 def _hear(mib: int) -> None:
-    """Take one stream by TLS."""
+    """Receive one TLS stream."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(_PEM)
     with socket.create_server(("", _TLS_PORT)) as listener:
@@ -245,7 +244,7 @@ def _hear(mib: int) -> None:
 
 
 def _say(host: str, mib: int) -> None:
-    """Give one, and tell how quickly it went."""
+    """Send one TLS stream and print its throughput."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     s = context.wrap_socket(socket.create_connection((host, _TLS_PORT)))

@@ -1,9 +1,9 @@
-"""``python -m omdev.bench.peers PROGRAM LAB``: what else there is, measured the same way: CRIU by itself, and runc, which calls it.
+"""``python -m omdev.bench.peers PROGRAM LAB``: measures the peers, plain CRIU and runc, in the same way as our moves.
 
-Each line read is a JSON map ``{"peer", "mib", "more"}``, each line written the answer.  It is to be started as pid 1 of a pid and mount
-namespace of its own (:func:`command`): there /run is a tmpfs, as on any ordinary machine and in our nodes (CRIU keeps what it learned of
-the kernel there; without it each start costs 20-50 ms more), images lie in memory as ours do, and with pid 1 all of it is gone.  It joins
-the cgroups of the lab's first node, so that on a busy machine it gets the same share of the CPU as our helpers.
+Each input line is a JSON map ``{"peer", "mib", "more"}``, and each output line is a result. The module runs as PID 1 of its own PID and
+mount namespaces (:func:`command`), so everything dies with it. There /run is a tmpfs, as on ordinary machines: CRIU caches its kernel
+probes in it, which saves 20 to 50 ms per start, and images stay in memory as ours do. It joins the cgroups of the lab's first node, to
+get the same CPU share as our helpers.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from omdev.bench.target import Diary
 WORK = Path("/run/mig-bench")
 _NAME = "mig-bench"
 OWN_WORLD = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-"""Namespaces in which everything dies with the first process."""
+"""The command prefix for namespaces in which everything dies with the first process."""
 COMMON = ["--shell-job", "--manage-cgroups=ignore", "--network-lock", "skip"]
 """Arguments of every dump and restore by CRIU."""
 
 
 def command(program: Path, lab: str) -> list[str]:
-    """How to start this module."""
+    """Return the command line that runs this module in its own namespaces."""
     return [*OWN_WORLD, sys.executable, "-m", "omdev.bench.peers", str(program), lab]
 
 
 def _run(argv: list[Any], log: Path | None = None) -> None:
-    """Run a tool to its end; raises :class:`MigError` with its words or its log's errors."""
+    """Run a tool; if it fails, raise :class:`MigError` with its output or the errors in ``log``."""
     done = subprocess.run([str(a) for a in argv], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     if done.returncode:
         raise MigError(f"{argv[0]} failed: {done.stderr.strip()[-300:]}", reasons=errors(log) if log else [])
@@ -56,7 +56,7 @@ def errors(log: Path) -> list[str]:
 
 
 def _launch(argv: list[Any]) -> None:
-    """Start a tool whose descendants go on: their descriptors are /dev/null's, which is wherever they are restored."""
+    """Run a tool whose descendants outlive it. They get /dev/null as standard streams, which can be restored anywhere."""
     with open(os.devnull, "r+b") as null:
         done = subprocess.run([str(a) for a in argv], stdin=null, stdout=null, stderr=null)
     if done.returncode:
@@ -64,7 +64,7 @@ def _launch(argv: list[Any]) -> None:
 
 
 class _Clock:
-    """Times of the parts of one run."""
+    """Records the duration of each step of one run."""
 
     def __init__(self) -> None:
         self.steps: dict[str, float] = {}
@@ -128,7 +128,7 @@ def _runc(program: Path, mib: int, images: list[Path], more: list[int]) -> tuple
 
 
 def _write_bundle(bundle: Path, argv: list[str]) -> None:
-    """runc's own default container, but in the machine's network namespace, without a terminal, and writable."""
+    """Write runc's default container bundle, changed to be writable, without a terminal, and in the machine's network namespace."""
     subprocess.run(["runc", "spec", "--bundle", bundle], check=True)
     path = bundle / "config.json"
     config = json.loads(path.read_text())
@@ -155,14 +155,14 @@ def _end_all() -> None:
 
 
 def _reap() -> None:
-    """Wait for all that end as our children, which orphans become: a restore needs their numbers."""
+    """Reap all children, including adopted orphans, because a restore needs their PIDs."""
     with contextlib.suppress(ChildProcessError):
         while True:
             os.waitpid(-1, 0)
 
 
 def measure(program: Path, peer: str, mib: int, more: list[int]) -> dict[str, Any]:
-    """One run from a new process to its end: ``felt``, ``total``, ``steps``, or ``error``."""
+    """Start a new target, move it with ``peer`` and kill it; return ``felt``, ``total`` and ``steps``, or ``error``."""
     images = [WORK / "images", WORK / "copy"]
     for d in images:
         d.mkdir(parents=True)
@@ -179,7 +179,7 @@ def measure(program: Path, peer: str, mib: int, more: list[int]) -> dict[str, An
 
 
 def settle(lab: labs.Lab) -> None:
-    """Make this process, the first of its namespaces, ready to measure: the cgroups of a node, a private /run, CRIU on PATH."""
+    """Prepare this process for measuring: join a node's cgroups, mount a private /run, and put CRIU on PATH."""
     limits.join_node(lab, lab.node("n1"))
     libc.mount("none", "/", None, libc.MS_REC | libc.MS_PRIVATE)
     libc.mount("tmpfs", "/run", "tmpfs", libc.MS_NOSUID | libc.MS_NODEV, "mode=755,size=100%")
@@ -193,7 +193,7 @@ def settle(lab: labs.Lab) -> None:
 
 
 def main() -> None:
-    """Serve until the input ends."""
+    """Answer measurement requests until standard input ends."""
     program = Path(sys.argv[1])
     settle(labs.load(sys.argv[2]))
     for line in sys.stdin:

@@ -1,4 +1,4 @@
-"""One measurement, and what many of them say together: pure arithmetic."""
+"""Benchmark samples and their statistics. No I/O."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ OURS = (HERE_TO_N2, ONWARD, HOME)
 CRIU, RUNC = "CRIU dump, copy, restore", "runc checkpoint, copy, restore"
 PEERS = (CRIU, RUNC)
 LAZY = "CRIU lazy-pages"
-"""Measured over the gigabit link only."""
+"""The name of CRIU's lazy pages as a peer; it is measured only over the gigabit link."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One move of a process with ``mib`` of memory in round ``round``.  Milliseconds.
+    """One move of a process with ``mib`` MiB of memory in round ``round``. Times are in milliseconds.
 
-    ``felt``: the longest gap in the process's own clock.  ``said``: the pause that the mover reports (0: it does not).  ``total``: from
-    the order to the answer.  ``prepare``: the part of it before the process stands still.  ``steps``: by name what parts took.
+    ``felt`` is the longest gap in the process's own clock, ``said`` the pause that the mover reports (0 if it does not), ``total`` the
+    time from order to answer, ``prepare`` the part of it before the freeze, and ``steps`` the duration of each step.
     """
 
     what: str
@@ -67,7 +67,7 @@ def row(samples: Sequence[Sample]) -> Row:
 
 
 def rows(samples: Sequence[Sample]) -> list[Row]:
-    """A row for each kind and size that there is, by size and in the order of the kinds."""
+    """Return a row for each kind and size in ``samples``, ordered by size and then by kind."""
     found: dict[tuple[int, int], list[Sample]] = {}
     order = (*OURS, *PEERS)
     for s in samples:
@@ -76,9 +76,9 @@ def rows(samples: Sequence[Sample]) -> list[Row]:
 
 
 def ratio(samples: Sequence[Sample], peer: str, mib: int) -> float | None:
-    """How many times longer the pause of ``peer`` is than that of our first move: the median over rounds of the ratio within each.
+    """Return the pause of ``peer`` divided by that of our first move, as the median of per-round ratios; None without a common round.
 
-    What disturbs a machine disturbs a whole round, so ratios within a round say more than a ratio of medians.  None: no common round.
+    Noise affects a whole round, so ratios within a round are more reliable than a ratio of medians.
     """
     ours = {s.round: s.felt for s in samples if s.what == HERE_TO_N2 and s.mib == mib}
     found = [s.felt / ours[s.round] for s in samples if s.what == peer and s.mib == mib and ours.get(s.round)]

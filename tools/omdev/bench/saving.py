@@ -1,7 +1,7 @@
-"""What checkpoints cost, and how soon a job runs again whose host has died.
+"""Measures the cost of checkpoints, and the time to recover a job whose host has died.
 
-``python -m omdev.bench.saving MIB RUNS`` runs inside a node and prints, as JSON, the seconds that two guests need to write files: one with
-a checkpoint, whose changes home notes, and one without.
+``python -m omdev.bench.saving MIB RUNS`` runs inside a node and prints, as JSON, the seconds that two guests need to write files: one
+with a checkpoint, and therefore an undo log, and one without.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mig.memory.modes import WORTH_HIDING
 from omdev.bench.lab import Guest
 
 Seen = dict[str, list[float]]
-"""By what was measured: one figure for each run."""
+"""Maps each measured quantity to its figure in each run."""
 MOVE, SAVE = "pause of a move, ms", "pause of a checkpoint, ms"
 MINUTE, LOST = "a minute, s", "work lost by a checkpoint, s"
 FIRST, NEXT = "sent by the first checkpoint, MiB", "by the next one, MiB"
@@ -32,18 +32,18 @@ NOTICED, AGAIN = "its host's death was noticed after, s", "then it ran again aft
 WHOLE = "and had all of its memory after, s"
 PLAIN, NOTED = "files written without a checkpoint, s", "with one, s"
 COMPARED = {SAVE: MOVE, NEXT: FIRST, LOST: MINUTE, AGAIN: NOTICED, WHOLE: AGAIN, NOTED: PLAIN}
-"""Each beside what it should be like."""
+"""Maps each quantity to the baseline that it is compared with."""
 _WATCHED = 4.0
 """Seconds for which work is counted."""
 _FILE = 64
-"""MiB of a file at the most."""
+"""The maximum size of the written file, in MiB."""
 _MORE = 3
-"""Times as many rounds for files, which are quick and vary much."""
+"""The factor by which file writes get more rounds, because they are quick and noisy."""
 _BLOCK = 1 << 17
 
 
 def times(lab: labs.Lab, program: Path, mib: int, runs: int) -> Seen:
-    """A process of ``mib`` MiB, ``runs`` times, in ``lab``, of which a host dies each time; raises :class:`MigError`."""
+    """Checkpoint and recover a process of ``mib`` MiB, killing its host in each of ``runs`` runs; raises :class:`MigError`."""
     found: Seen = {}
     for number in range(runs):
         for name, value in _run(lab, program, mib, number).items():
@@ -82,7 +82,7 @@ def _run(lab: labs.Lab, program: Path, mib: int, number: int) -> dict[str, float
 
 
 def _work(guest: Guest, do: Callable[[], object]) -> float:
-    """Steps a second, while something is done once."""
+    """Return the guest's work steps per second while ``do`` runs."""
     before, began = guest.work(), time.monotonic()
     do()
     time.sleep(max(0.0, _WATCHED - (time.monotonic() - began)))
@@ -90,7 +90,7 @@ def _work(guest: Guest, do: Callable[[], object]) -> float:
 
 
 def _event(client: Client, since: float, **wanted: str) -> float:
-    """When it happened; raises :class:`MigError` when it does not."""
+    """Wait for an event with the ``wanted`` fields and return its time; raise :class:`MigError` if none comes."""
     for _ in range(600):
         for e in client.call("events", since=since)["events"]:
             if all(e.get(k) == v for k, v in wanted.items()):
@@ -103,7 +103,7 @@ def _event(client: Client, since: float, **wanted: str) -> float:
 
 
 def _write(mib: int) -> float:
-    """New files, and the same large one again and again; seconds."""
+    """Create new files and rewrite one large file repeatedly; return the seconds taken."""
     began = time.perf_counter()
     with open("large", "r+b", buffering=0) as f:
         for _ in range(2):

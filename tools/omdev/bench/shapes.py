@@ -1,4 +1,4 @@
-"""Trees of processes, and shared memory: the pause of a move from home to a second node beside that of plain CRIU."""
+"""Measures the pause of moving process trees and shared memory, against that of plain CRIU."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from omdev.bench.samples import CRIU, HERE_TO_N2, Sample
 from omdev.bench.table import ms, table
 
 MIB = 4
-"""Of private memory that each has."""
+"""The private memory of each process, in MiB."""
 Peer = Callable[..., Sample]
-"""As ``Peers.measure``."""
+"""A function with the signature of ``Peers.measure``."""
 
 
 @dataclass(frozen=True)
 class Shape:
-    """``children``: idle ones; ``shared``: MiB."""
+    """A target with ``children`` idle child processes and ``shared`` MiB of shared memory."""
 
     children: int = 0
     shared: int = 0
@@ -32,13 +32,13 @@ class Shape:
 
 
 SHAPES = {Shape(1): 5, Shape(10): 5, Shape(100): 3, Shape(shared=0): 5, Shape(shared=64): 5, Shape(shared=256): 3}
-"""Rounds of each."""
+"""The number of rounds for each shape."""
 QUICK = {Shape(3): 1, Shape(shared=4): 1}
 
 
 @dataclass(frozen=True)
 class Round:
-    """Milliseconds: our pause, that of the peer, and how long the move took before its pause."""
+    """The result of one round, in milliseconds: our pause, the peer's pause, and our preparation time before the pause."""
 
     shape: str
     ours: float
@@ -47,7 +47,7 @@ class Round:
 
 
 def measure(nodes: labs.Lab, peer: Peer, program: Path, plan: dict[Shape, int], failures: list[str]) -> list[Round]:
-    """All rounds of all shapes."""
+    """Measure every shape in ``plan`` for its number of rounds."""
     found = []
     for shape, rounds in plan.items():
         for number in range(rounds):
@@ -63,7 +63,7 @@ def measure(nodes: labs.Lab, peer: Peer, program: Path, plan: dict[Shape, int], 
 
 
 def report(rounds: Sequence[Round]) -> str:
-    """Medians; the ratio is taken within each round."""
+    """Format the medians as a table; ratios are computed within each round."""
     body = []
     for shape in dict.fromkeys(r.shape for r in rounds):
         mine = [r for r in rounds if r.shape == shape]

@@ -1,6 +1,6 @@
-"""The classic: ten loops start on one of three equal nodes.  After how long are they spread, and when have all ended?
+"""The classic openMosix test: ten loops start on one of three equal nodes. It measures when they are spread and when all have finished.
 
-Beside it stands the ideal, really run: 4-3-3 from the first moment, each started where it is to stay.
+The baseline is a real run with the ideal placement, 4-3-3 from the start.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from omdev.bench.lab import up
 
 JOBS = 10
 CPUS = 0.6
-"""Of each node: all three together get less than a machine of two CPUs has, which the helpers need as well."""
+"""The CPU quota of each node. All three together get less than two CPUs, which leaves time for the helpers."""
 LOOPS, LOOPS_QUICK = 40000, 1000
 _AWK = "BEGIN {{for(i=0;i<{loops};i++)for(j=0;j<20000;j++);}}"
 _END = 600.0
@@ -29,7 +29,7 @@ _END = 600.0
 
 @dataclass(frozen=True)
 class Spread:
-    """Seconds: until they were spread (0: never), until all had ended, and what the ideal would have taken; and the moves made."""
+    """Seconds until the loops were spread (0: never), until all had finished, and with the ideal placement; and the number of moves."""
 
     spread: float
     total: float
@@ -38,7 +38,7 @@ class Spread:
 
 
 def seconds(s: float) -> str:
-    """A time for the table."""
+    """Format a time for the table; 0 means never."""
     return f"{s:.1f}" if s else "never"
 
 
@@ -57,7 +57,7 @@ def measure(*, quick: bool = False) -> Spread:
 
 
 def _run(lab: labs.Lab, client: Client, argv: list[str], at: list[labs.Node]) -> tuple[float, int]:
-    """Start one on each of ``at`` and wait for the end of all; when n1's were spread, and how often they moved."""
+    """Start one loop on each node in ``at`` and wait for all; return when n1's loops were spread and how often they moved."""
     began, spread, moves = time.monotonic(), 0.0, dict[int, int]()
     with contextlib.ExitStack() as stack:
         nothing = os.open(os.devnull, os.O_RDWR)

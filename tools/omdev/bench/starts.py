@@ -25,11 +25,11 @@ COMMANDS = {
     **{f"{c} --help": [c, "--help"] for c in ("migrate", "mosrun", "mosps", "mosctl", "mosmon", "moslab", "omdiscd")},
     "mosctl status": ["mosctl", "status"], "mosps": ["mosps"], "mosctl getload": ["mosctl", "getload"],
 }  # fmt: skip
-"""Goals on an idle machine: 150 ms for help, 300 ms for what asks omdiscd."""
+"""The commands whose startup is timed."""
 
 
 def lab_times() -> dict[str, float]:
-    """Milliseconds of one ``moslab up 3`` and of its ``down``."""
+    """Return the milliseconds of one ``moslab up 3`` and of its ``down``."""
     name = f"bench-{secrets.token_hex(4)}"
     try:
         began = time.monotonic()
@@ -59,7 +59,7 @@ def _time(argv: list[str]) -> float:
 
 
 def main() -> None:
-    """Inside the node."""
+    """Time the starts from inside a node and print them as JSON."""
     found: dict[str, Any] = {PLAIN: [], MOSRUN: []}
     _time(["mosrun", "true"])  # reads the files
     for _ in range(int(sys.argv[1])):

@@ -1,4 +1,4 @@
-"""The report as text: tables in Markdown, which read as well on a terminal."""
+"""Formats the benchmark report as Markdown tables, aligned so that they also read well in a terminal."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def table(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:
 
 
 def ms(value: float) -> str:
-    """Milliseconds with two or three digits that mean something; "" for none."""
+    """Format milliseconds with two or three significant digits; "" for 0."""
     return "" if not value else f"{value:.1f}" if value < 10 else f"{value:.0f}"
 
 
 def moves(samples: Sequence[Sample]) -> str:
-    """Every kind of move and every size, in medians."""
+    """Return the table of medians for every kind and size of move."""
     body = [
         [r.what, f"{r.mib}", ms(r.felt), f"{ms(r.low)}-{ms(r.high)}", ms(r.said), ms(r.total), ms(r.prepare), f"{r.runs}"]
         for r in rows(samples)
@@ -35,7 +35,7 @@ def moves(samples: Sequence[Sample]) -> str:
 
 
 def ratios(samples: Sequence[Sample]) -> str:
-    """How much longer the peers' pauses are; "" without peers."""
+    """Return the table of the peers' pauses divided by ours; "" without peers."""
     sizes = sorted({s.mib for s in samples})
     body = []
     for peer in PEERS:
@@ -52,7 +52,7 @@ def files(found: Times) -> str:
 
 
 def compared(about: str, found: dict[str, list[float]], pairs: dict[str, str]) -> str:
-    """Medians, each beside what it is compared with."""
+    """Return a table of medians in which each quantity stands next to its baseline in ``pairs``."""
     body = []
     for what, peer in pairs.items():
         value, beside = (statistics.median(found[name]) for name in (what, peer))

@@ -1,4 +1,4 @@
-"""The process that is moved, and what it tells of itself."""
+"""Builds the process that the benchmark moves, and reads the measurements that it reports."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from mig.errors import MigError
 _SOURCE = Path(__file__).with_name("target.c")
 _POLL = 0.01
 START = 60.0
-"""Seconds that a target gets to fill its memory, and any step of a peer to end: far more than it takes on a busy machine."""
+"""Timeout in seconds for a target to fill its memory, and for any step of a peer; generous even on a busy machine."""
 
 
 def build(directory: Path) -> Path:
-    """Compile the target; static, so that it runs in an empty root directory.  Raises :class:`MigError` with the compiler's words."""
+    """Compile the target statically, so that it runs in an empty root directory; raise :class:`MigError` with the compiler's output."""
     program = directory / "target"
     try:
         done = subprocess.run(["gcc", "-O2", "-static", "-o", program, _SOURCE], capture_output=True, text=True)
@@ -30,29 +30,29 @@ def build(directory: Path) -> Path:
 
 
 def answers(text: str) -> list[float]:
-    """The gaps in what a target wrote, in ms; an unfinished last line does not count."""
+    """Parse the clock gaps, in ms, from a target's output, ignoring an incomplete last line."""
     return [float(line.split()[1]) for line in text[: text.rfind("\n") + 1].splitlines() if line.startswith("longest ")]
 
 
 def steps(text: str) -> int:
-    """The work done up to the last answer of a target."""
+    """Parse the number of work steps in a target's last report."""
     done = [int(line.split()[1]) for line in text[: text.rfind("\n") + 1].splitlines() if line.startswith("steps ")]
     return done[-1] if done else 0
 
 
 class Diary:
-    """What one target writes, as seen from outside.  ``signal`` sends it SIGUSR1, on which it tells its longest gap."""
+    """Reads one target's reports. ``signal`` sends it SIGUSR1, which makes it report its longest clock gap."""
 
     def __init__(self, path: Path, signal: Callable[[], None]) -> None:
         self.path, self.signal = path, signal
         self._asked = 0
 
     def wait_ready(self) -> None:
-        """Until it works; raises :class:`MigError`."""
+        """Wait until the target has filled its memory and is working; raises :class:`MigError`."""
         self._wait(lambda: "ready\n" in self._text())
 
     def longest(self) -> float:
-        """The longest gap since this was asked last, in ms; raises :class:`MigError` when the target does not go on."""
+        """Return the target's longest clock gap since the last call, in ms; raise :class:`MigError` if it does not answer."""
         self._asked += 1
         try:
             self.signal()
@@ -62,7 +62,7 @@ class Diary:
         return answers(self._text())[-1]
 
     def steps(self) -> int:
-        """The work done up to the last :meth:`longest`."""
+        """Return the number of work steps up to the last call of :meth:`longest`."""
         return steps(self._text())
 
     def _wait(self, condition: Callable[[], bool]) -> None:

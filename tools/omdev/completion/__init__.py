@@ -1,5 +1,5 @@
-"""Completion of the words of all commands in bash, zsh and fish.
+"""Generates shell completion for all commands in bash, zsh and fish.
 
-:mod:`~omdev.completion.model` takes the commands' own parsers apart, a module a shell writes the script; ``python -m omdev.manual``
-puts the three scripts into ``omtools/completion``, so that `mosctl completion SHELL` has only to print one.
+:mod:`~omdev.completion.model` extracts options and arguments from the commands' parsers, and one module per shell writes the script.
+``python -m omdev.manual`` stores the scripts in ``omtools/completion``, so that `mosctl completion SHELL` only has to print one.
 """

@@ -1,4 +1,4 @@
-"""The script for bash: tables of what can be typed, and one function that reads them."""
+"""Generates the bash completion script: tables of options and arguments, and one function that reads them."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ _mig_command() { # N: the words from the N-th on are another command
 
 
 def script(commands: Iterable[Command]) -> str:
-    """The whole script."""
+    """Return the bash completion script for ``commands``."""
     all_commands = list(commands)
     tables: dict[str, dict[str, str]] = {"options": {}, "valued": {}, "places": {}, "verbs": {}}
     for c in all_commands:

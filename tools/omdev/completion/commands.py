@@ -1,4 +1,4 @@
-"""The commands of the distribution and their parsers.  Imports all of them: for generators and tests, not for commands."""
+"""Lists all commands with their argument parsers. It imports every command, so only generators and tests should use it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from omdev.completion.model import Command, of_parser
 
 
 def mosrun_parser() -> argparse.ArgumentParser:
-    """mosrun's command line; mosrun itself does without argparse, which would double its start-up time.  A test compares it with HELP."""
+    """Return an argparse model of mosrun's command line. mosrun itself avoids argparse, which would double its startup time."""
     p = argparse.ArgumentParser(prog="mosrun", description="start a command as a job that may move", add_help=False)
     texts = mosrun.option_texts()
     for letter, dest in mosrun.SWITCHES.items():
@@ -41,5 +41,5 @@ PARSERS: dict[str, Callable[[], argparse.ArgumentParser]] = {
 
 
 def commands() -> list[Command]:
-    """All of them, taken apart."""
+    """Return the completion model of every command."""
     return [of_parser(make(), name) for name, make in PARSERS.items()]

@@ -1,4 +1,4 @@
-"""The script for fish: a ``complete`` line for each option, verb and place."""
+"""Generates the fish completion script: a ``complete`` line for each option, subcommand and positional argument."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ WORDS = {
 
 
 def script(commands: Iterable[Command]) -> str:
-    """The whole script."""
+    """Return the fish completion script for ``commands``."""
     lines = [HEAD]
     for c in commands:
         lines += ["", f"complete -c {c.name} -f", *_lines(c, c.name, "")]

@@ -1,4 +1,4 @@
-"""What can be typed after each command, taken from its parser: options, places and verbs.  No I/O."""
+"""Extracts a command's options, positional arguments and subcommands from its parser. No I/O."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from dataclasses import dataclass
 KINDS = {
     "NODE": "node", "NODES": "nodes", "{NODE|home|balance}": "destination", "PID": "process", "FILE": "file", "CMD": "command",
 }  # fmt: skip
-"""What a place takes, by its metavar; everything else cannot be guessed."""
+"""Maps an argument's metavar to the kind of value that is completed; other arguments get no suggestions."""
 DESTINATIONS = ("home", "balance")
 
 
 @dataclass(frozen=True)
 class Place:
-    """A word to be typed.  ``kind``: one of :data:`KINDS`, ``words`` (one of ``words``) or ``none`` (nothing to propose)."""
+    """An argument value. ``kind`` is one of :data:`KINDS`, ``words`` (a choice of ``words``) or ``none`` (no suggestions)."""
 
     kind: str
     name: str
@@ -25,7 +25,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Option:
-    """``-a``, ``--all``: what it means, and its value if it has one."""
+    """An option such as ``-a``, ``--all``, with its help text and its argument, if any."""
 
     names: tuple[str, ...]
     text: str
@@ -34,7 +34,7 @@ class Option:
 
 @dataclass(frozen=True)
 class Command:
-    """A command, or a verb of one."""
+    """A command or subcommand, with its options and arguments."""
 
     name: str
     text: str = ""
@@ -44,7 +44,7 @@ class Command:
 
 
 def of_parser(p: argparse.ArgumentParser, name: str, text: str = "") -> Command:
-    """A command from its parser."""
+    """Build the completion model of a command from its parser."""
     options: list[Option] = []
     places: list[Place] = []
     verbs: list[Command] = []

@@ -1,4 +1,4 @@
-"""The script for zsh: a function of ``_arguments`` for each command and verb."""
+"""Generates the zsh completion script: one function that calls ``_arguments`` for each command and subcommand."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ACTIONS = {"node": "_mig_nodes", "nodes": "_mig_lists", "destination": "_mig_des
 
 
 def script(commands: Iterable[Command]) -> str:
-    """The whole script."""
+    """Return the zsh completion script for ``commands``."""
     all_commands = list(commands)
     names = " ".join(c.name for c in all_commands)
     out = [HEAD.format(names=names, destinations=" ".join(DESTINATIONS))]

@@ -1,4 +1,4 @@
-"""``python -m omdev.demo``: the demonstration from nothing to nothing; exit status 0 if all that it claims is true."""
+"""``python -m omdev.demo``: runs the demo in a temporary lab. The exit status is 0 if every result is verified."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from omdev.demo.story import HOME, Run, Story
 MOSLAB = Path(sys.executable).with_name("moslab")
 NODES = 3
 MAX_CPUS = 4
-"""Of a larger machine only so many CPUs are used: the pool shall be loaded by six threads."""
+"""The most CPUs that the demo uses, so that its six threads load the pool even on a large machine."""
 
 INTRO = """\
 openMosix in userspace: a pool of three small machines is made inside this one. All work is started on the first, n1. The pool finds that
@@ -34,7 +34,7 @@ parent, exit status stay those of n1. At the end everything is compared with run
 
 
 def main() -> int:
-    """Entry point."""
+    """Run the demo and return its exit status."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda n, _: sys.exit(128 + n))
     return output.run(_demo, "demo")
@@ -80,7 +80,7 @@ def _directory() -> Iterator[Path]:
 
 
 def _prepare(directory: Path, cpus: float) -> list[jobs.Job]:
-    """Jobs with known results."""
+    """Create the jobs and run them once without moves, to obtain their expected results."""
     show.title("First the same jobs without moves, for comparison")
     began = time.monotonic()
     work = jobs.make(directory, cpus)
@@ -91,7 +91,7 @@ def _prepare(directory: Path, cpus: float) -> list[jobs.Job]:
 
 @contextlib.contextmanager
 def _lab() -> Iterator[labs.Lab]:
-    """The pool; it is gone afterwards, whatever happens."""
+    """Start the demo's lab, and remove it afterwards whatever happens."""
     name = f"demo-{os.getpid()}"
     show.title(f"moslab --lab {name} up {NODES} --set auto=all")
     try:
@@ -114,7 +114,7 @@ def _moslab(name: str, *words: str) -> None:
 
 
 def _keep_logs(lab: labs.Lab) -> None:
-    """Copy what the daemons, agents and keepers wrote out of the lab, for whoever looks for the fault."""
+    """Copy the logs of daemons, agents and keepers out of the lab, for debugging."""
     kept = Path(tempfile.mkdtemp(prefix="mosdemo-logs-"))
     for node in lab.nodes:
         root = ready.tree(lab, node)
@@ -124,7 +124,7 @@ def _keep_logs(lab: labs.Lab) -> None:
 
 
 def _judge(story: Story, cpus: float, busy: bool) -> bool:
-    """The summary; True if nothing differs and the balancer has moved something."""
+    """Print the summary; return True if all results match and the balancer moved at least one job."""
     alone = shared_cpu([Work(r.began, r.job.cpu_s, r.job.threads) for r in story.runs], cpus)
     wrong = {r.job.name: story.wrong(r) for r in story.runs}
     show.title("Summary")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Work:
-    """A job: when it starts, in seconds; the CPU seconds that it needs; its threads."""
+    """A job's start time in seconds, the CPU seconds that it needs, and its number of threads."""
 
     start: float
     cpu_s: float
@@ -16,9 +16,9 @@ class Work:
 
 
 def shared_cpu(jobs: Sequence[Work], cpus: float) -> list[float]:
-    """When each job ends on ``cpus`` CPUs, every thread getting an equal share of them, but at most one CPU.
+    """Return when each job would finish on ``cpus`` CPUs, if every thread gets an equal share of at most one CPU.
 
-    Returns seconds on the clock of the starts, in the order of ``jobs``.
+    The times are in seconds on the same clock as the starts, in the order of ``jobs``.
     """
     left = [job.cpu_s for job in jobs]
     ends = [0.0] * len(jobs)

@@ -1,7 +1,7 @@
-"""The demonstration's jobs: what is typed, how much work it is, and what must come out.
+"""The demo's jobs: their command lines, sizes and expected results.
 
-Each job is sized for this machine: a small piece is run first, and its CPU time tells how large the whole has to be.  Then the whole is
-run once, unmoved and outside of the lab; what that run wrote is what the run in the lab must write.
+Each job is sized for this machine from the CPU time of a small trial. It then runs once outside the lab, and the run in the lab must
+produce the same output.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _PROBE_BYTES = 10_000_000
 
 @dataclass
 class Job:
-    """One job: ``command`` as typed in its directory; ``files`` that it writes, and ``shown``: whether its terminal output counts too."""
+    """A demo job: its ``command``, the ``files`` that it writes, and whether its terminal output is compared too (``shown``)."""
 
     name: str
     about: str
@@ -48,12 +48,12 @@ class Job:
 
 
 def same(data: bytes) -> bytes:
-    """Files that are compared byte by byte."""
+    """Return ``data`` unchanged: the normalizer for files that are compared byte by byte."""
     return data
 
 
 def cpu_time(argv: Sequence[str], cwd: Path) -> float:
-    """Run it to its end; CPU seconds that it took.  Raises :class:`MigError` when it fails."""
+    """Run a command and return its CPU seconds; raise :class:`MigError` if it fails."""
     process = subprocess.Popen(argv, cwd=cwd, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     assert process.stderr is not None
     said = process.stderr.read()
@@ -67,12 +67,12 @@ def cpu_time(argv: Sequence[str], cwd: Path) -> float:
 
 
 def awk_command(rounds: int) -> str:
-    """The test of every openMosix guide, ``rounds / 10000`` times as long, and it prints where it ended."""
+    """Return the classic openMosix awk loop, ``rounds / 10000`` times as long, printing its final counters."""
     return f"awk 'BEGIN {{for(i=0;i<{rounds};i++)for(j=0;j<10000;j++); print i, j}}'"
 
 
 def povray_argv(width: int, output: str) -> list[str]:
-    """Render the chess scene with two threads."""
+    """Return the command line that renders the chess scene with two threads."""
     return ["povray", "+Ichess2.pov", f"+O{output}", f"+W{width}", f"+H{width * 3 // 4}", "+WT2", "+FN", "-D", "-GA"]
 
 
@@ -151,7 +151,7 @@ def run_unmoved(jobs: Sequence[Job], directory: Path, ended: Callable[[Job], Non
 
 
 def differences(job: Job, home: Path, shown: bytes) -> list[str]:
-    """What the job in the lab wrote otherwise than the unmoved run, in words; ``shown``: what it printed to its terminal."""
+    """Describe how the job's output in the lab differs from that of the unmoved run. ``shown`` is its terminal output."""
     wrong = []
     for name, content in job.files.items():
         try:
@@ -169,7 +169,7 @@ def differences(job: Job, home: Path, shown: bytes) -> list[str]:
 
 
 def _scene(directory: Path) -> Path:
-    """POV-Ray's example, from its package where the system was told to install no documentation (container images do that)."""
+    """Return POV-Ray's example scene, extracting it from the package if documentation is not installed (as in container images)."""
     if SCENE.exists():
         return SCENE
     unpacked = directory / "scene"
@@ -186,7 +186,7 @@ def _scene(directory: Path) -> Path:
 
 
 def _tar(path: Path, size: int) -> None:
-    """An archive of about ``size`` bytes (less where there is not so much) of Python's library, and of what else is in /usr/lib."""
+    """Write an archive of up to about ``size`` bytes, from Python's library and other files in /usr/lib."""
     with tarfile.open(path, "w", format=tarfile.GNU_FORMAT) as archive:
         for file in _library():
             archive.add(file, recursive=False)
@@ -195,7 +195,7 @@ def _tar(path: Path, size: int) -> None:
 
 
 def _library() -> Iterator[Path]:
-    """Files in a random order that is always the same: so that the beginning of an archive is like the rest, and can stand for it."""
+    """Yield library files in a fixed random order, so that the start of an archive is a representative sample of it."""
     for top in (sysconfig.get_paths()["stdlib"], "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu"):
         files = sorted(f for f in Path(top).rglob("*") if f.is_file() and not f.is_symlink())
         random.Random(1).shuffle(files)

@@ -1,4 +1,4 @@
-"""Comparing pictures: what a PNG shows, without the dates that its writer put in."""
+"""Normalizes PNG files for comparison, by removing the timestamps that their writer added."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _DATED = (b"tIME", b"tEXt", b"zTXt", b"iTXt")
 
 
 def picture(data: bytes) -> bytes:
-    """The file without time and text chunks: equal for equal pixels made by the same program.  Raises ``ValueError`` if it is no PNG."""
+    """Return a PNG without its time and text chunks; raise ``ValueError`` if ``data`` is not a PNG."""
     if not data.startswith(SIGNATURE):
         raise ValueError("not a PNG file")
     kept = [SIGNATURE]

@@ -1,4 +1,4 @@
-"""What the pool's daemons tell of the jobs: where each runs, and every move with its reason."""
+"""Queries the lab's daemons for the location of each job, and for every move with its reason."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from omtools.moslab import ready
 from omtools.moslab.lab import Lab, Node
 
 _BY_HAND = "user "
-"""How the daemon begins the reason of a move that somebody ordered."""
+"""The prefix of the reason of a move that a user ordered."""
 
 
 @dataclass(frozen=True)
 class Move:
-    """A move that ended, well or not, as its home's daemon reports it."""
+    """A completed or failed move, as the home daemon reports it."""
 
     pid: int
     source: str
@@ -34,7 +34,7 @@ class Move:
 
     @property
     def by_hand(self) -> bool:
-        """Whether somebody ordered it; else the balancer did."""
+        """Whether a user ordered the move, rather than the balancer."""
         return self.reason.startswith(_BY_HAND)
 
 
@@ -51,7 +51,7 @@ class Pool:
         self._client.close()
 
     def where(self) -> dict[int, str]:
-        """By pid at home the node on which each process runs that has ever moved."""
+        """Return the current node of each process that has ever moved, keyed by its PID at home."""
         guests = self._client.call("guests", all=True)["guests"]
         return {int(g["pid"]): str(g["where"]) for g in guests if g["home"] == self._home}
 

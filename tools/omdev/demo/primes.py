@@ -1,7 +1,7 @@
-"""The demonstration's program at a terminal: counts primes, prints a line for each block of numbers, appends it to a log.
+"""The demo's terminal program: counts primes, and prints and logs a line for each block of numbers.
 
-It knows nothing of openMosix and uses only the standard library.  Called as ``primes.py LOG BLOCKS SIZE``; ends with status 42, so that
-one can see whose exit status arrives.
+It knows nothing of openMosix and uses only the standard library. Usage: ``primes.py LOG BLOCKS SIZE``. It exits with status 42, to show
+that the guest's own status reaches the shell.
 """
 
 import socket
@@ -11,7 +11,7 @@ FIRST = 1_000_000_001
 
 
 def is_prime(n: int) -> bool:
-    """Trial division, for odd ``n``: slow on purpose."""
+    """Test an odd ``n`` by trial division, which is slow on purpose."""
     d = 3
     while d * d <= n:
         if n % d == 0:
@@ -21,7 +21,7 @@ def is_prime(n: int) -> bool:
 
 
 def main(log_name: str, blocks: int, size: int) -> int:
-    """Count in ``blocks`` blocks of ``size`` numbers."""
+    """Count the primes in ``blocks`` blocks of ``size`` numbers."""
     with open(log_name, "a") as log:
         for block in range(blocks):
             start = FIRST + block * size

@@ -20,10 +20,10 @@ _START_S = 20.0
 
 
 class Shell:
-    """bash; ``text`` is all that its terminal has shown so far, with the terminal's ``\\r\\n``."""
+    """An interactive bash in a node. ``text`` holds all terminal output so far, with CRLF line endings."""
 
     def __init__(self, lab: Lab, node: Node, *, user: str, cwd: str) -> None:
-        """Start it and wait for its prompt; raises :class:`MigError` when none comes."""
+        """Start the shell and wait for its prompt; raise :class:`MigError` if none appears."""
         env = enter.environment() | {"HOME": cwd, "PS1": PROMPT, "TERM": "dumb", "LC_ALL": "C"}
         # no line editing: what the terminal shows is then exactly what was typed and printed
         argv = ["/bin/bash", "--norc", "--noprofile", "--noediting", "-i"]
@@ -39,17 +39,17 @@ class Shell:
             self.read()
 
     def fileno(self) -> int:
-        """For select."""
+        """Return the terminal's master descriptor, for select."""
         return self._bash.master
 
     def type(self, line: str) -> int:
-        """Type a line; returns the place in ``text`` behind which its echo and output will be."""
+        """Type a line; return the offset in ``text`` at which its echo and output will start."""
         self.read()
         write_all(self._bash.master, line.encode() + b"\n")
         return len(self.text)
 
     def read(self) -> str:
-        """What the terminal has shown since the last call."""
+        """Return the terminal output since the last call."""
         new = bytearray()
         while True:
             try:
@@ -66,12 +66,12 @@ class Shell:
         return text
 
     def close(self) -> None:
-        """Hang up."""
+        """Hang up the shell's terminal."""
         self._bash.close()
 
 
 def _terminal() -> dict[str, Any]:
-    """A description of a terminal as the kernel makes them, for :class:`enter.Running`."""
+    """Return the kernel's default terminal settings, in the form that :class:`enter.Running` takes."""
     master, slave = pty.openpty()
     modes = termios.tcgetattr(slave)
     os.close(master)

@@ -1,4 +1,4 @@
-"""The demonstration itself, act by act, from the first shell to the last proof."""
+"""The demo's script, from opening the first shell to verifying the last result."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ INPUTS = ("chess2.pov", "pylib.tar", "primes.py")
 _TICK_S = 0.3
 _TABLE_S = 5.0
 _LATER_S = 5.0
-"""When the later jobs are started: the pool has then begun to know the first ones."""
+"""Seconds after which the second group of jobs starts; by then the pool has sampled the first."""
 _LIMIT_S = 300.0
-"""After this long the jobs are given up: something is broken."""
+"""Seconds after which the demo fails if the jobs have not finished."""
 _BY_HAND_AT = 0.5
-"""The share of its lines after which the program at the terminal is moved by hand."""
+"""The fraction of its output after which the terminal program is moved by hand."""
 _PATIENCE_S = 20.0
-"""Seconds that the balancer has for the program with several threads, which openMosix could not move; then it goes by hand."""
+"""Seconds that the balancer gets to move the multithreaded program before the demo moves it by hand."""
 _STAY_S = 2.0
-"""Seconds between two orders."""
+"""Seconds between two manual moves."""
 _TRIES = 5
 
 _STARTED = re.compile(r"^\[\d+\] (\d+)\r$", re.M)
@@ -44,7 +44,7 @@ _STATUS = re.compile(r"^exit status (\d+)\r$", re.M)
 
 @dataclass
 class Run:
-    """What became of one job in the lab."""
+    """The progress and outcome of one job in the lab."""
 
     job: Job
     pid: int
@@ -56,17 +56,17 @@ class Run:
 
     @property
     def running(self) -> bool:
-        """Whether its shell still waits for it."""
+        """Whether the job's shell is still waiting for it."""
         return self.status is None
 
     @property
     def path(self) -> list[str]:
-        """The nodes that it ran on, one after the other."""
+        """The nodes that the job ran on, in order."""
         return [HOST_NAME, *(m.target for m in self.moves)]
 
 
 class Story:
-    """The lab while the jobs run in it."""
+    """Runs the demo's jobs in a lab and reports what happens to them."""
 
     def __init__(self, lab: Lab, jobs: list[Job], inputs: Path) -> None:
         self.lab, self.jobs, self.inputs = lab, jobs, inputs
@@ -100,7 +100,7 @@ class Story:
     # -- starting -----------------------------------------------------------------------------------------------------------------
 
     def _start(self, later: bool) -> None:
-        """Start those jobs that come first, or those that come later."""
+        """Start the first group of jobs, or with ``later`` the second."""
         for job in self.jobs:
             if job.later == later and not job.terminal:
                 mark = self.batch.type(f"{job.command} &")
@@ -113,7 +113,7 @@ class Story:
                 self._started(job, self._child_of(self.front), "")
 
     def _wait_in_shell(self) -> None:
-        """From now on the shell of the background jobs tells as they end: bash itself says whose exit status it got."""
+        """Make the shell of the background jobs print each exit status, to show that bash itself receives it."""
         pids = " ".join(str(r.pid) for r in self.runs if not r.job.terminal)
         self.batch.type(f'while wait -n -p pid {pids}; status=$?; [ -n "$pid" ]; do echo ended $pid status $status; done')
 
@@ -147,7 +147,7 @@ class Story:
         return time.monotonic() - self.t0
 
     def _watch(self) -> None:
-        """Tell what happens, until all jobs have ended."""
+        """Report moves and exits until all jobs have finished."""
         self._start(later=False)
         waiting = True  # for the time of the later ones
         next_table = _TABLE_S
@@ -196,7 +196,7 @@ class Story:
     # -- the terminal -------------------------------------------------------------------------------------------------------------
 
     def _terminal_output(self) -> str:
-        """What the program has printed: between the typed line's echo and what the shell prints after it."""
+        """Return the terminal program's output, without the echoed command and the shell's output after it."""
         text = self.front.text[self._front_mark :].partition("\r\n")[2]
         end = _STATUS.search(text)
         return text[: end.start()] if end else text
@@ -210,7 +210,7 @@ class Story:
     # -- moves by hand ------------------------------------------------------------------------------------------------------------
 
     def _by_hand(self) -> Iterator[None]:
-        """What a user does beside the balancer, typed in a third shell; yields while there is nothing to do."""
+        """Type the manual moves in a third shell. This generator yields whenever it has to wait."""
         while self._now() < _LATER_S + _PATIENCE_S:
             yield
         for run in self.runs:
@@ -271,7 +271,7 @@ class Story:
                     show.move(self._now(), run.job.name, m)
 
     def wrong(self, run: Run) -> list[str]:
-        """What differs from the unmoved run, in words: files at home, the terminal, the exit status."""
+        """Describe how a run's files, terminal output and exit status differ from the unmoved run."""
         shown = self._terminal_output().replace("\r\n", "\n").encode() if run.job.terminal else b""
         found = differences(run.job, self.files, shown)
         if run.status != run.job.status:
@@ -279,6 +279,6 @@ class Story:
         return found
 
     def strays(self) -> list[str]:
-        """Nodes other than home on which the jobs' directory exists: there must be none."""
+        """Return the nodes other than home that have the jobs' directory; there must be none."""
         others = [n for n in self.lab.nodes if n is not self.home]
         return [n.name for n in others if (ready.tree(self.lab, n) / HOME[1:]).exists()]

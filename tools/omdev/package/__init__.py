@@ -1,5 +1,5 @@
-"""``make deb``: the Debian package, one for Debian 12, Debian 13 and Ubuntu 24.04.
+"""``make deb``: builds one Debian package for Debian 12, Debian 13 and Ubuntu 24.04.
 
-It is laid out here and packed by ``dpkg-deb``, which takes a C compiler and Python's standard library, no root and no network, and gives
-the same package whichever of the three builds it.  The maintainer scripts are in ``debian/``.
+The files are laid out here and packed by ``dpkg-deb``. That needs a C compiler and Python's standard library, but neither root nor
+network, and gives the same package on all three. The maintainer scripts are in ``debian/``.
 """

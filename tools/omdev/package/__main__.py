@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def build(into: Path) -> Path:
-    """Build it and return its file; raises :class:`SetupError` that says what is missing."""
+    """Build the package and return its path; raise :class:`SetupError` if a tool is missing."""
     version, when = control.version(ROOT)
     os.environ["SOURCE_DATE_EPOCH"] = str(when)  # the same source gives the same package
     into.mkdir(parents=True, exist_ok=True)
@@ -30,7 +30,7 @@ def build(into: Path) -> Path:
 
 
 def main(argv: list[str]) -> int:
-    """Build it; 0, or 1 with what failed."""
+    """Build the package; on failure print the cause and return 1."""
     try:
         print(build(Path(argv[0]) if argv else ROOT / "dist"))
     except SetupError as e:

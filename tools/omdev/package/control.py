@@ -1,4 +1,4 @@
-"""What ``dpkg`` is told: name, version, what else must be there, configuration files, checksums, the maintainer scripts."""
+"""Writes the package's control data: name, version, dependencies, conffiles, checksums and maintainer scripts."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ PYTHON = {
     "xxhash": "python3-xxhash (>= 3)",
     "zstandard": "python3-zstandard (>= 0.20)",
 }
-"""The distribution's packages by the names that pyproject.toml uses."""
+"""Maps the dependencies in pyproject.toml to Debian packages."""
 OTHERS = "python3 (>= 3.11), iproute2, procps, init-system-helpers, libpam-runtime"
 LIBRARIES = {"GLIBC": "libc6 (>= {})", "OPENSSL": "libssl3t64 (>= {0}) | libssl3 (>= {0})"}
-"""By the prefix of the versions that a program's symbols have.  OpenSSL 3's package has another name since Debian 13 and Ubuntu 24.04."""
+"""Maps symbol version prefixes to library dependencies. OpenSSL 3's package was renamed in Debian 13 and Ubuntu 24.04."""
 
 CONTROL = """\
 Package: {name}
@@ -52,10 +52,10 @@ Description: running processes move between machines, and nobody notices
 
 
 def version(root: Path) -> tuple[str, int]:
-    """The package's version, and the time of its source in seconds since 1970.
+    """Return the package's version and the Unix time of its source.
 
-    A release has its plain number.  What lies between two releases adds the time of its last commit, or of the build where something is not
-    committed, so that a later build is an upgrade.
+    A release has its plain number. Any other build appends the time of its last commit, or of the build if there are uncommitted
+    changes, so that a later build is an upgrade.
     """
 
     def git(*words: str) -> str:
@@ -76,7 +76,7 @@ def version(root: Path) -> tuple[str, int]:
 
 
 def depends(root: Path, tree: Path) -> str:
-    """Every package that must be there, with the versions that suffice."""
+    """Return the package's Depends field, with minimum versions."""
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     wanted = [re.split(r"[^\w-]", d, maxsplit=1)[0] for d in project["dependencies"]]
     if unknown := [w for w in wanted if w not in PYTHON]:

@@ -1,4 +1,4 @@
-"""What the package brings, laid out below a directory as it lies below / later."""
+"""Lays out the package's files in a staging directory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Summary: {summary}
 
 
 def lay(source: Path, root: Path, version: str) -> None:
-    """Everything but ``DEBIAN``, from the clone at ``source``."""
+    """Stage all files except ``DEBIAN`` below ``root``, from the clone at ``source``."""
     project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
     _python(source, root / PYTHON, project, version)
     for name, start in project["scripts"].items():
@@ -54,7 +54,7 @@ def _write(file: Path, text: str, mode: int = 0o644) -> None:
 
 
 def _python(source: Path, into: Path, project: dict[str, object], version: str) -> None:
-    """The Python packages, and what says that they are installed: by whom, and which entry points they have."""
+    """Stage the Python packages and their dist-info with the entry points."""
     for package in PACKAGES:
         shutil.copytree(source / package, into / Path(package).name, ignore=shutil.ignore_patterns("__pycache__"))
     info = into / f"{control.NAME.replace('-', '_')}-{version}.dist-info"
@@ -66,13 +66,13 @@ def _python(source: Path, into: Path, project: dict[str, object], version: str) 
 
 
 def _helpers(into: Path) -> None:
-    """The compiled helpers, without the record of how they were compiled: nobody compiles where a package is installed."""
+    """Stage the compiled helpers without their build records, since a package installation never recompiles them."""
     helpers.build(into)
     shutil.rmtree(into / "built")
 
 
 def _units(into: Path) -> None:
-    """omdiscd's service, which brings others along: after a boot into another kernel CRIU may not suit, and it needs updates."""
+    """Stage omdiscd's service and the units that it wants, which check CRIU after a kernel change and keep it updated."""
     unit = UNIT.format(program="/usr/bin/omdiscd", directory="/usr/bin")
     _write(into / "omdiscd.service", re.sub(r"\A#.*\n", "", unit))
     wanted = ("omdiscd-criu.service", "omdiscd-criu-update.timer")
@@ -107,6 +107,6 @@ def _compress(file: Path) -> None:
 
 
 def settle(root: Path) -> None:
-    """Modes as Debian has them, whatever the umask or the clone's are."""
+    """Normalize file modes to Debian's, regardless of the umask and the clone."""
     for path in (root, *root.rglob("*")):
         path.chmod(0o755 if path.is_dir() or path.stat().st_mode & 0o100 else 0o644)

@@ -1,1 +1,1 @@
-"""A pool of thousands of nodes in one process: the machines of :mod:`mig.pool` on a virtual network, in virtual time, from a seed."""
+"""Simulates gossip among thousands of nodes in one process: :mod:`mig.pool` on a virtual network, in virtual time, from a seed."""

@@ -18,13 +18,13 @@ ROOT = Path(__file__).resolve().parents[3]
 FIGURES, PAGE = ROOT / "docs" / "internals" / "gossip.json", ROOT / "docs" / "internals" / "gossip-figures.md"
 PRESETS = {"ours": Timing, "memberlist": memberlist}
 CALM_S = 20.0
-"""Virtual seconds at rest: ages and bytes are steady then."""
+"""Virtual seconds of an undisturbed run, after which sample ages and traffic are steady."""
 SCENES = ("calm", "loss1", "loss10", "loss30", "partition", "hundredth", "stalls")
-"""``hundredth``: a hundredth of the nodes is cut off, which costs a large pool's simulation a fraction of cutting it into halves."""
+"""The scenarios. ``hundredth`` cuts off 1 % of the nodes, which is much cheaper to simulate in a large pool than an even partition."""
 
 
 def simulate(nodes: int, preset: str, scene: str, seed: int, seconds: float, watched: float) -> dict[str, Any]:
-    """One run, as a row of the figures."""
+    """Simulate one scenario and return its row of figures."""
     timing = PRESETS[preset]()
     if scene == "calm":
         seconds = min(seconds, CALM_S)
@@ -53,14 +53,14 @@ def simulate(nodes: int, preset: str, scene: str, seed: int, seconds: float, wat
 
 
 def rounded(v: Any) -> Any:
-    """Numbers as they are published; None for never."""
+    """Round a figure for publication; infinity becomes None."""
     if isinstance(v, float):
         return round(v, 2) if v != float("inf") else None
     return [rounded(x) for x in v] if isinstance(v, (list, tuple)) else v
 
 
 def main() -> int:
-    """The command line."""
+    """Run the simulations that the command line asks for."""
     p = argparse.ArgumentParser(prog="python -m omdev.poolsim", description=__doc__)
     p.add_argument("--nodes", type=int, action="append", metavar="N", help="pool size; may be repeated (default: 10, 100, 1000)")
     p.add_argument("--preset", action="append", choices=PRESETS)

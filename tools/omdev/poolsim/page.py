@@ -1,4 +1,4 @@
-"""The tables of docs/internals/gossip-figures.md from the figures of simulations; the words around them are written there."""
+"""Generates the tables of the gossip figures page from simulation results; the surrounding text is written by hand."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _END = "<!-- end of figures -->\n"
 
 
 def key(r: Row) -> tuple[Any, ...]:
-    """What a row is about."""
+    """Return the sort key that identifies a row: pool size, preset, scenario and seed."""
     return r["nodes"], ("ours", "memberlist").index(r["preset"]), r["scene"], r["seed"]
 
 
 def page(text: str, rows: list[Row]) -> str:
-    """The page with new tables; ``ValueError`` if it has no place for them."""
+    """Return ``text`` with its tables replaced; raise ``ValueError`` if the markers are missing."""
     before, begin, rest = text.partition(_BEGIN)
     _, end, after = rest.partition(_END)
     if not begin or not end:
@@ -68,17 +68,17 @@ def tables(rows: list[Row]) -> str:
 
 
 def groups(rows: list[Row]) -> list[tuple[int, str]]:
-    """Sizes and presets that there are, in order."""
+    """Return the distinct (pool size, preset) pairs of ``rows``, in order."""
     return list(dict.fromkeys((r["nodes"], r["preset"]) for r in sorted(rows, key=key)))
 
 
 def worst(rows: list[Row], field: str) -> float:
-    """The greatest."""
+    """Return the largest value of ``field`` in ``rows``."""
     return float(max(r[field] for r in rows))
 
 
 def row(*cells: str) -> str:
-    """A line of a table."""
+    """Format a Markdown table row."""
     return "| " + " | ".join(cells) + " |"
 
 

@@ -1,4 +1,4 @@
-"""What happens to a simulated pool, and the figures taken: each scene is a function of size, timing and seed."""
+"""The scenarios of the gossip simulator. Each is a function of pool size, timing and seed that records figures."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from mig.pool.pool import Changed, Timing
 from omdev.poolsim.world import World
 
 _SETTLE = 15.0
-"""Seconds until the ages of a pool in which everybody knows everybody are what they stay."""
+"""Seconds until sample ages reach their steady state in a pool whose nodes all know each other."""
 _VIEWERS = 100
-"""Nodes whose tables are looked at for ages."""
+"""The number of nodes whose tables are sampled for ages."""
 
 
 @dataclass
 class Figures:
-    """Times in seconds until the last one knew; ages in seconds; bytes a second and node, as sent with all headers."""
+    """The figures of a simulation: propagation times and sample ages in seconds, traffic in bytes per second and node including headers."""
 
     nodes: int
     join: list[float] = field(default_factory=list)
@@ -26,13 +26,13 @@ class Figures:
     bytes_s: float = 0.0
     busiest: float = 0.0
     false_deaths: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By scene: nodes that lived and were declared dead by anybody, and (viewer, node) pairs of such."""
+    """For each scenario, the number of live nodes that anyone declared dead, and the number of such (viewer, node) pairs."""
     healed: float = 0.0
-    """After a cut, until all saw all; infinity if they did not for as long as they were watched."""
+    """Seconds from the end of a partition until all nodes saw each other; infinity if that did not happen while watched."""
 
 
 class Watch:
-    """Notes who was declared dead and lived, and with ``times`` who learnt what and when."""
+    """Records live nodes that were declared dead and, with ``times``, when each node learned of each change."""
 
     def __init__(self, world: World, *, times: bool = False) -> None:
         self.world, self._note_times = world, times
@@ -42,21 +42,21 @@ class Watch:
         world.watch = self.note
 
     def note(self, viewer: int, c: Changed) -> None:
-        """One change at one node."""
+        """Record that node ``viewer`` saw the membership change ``c``."""
         if self._note_times:
             self.times.setdefault((c.node.id, c.state), {})[viewer] = self.world.now
         if c.state == "dead" and c.node.id not in self.world.dead and not self.excused(viewer, c.node.id):
             self.false.add((viewer, c.node.id))
 
     def last(self, node: int, state: str, since: float) -> float:
-        """Seconds from ``since`` until the last living node knew; infinity if one never did."""
+        """Return the seconds from ``since`` until every live node saw ``node`` in ``state``; infinity if one never did."""
         times = self.times.get((node, state), {})
         others = [v for v in self.world.living() if v != node]
         return max((times[v] - since for v in others), default=0.0) if all(v in times for v in others) else float("inf")
 
 
 def calm(f: Figures, timing: Timing, seed: int, *, seconds: float, deaths: int) -> None:
-    """Ages and bytes at rest; then one after another a join by one seed, leaves and deaths."""
+    """Measure sample ages and traffic at rest, then the propagation of a join, of leaves and of deaths."""
     w = World(f.nodes, timing, seed)
     w.acquaint()
     watch = Watch(w, times=True)
@@ -86,7 +86,7 @@ def calm(f: Figures, timing: Timing, seed: int, *, seconds: float, deaths: int) 
 
 
 def ages(w: World, viewers: int) -> list[float]:
-    """True ages of the samples that some nodes hold; what a node never had counts as old as the world."""
+    """Return the true ages of the load samples that ``viewers`` random nodes hold. A missing sample counts as old as the simulation."""
     out = []
     for v in w.rng.sample(w.living(), viewers):
         p = w.nodes[v]
@@ -98,7 +98,7 @@ def ages(w: World, viewers: int) -> list[float]:
 
 
 def lossy(f: Figures, timing: Timing, seed: int, loss: float, *, seconds: float = 60.0) -> None:
-    """A share of all datagrams is lost for a minute."""
+    """Count false deaths while the fraction ``loss`` of all datagrams is dropped."""
     w = World(f.nodes, timing, seed)
     w.acquaint()
     watch = Watch(w)
@@ -109,8 +109,9 @@ def lossy(f: Figures, timing: Timing, seed: int, loss: float, *, seconds: float 
 
 
 def partitioned(f: Figures, timing: Timing, seed: int, *, seconds: float = 60.0, every: int = 2, watched: float = 90.0) -> None:
-    """Two halves for a minute, or each ``every``-th node without the others; what counts is who is held for dead on his own side, or after
-    it, and when all see all again, if they do within ``watched`` seconds."""
+    """Cut every ``every``-th node off from the rest for ``seconds``. Count false deaths within each side and after healing, and time the
+    healing.
+    """
     w = World(f.nodes, timing, seed)
     w.acquaint()
     watch = Watch(w)
@@ -128,7 +129,7 @@ def partitioned(f: Figures, timing: Timing, seed: int, *, seconds: float = 60.0,
 
 
 def stalls(f: Figures, timing: Timing, seed: int, *, share: float = 0.05, length: float = 10.0, seconds: float = 60.0) -> None:
-    """At any time a share of the nodes gets no CPU time for ``length`` seconds."""
+    """Count false deaths while, at any time, the fraction ``share`` of the nodes gets no CPU time for ``length`` seconds."""
     w = World(f.nodes, timing, seed)
     w.acquaint()
     watch = Watch(w)

@@ -1,7 +1,7 @@
-"""Virtual time and a virtual network under any number of :class:`mig.pool.pool.Pool`.
+"""Virtual time and a virtual network for any number of :class:`mig.pool.pool.Pool` instances.
 
-Each node has a clock of its own (another offset); datagrams take a while, may be lost, may be cut off; a stalled node does nothing, its
-kernel keeps what arrives and answers knocks; a dead one is gone.  Everything follows from one seed.
+Each node's clock has its own offset. Datagrams are delayed, and may be lost or cut off. A stalled node does nothing, but its kernel
+queues datagrams and accepts TCP probes; a dead node does neither. One seed determines everything.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from mig.pool.message import Message
 from mig.pool.pool import GROUP, Actions, Changed, Pool, Timing
 
 OVERHEAD = 28 + 42 + 23
-"""Bytes of each datagram beside the message: IP and UDP headers, the seal, sender with incarnation and counter."""
+"""Bytes that each datagram adds to its message: IP and UDP headers, the seal, and the sender with its incarnation and counter."""
 _TICK, _ARRIVES, _KNOCKED, _CALL = range(4)
 _ONCE = "once"
-"""A tick beside the others, for news that were gathered."""
+"""Marks a one-off tick, scheduled to send batched updates."""
 _KEPT = 700
 """Datagrams that the kernel keeps for a stalled node: 1 MiB."""
 _EPOCH = 1_700_000_000_000
 _BORN = 600
-"""Samples of each node of which the true birth is remembered."""
+"""How many samples per node have their true creation time recorded."""
 
 
 @dataclass
@@ -44,7 +44,9 @@ class Network:
 
 
 class World:
-    """``exact``: every message goes through msgpack and back, which is slow and proves that the form loses nothing."""
+    """A simulated pool. With ``exact``, every message is encoded and decoded, which is slow but proves that the wire format loses
+    nothing.
+    """
 
     def __init__(self, count: int, timing: Timing, seed: int, *, exact: bool = False, multicast: bool = False) -> None:
         self.rng = random.Random(seed)
@@ -61,7 +63,7 @@ class World:
         self.datagrams = 0
         self.watch: Callable[[int, Changed], None] = lambda viewer, change: None
         self._gathering: dict[int, float] = {}
-        """When a node passes on what it gathers."""
+        """The time at which each node sends its batched updates."""
         self._events: list[tuple[float, int, int, int, Any, Any]] = []
         self._order = 0
         for i in range(1, count + 1):
@@ -70,7 +72,7 @@ class World:
     # -- nodes --------------------------------------------------------------------------------------------------------------------
 
     def add(self, i: int, *, start: float = 0.0, seeds: Iterable[int] = ()) -> Pool:
-        """A node that starts ``start`` seconds from now."""
+        """Add node ``i``, which starts ``start`` seconds from now."""
         at = self.now + start
         self.offsets[i] = self.rng.random() * 1000 + 100
         me = NodeInfo(
@@ -86,7 +88,7 @@ class World:
         return pool
 
     def acquaint(self) -> None:
-        """Everybody knows everybody already: a pool that has been up for long."""
+        """Make all nodes know each other, as in a pool that has been up for a long time."""
         first = next(iter(self.nodes.values())).table
         first.grow(max(self.nodes))
         for p in self.nodes.values():
@@ -101,11 +103,11 @@ class World:
                 p.table.made[n] = start
 
     def kill(self, i: int) -> None:
-        """Power loss."""
+        """Cut the power of node ``i``."""
         self.dead.add(i)
 
     def stall(self, i: int, seconds: float) -> None:
-        """It gets no CPU time for so long."""
+        """Deny node ``i`` CPU time for ``seconds``."""
         if i not in self.stalled and i not in self.dead:
             self.stalled[i] = []
             self._push(self.now + seconds, _CALL, i, self._resume, None)
@@ -115,7 +117,7 @@ class World:
         self._push(when, _CALL, i, what, None)
 
     def leave(self, i: int) -> None:
-        """It says goodbye and ends."""
+        """Make node ``i`` announce that it leaves, and stop it."""
         p = self.nodes[i]
         p.me.state = "left"
         self._apply(i, p.urgent(self.now + self.offsets[i], p.me))
@@ -128,7 +130,7 @@ class World:
     # -- time ---------------------------------------------------------------------------------------------------------------------
 
     def run(self, until: float) -> None:
-        """All events up to a time."""
+        """Process all events up to the virtual time ``until``."""
         events, pop = self._events, heapq.heappop
         while events and events[0][0] <= until:
             now, _, kind, i, a, b = pop(events)
@@ -224,7 +226,7 @@ class World:
 
 
 def address(i: int) -> str:
-    """Of node ``i``."""
+    """Return the IP address of node ``i``."""
     return f"10.0.{i >> 8}.{i & 255}"
 
 

@@ -1,5 +1,6 @@
-"""What ``make env`` does: packages, virtual environment, compiled helpers, CRIU.  What an installation needs as well is ``omtools.setup``.
+"""``make env``: installs packages, the virtual environment, compiled helpers and CRIU. The part that installations share is
+``omtools.setup``.
 
-Runs before the virtual environment exists: the standard library only, and of the project what has just that.  Each step looks first and
-does nothing when nothing is missing, so that every other make target can begin with it.
+This package runs before the virtual environment exists, so it imports only the standard library. Each step does nothing if nothing is
+missing, so every other make target can depend on it.
 """

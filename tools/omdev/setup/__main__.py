@@ -1,4 +1,4 @@
-"""``python -m omdev.setup [GROUP…]``: bring this clone to a state in which all of it runs; quick when it is already."""
+"""``python -m omdev.setup [GROUP…]``: installs whatever this clone is missing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from omdev.setup.clone import PLACE
 
 
 def bring(more: list[str]) -> None:
-    """Do what is missing, also for these groups of packages; raises :class:`SetupError`."""
+    """Install what is missing, including the package groups ``more``; raise :class:`SetupError` on failure."""
     debian.install(packages.of(["clone", "demo", *more]))
     debian.load_fuse()
     python_env.create()

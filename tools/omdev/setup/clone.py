@@ -1,4 +1,4 @@
-"""Where things are in this clone."""
+"""Paths within this clone."""
 
 from __future__ import annotations
 
@@ -14,6 +14,6 @@ PLACE = Place(VENV / "bin" / "python", VENV / "libexec" / "mig")
 
 
 def compile_sources() -> None:
-    """Once, for all interpreters that are started from here; where PYTHONDONTWRITEBYTECODE is set each of them would do it anew."""
+    """Byte-compile the sources once; with PYTHONDONTWRITEBYTECODE set, every interpreter would otherwise compile them again."""
     for directory in ("mig", "daemon", "tools"):
         compileall.compile_dir(ROOT / directory, quiet=1)

@@ -1,6 +1,6 @@
-"""qemu for the tests on virtual machines: the system's where it is new enough, else a newer one, unpacked and not installed.
+"""Provides qemu for the tests on virtual machines: the system's if it is new enough, else a newer one that is unpacked, not installed.
 
-Up to version 7 its software emulation spoils flags of the processor now and then, and Linux panics.
+Up to version 7, its software emulation occasionally corrupts CPU flags, and Linux panics.
 """
 
 from __future__ import annotations

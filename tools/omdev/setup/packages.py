@@ -1,4 +1,4 @@
-"""Debian packages that a clone needs, by what is done in it."""
+"""The Debian packages that a clone needs, grouped by task."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def create() -> None:
 
 
 def _lead_here() -> None:
-    """Let the interpreter find the sources by plain paths: with setuptools' finder each of its starts would take 10 ms more."""
+    """Put the sources on the interpreter's path with a .pth file; setuptools' finder would add 10 ms to every start."""
     for packages in (VENV / "lib").glob("python3*/site-packages"):
         (packages / "omdev.pth").write_text(f"{ROOT}\n{ROOT}/daemon\n{ROOT}/tools\n")
         for finder in packages.glob("__editable__.*.pth"):
@@ -44,7 +44,7 @@ def _lead_here() -> None:
 
 
 def _works() -> bool:
-    """Whether the environment's interpreter runs and is ours: a copied clone keeps the paths of the old one."""
+    """Return whether the environment's interpreter runs and belongs to this clone; a copied clone keeps the original's paths."""
     try:
         done = subprocess.run(
             [VENV / "bin" / "python", "-c", "import sys, pip; print(sys.prefix)"], capture_output=True, text=True, stdin=subprocess.DEVNULL

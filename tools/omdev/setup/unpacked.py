@@ -17,15 +17,15 @@ _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 @dataclass(frozen=True)
 class Tree:
-    """What is missing on the machine, as a tree below /, in ``.venv/NAME``; empty where it has all of it."""
+    """A set of packages that is unpacked into ``.venv/NAME``. The directory stays empty if the machine has them installed."""
 
     name: str
     packages: tuple[str, ...]
     programs: tuple[str, ...]
-    """By which a machine is known to have all of it; without any, apt is asked."""
+    """Programs whose presence shows that the packages are installed; if there are none, apt is asked."""
     users: str
     group: str = "test"
-    """With which group of :mod:`omdev.setup.packages` it comes."""
+    """The group of :mod:`omdev.setup.packages` with which the tree is fetched."""
 
 
 TREES = (

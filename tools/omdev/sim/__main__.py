@@ -20,12 +20,12 @@ SLOW_ROWS = ("none", "round robin", "MOSIX", "economy, started at home", "econom
 
 
 def fresh(seeds: range) -> list[tuple[str, str, int, float]]:
-    """As :func:`plan`, only what the goals need, on seeds that were never used."""
+    """Return the runs of :func:`plan` that the acceptance limits need, for seeds that were never used for tuning."""
     return [x for x in plan(seeds) if x[1] in report.IN_GOALS]
 
 
 def plan(seeds: range) -> list[tuple[str, str, int, float]]:
-    """(workload, row, seed, bandwidth or 0) of every run."""
+    """Return every run as (workload, row, seed, bandwidth or 0)."""
     out: list[tuple[str, str, int, float]] = []
     for w in WORKLOADS.values():
         names = [n for n, r in rows.ROWS.items() if not (isinstance(r, str) and (w.burst or w.owners))]
@@ -36,7 +36,7 @@ def plan(seeds: range) -> list[tuple[str, str, int, float]]:
 
 
 def main() -> int:
-    """The whole thing, half an hour on two CPUs."""
+    """Run all simulations and write the figures; this takes half an hour on two CPUs."""
     p = argparse.ArgumentParser(
         prog="omdev.sim", description="simulate the economy and write the tables and the plot of docs/internals/economy-figures.md"
     )
@@ -68,7 +68,7 @@ def main() -> int:
 
 
 def load(path: Path) -> dict[tuple[str, str, int, float], dict[str, Any]]:
-    """Results of an earlier run."""
+    """Load the results of an earlier, possibly interrupted invocation."""
     if not path.exists():
         return {}
     lines = (json.loads(line) for line in path.read_text().splitlines())

@@ -1,7 +1,7 @@
-"""What no balancer can beat, or hardly: the whole pool as one machine without memory limits, with free moves.
+"""Lower bounds for any balancer: the whole pool as one machine, with free moves and no memory limits.
 
-``fluid``: all processes get equal parts of the pool at every instant.  ``srpt``: the clairvoyant one, shortest remaining time on the
-fastest CPU.
+``fluid`` gives all processes equal shares of the pool at every instant. ``srpt`` knows the future, and runs the shortest remaining time
+on the fastest CPU.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``python -m omdev.sim --decay``: what the knob ``decay`` does, as a table of docs/internals/economy-figures.md.
+"""``python -m omdev.sim --decay``: tabulates the effect of the setting ``decay``.
 
-Loads are smoothed as omdiscd does: a node believes its local load of itself and tells others the advertised one.  Bursts are work of the
-machine's own that a sample shows for a second.
+Loads are smoothed as in omdiscd: a node uses its local load for itself and reports the advertised load to others. A burst is local work
+that shows in the samples for one second.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from omdev.sim.workload import WORKLOADS
 from omdev.sim.world import Rules, World
 
 DECAYS: tuple[float | None, ...] = (None, 0.0, 0.5, 1.0, 2.0, 4.0)
-"""None: nothing is smoothed, as in the tables of the goals."""
+"""The values that are compared. None disables smoothing, as in the main tables."""
 BURSTS = 0.2
-"""Chance of a burst, a second and machine."""
+"""The probability of a burst, per second and machine."""
 
 
 def table(seeds: range = range(4)) -> Iterator[str]:
-    """The lines: mean slowdown, and moves a job in brackets."""
+    """Yield the table's lines: mean slowdown, with moves per job in parentheses."""
     yield "| decay | A | A, bursts | H | H, bursts | H, MOSIX, bursts |"
     yield "|---|---:|---:|---:|---:|---:|"
     for d in DECAYS:

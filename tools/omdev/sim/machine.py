@@ -10,13 +10,15 @@ from mig.economy.shares import share
 from omdev.sim.workload import Proc
 
 TRANSFER_CPU = 0.1
-"""CPUs that a transfer takes at either end."""
+"""The share of a CPU that a transfer uses at each end."""
 _DONE = 1e-9
 
 
 @dataclass(eq=False, slots=True)
 class Machine:
-    """``used``: bytes; ``transfers``: under way, in and out; ``arriving``: processes on their way here."""
+    """A simulated machine. ``used`` is its memory in use in bytes, ``transfers`` counts those in and out, ``arriving`` the inbound
+    processes.
+    """
 
     id: int
     cpus: float
@@ -52,7 +54,7 @@ class Machine:
                 p.age += work
 
     def rerate(self) -> float:
-        """Share the CPUs anew, after a change; returns the seconds until the next process ends, or infinity."""
+        """Redistribute the CPUs after a change; return the seconds until the next process finishes, or infinity."""
         self.version += 1
         k = len(self.procs)
         if not k:
@@ -66,7 +68,7 @@ class Machine:
         return max(0.0, min(p.rest for p in self.procs) / self.rate)
 
     def _rerate_by_age(self, cpus: float, speed: float) -> float:
-        """By weight, but nobody more than one CPU: what the heaviest cannot use goes to the others."""
+        """Distribute the CPUs by weight, capping each process at one CPU and passing the excess to the others."""
         total = sum(p.share for p in self.procs)
         first = float("inf")
         left = cpus
@@ -79,7 +81,7 @@ class Machine:
         return max(0.0, first)
 
     def reshare(self) -> None:
-        """What the daemon does each second: shares by the age that the processes have now."""
+        """Recompute each process's CPU share from its age, as the daemon does every second."""
         for p in self.procs:
             p.share = share(p.age / self.speed)  # a node counts CPU time, not work
 
@@ -88,7 +90,7 @@ class Machine:
         return [p for p in self.procs if p.rest <= _DONE]
 
     def view(self, *, advertised: bool = False) -> NodeView:
-        """As the economy sees it: live, or with the load that it tells others."""
+        """Return the machine as the economy sees it, with its live load or its ``advertised`` one."""
         k = float(len(self.procs) + self.arriving)
         k = max(k, self.loads.advertised) if advertised else k
         return NodeView(self.id, str(self.id), self.speed, self.cpus, k, self.used, self.mem)

@@ -1,4 +1,4 @@
-"""What is compared, and what is measured of it."""
+"""The policies that the simulator compares, and the figures that it takes of each run."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from omdev.sim.world import Result, Rules, World
 SEEDS = range(32)
 """The published seeds.  The rule was tuned on some of them."""
 FRESH = range(1000, 1032)
-"""Seeds that nothing was ever tuned on: the goals are told for them, too.  Whoever tunes on them must choose others."""
+"""Seeds that were never used for tuning, to check for overfitting. After tuning on them, choose new ones."""
 SLOW = 12.5e6
-"""100 Mbit/s."""
+"""The slow link, 100 Mbit/s, in bytes per second."""
 
 ROWS: dict[str, Rules | str] = {
     "none": Rules("none", moves=False),
@@ -28,15 +28,16 @@ ROWS: dict[str, Rules | str] = {
     "bound: fluid": "fluid",
     "bound: SRPT, clairvoyant": "srpt",
 }
-"""By name: the rules of a simulated pool, or the kind of a bound."""
+"""Maps each row's name to the rules of a simulated pool or to the kind of a bound."""
 KILLED = Rules("roundrobin", placed=True, moves=False, kill=True)
-"""Desktops with jobs that cannot move: an owner's login ends them, and they start again elsewhere."""
+"""The baseline without migration: an owner's login kills the jobs on a desktop, and they restart elsewhere."""
 
 
 @dataclass(frozen=True)
 class Figures:
-    """Of one run: mean, median, 95th percentile of the slowdown, its mean over the 2 % largest jobs, seconds until all had ended, moves a
-    job, CPU seconds lost, and the times in which owners got their machines back."""
+    """The figures of one run: mean, median and 95th percentile of the slowdown, its mean over the largest 2 % of the jobs, makespan,
+    moves per job, lost CPU seconds, and how long owners waited for their machines.
+    """
 
     mean: float
     median: float
@@ -49,7 +50,7 @@ class Figures:
 
 
 def figures(r: Result) -> Figures:
-    """What is kept of a run."""
+    """Summarize the result of a run."""
     slow = sorted(j.slowdown for j in r.jobs)
     n = len(slow)
     big = sorted(r.jobs, key=lambda j: -sum(p.size for p in j.procs))[: max(1, n // 50)]
@@ -60,7 +61,7 @@ def figures(r: Result) -> Figures:
 
 
 def run(workload: str, row: str, seed: int, bandwidth: float = 0.0) -> dict[str, object]:
-    """One run, as a plain map: for helper processes."""
+    """Simulate one run and return its figures as a plain map, which a worker process can send back."""
     w: Workload = WORKLOADS[workload]
     if bandwidth:
         w = w.slower(bandwidth)
@@ -72,7 +73,7 @@ def run(workload: str, row: str, seed: int, bandwidth: float = 0.0) -> dict[str,
 
 
 def ideal(workload: str, seed: int) -> float:
-    """Seconds in which a burst could end at best: all work over all CPUs."""
+    """Return the shortest possible makespan of a burst in seconds: total work divided by total CPU capacity."""
     from omdev.sim.workload import jobs
 
     w = WORKLOADS[workload]

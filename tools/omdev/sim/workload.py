@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 MB = 1_000_000
 
 Machine = tuple[int, float, int]
-"""CPUs, speed of one of them, memory in MB."""
+"""A machine as (number of CPUs, speed of each, memory in MB)."""
 
 POOL: tuple[Machine, ...] = (
     (4, 0.9, 8192), (2, 1.6, 8192), (2, 1.6, 6144), (3, 1.0, 6144), (2, 1.3, 4096), (1, 2.0, 4096), (2, 1.1, 4096), (2, 1.0, 3072),
@@ -35,7 +35,7 @@ class Pareto:
     exponent: float = 1.0
 
     def draw(self, rng: random.Random) -> float:
-        """One value."""
+        """Draw one random value from the distribution."""
         u = rng.random()
         if self.low == self.high:
             return self.low
@@ -44,8 +44,9 @@ class Pareto:
 
 @dataclass(frozen=True)
 class Workload:
-    """``rate``: jobs a second during ``horizon`` seconds; ``cpu``: standard CPU seconds; ``mem``: MB; or ``burst`` jobs at once on node
-    ``homes[0]``."""
+    """A job stream: ``rate`` jobs per second for ``horizon`` seconds, or ``burst`` jobs at once on ``homes[0]``. ``cpu`` is in standard
+    CPU seconds, ``mem`` in MB.
+    """
 
     name: str
     about: str
@@ -61,7 +62,7 @@ class Workload:
     bandwidth: float = 125e6  # bytes/s, one line that all share
 
     def slower(self, bandwidth: float) -> Workload:
-        """The same jobs on another line."""
+        """Return the same workload with another link bandwidth."""
         return replace(self, bandwidth=bandwidth)
 
 
@@ -82,7 +83,7 @@ WORKLOADS: dict[str, Workload] = {
 
 @dataclass(eq=False, slots=True)
 class Proc:
-    """One process of a job.  ``rest``, ``age``: standard CPU seconds still needed, and had."""
+    """One process of a job. ``rest`` is its remaining and ``age`` its consumed CPU time, in standard CPU seconds."""
 
     pid: int
     job: Job
@@ -101,7 +102,7 @@ class Proc:
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """``ideal``: seconds that it would take alone in the whole pool."""
+    """A simulated job. ``ideal`` is the time in seconds that it would take with the whole pool to itself."""
 
     number: int
     t: float
@@ -112,7 +113,7 @@ class Job:
 
     @property
     def slowdown(self) -> float:
-        """Response time over the time alone in the whole pool."""
+        """The job's response time divided by its ideal time."""
         return (self.end - self.t) / self.ideal
 
 
@@ -146,7 +147,9 @@ def jobs(w: Workload, seed: int) -> list[Job]:
 
 
 def sessions(w: Workload, seed: int) -> list[tuple[float, int, bool]]:
-    """(time, node, whether somebody logs in): the share of used desktops rises from 0.2 to 0.7 and falls again; 5 minutes a session."""
+    """Return logins and logouts as (time, node, is login). Sessions last 5 minutes; the share of desktops in use rises from 0.2 to 0.7
+    and falls again.
+    """
     if not w.owners:
         return []
     rng = random.Random(f"s{seed}")

@@ -1,8 +1,8 @@
-"""The simulated pool: an event queue, machines, one shared line, and what each machine knows of the others.
+"""The simulated pool: an event queue, machines, one shared link, and each machine's view of the others.
 
-A move is a pre-copy: the process goes on at the source while its bytes share the line with all other transfers, both ends pay CPU, memory
-is held at both ends; then it stands frozen and goes on at the destination.  A machine knows another as it was 1 to 5 s ago (3 on average),
-plus what it sent there itself; a target that is asked answers truly and at once.
+A move is a pre-copy. The process keeps running at the source while its bytes share the link with all other transfers, and both ends
+spend CPU time and hold the memory. Then it is frozen briefly and resumes at the destination. A machine sees another as it was 1 to 5 s
+ago, plus what it sent there itself; a target that is asked answers at once with its live state.
 """
 
 from __future__ import annotations
@@ -24,24 +24,25 @@ from omdev.sim.machine import Machine
 from omdev.sim.workload import MB, Job, Proc, Workload, jobs, sessions
 
 FREEZE = 0.08
-"""Seconds for which a process stands still at the end of its transfer."""
+"""Seconds for which a process is frozen at the end of its transfer."""
 TRANSFERS = 2
-"""Simultaneous transfers of one machine; leaving a machine is not held up by it."""
+"""The limit of simultaneous transfers per machine; evictions are exempt."""
 AGE = (1, 5)
-"""Seconds by which knowledge of others is old: uniform."""
+"""The range, in seconds, of the uniformly distributed age of a machine's view of others."""
 BURST = 4.0
-"""Threads that a burst of a machine's own work shows."""
+"""The number of extra threads that a burst of local work adds to a sample."""
 _REMEMBERED = 8.0
-"""Seconds for which a machine adds its own sends to what it hears."""
+"""Seconds for which a machine adds the processes that it sent to the load that their target reports."""
 
 
 @dataclass(frozen=True)
 class Rules:
-    """How a pool is run.  ``placed``: the launcher chooses the start node; ``moves``: processes move; ``by_age``: CPUs are shared by age;
-    ``kill``: an owner's login kills guests, which start again; ``perfect``: all know all.
+    """The rules of a simulated pool.
 
-    ``decay``: loads are smoothed so much before they are told and believed, as by omdiscd (None: they are as they are at the instant);
-    ``bursts``: the chance, a second and machine, that a sample shows :data:`BURST` threads more.  They take no CPU time.
+    * ``placed``: the launcher chooses the start node. ``moves``: processes migrate. ``by_age``: CPUs are shared by age.
+    * ``kill``: an owner's login kills guests, which restart. ``perfect``: every machine sees live loads.
+    * ``decay``: load smoothing, as in omdiscd; None uses instantaneous loads.
+    * ``bursts``: the probability per second and machine that a sample shows :data:`BURST` extra threads, which use no CPU time.
     """
 
     policy: str
@@ -99,7 +100,7 @@ class World:
         self._at(1.0, self._tick)
 
     def run(self) -> Result:
-        """Until all jobs have ended."""
+        """Run the simulation until all jobs have finished."""
         while self._left:
             self.now, _, what, arguments = heapq.heappop(self._queue)
             what(*arguments)
@@ -145,7 +146,7 @@ class World:
     # -- the line -----------------------------------------------------------------------------------------------------------------
 
     def _move(self, p: Proc, to: Machine, *, frozen: bool = False) -> bool:
-        """Begin to send; ``frozen``: the process stands still meanwhile (its node is left)."""
+        """Start transferring ``p`` to ``to``. With ``frozen`` the process does not run meanwhile, as in an eviction."""
         a = self.machines[p.node]
         if p.moving or to is a or (not frozen and max(a.transfers, to.transfers) >= TRANSFERS):
             return False
@@ -186,7 +187,7 @@ class World:
             self._sent(p, arrived=True)
 
     def _sent(self, p: Proc, *, arrived: bool) -> None:
-        """All bytes are there, or the process has ended meanwhile."""
+        """Finish the transfer of ``p``, because all bytes have ``arrived`` or because the process exited."""
         self._progress()
         _, target, begun = self._sending.pop(p)
         to = self.machines[int(target)]
@@ -257,7 +258,7 @@ class World:
             self._put(p, to)
 
     def _refuge(self, m: Machine, p: Proc) -> Machine:
-        """Where the price rises least, of what is known to be open and truly is."""
+        """Choose where to evict ``p``: the accepting machine whose price rises least."""
         views = [v for v in self._known(m) if self.machines[v.id].open]
         if not views:
             return self.machines[p.home]
@@ -268,7 +269,7 @@ class World:
     # -- knowing and deciding -----------------------------------------------------------------------------------------------------
 
     def _known(self, m: Machine) -> list[NodeView]:
-        """The open machines other than ``m``, as ``m`` knows them."""
+        """Return ``m``'s view of the other machines that accept guests."""
         out = []
         for o in self.machines:
             if o is m:
