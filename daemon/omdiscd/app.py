@@ -17,7 +17,7 @@ from typing import Any
 
 import mig
 from mig import paths, timeouts
-from mig.agent.cleanup import litter, sweep
+from mig.agent.cleanup import has_leftovers, sweep
 from mig.config import Config
 from mig.deputy import orphan
 from mig.errors import MigError
@@ -226,7 +226,7 @@ class Daemon:
         while True:
             await beat(_RECOVERY_S)
             self.recovery.look()
-            if litter():
+            if has_leftovers():
                 await asyncio.to_thread(sweep)
 
     async def _tell_of_dead(self) -> None:

@@ -20,20 +20,20 @@ from typing import Any
 from mig import paths, timeouts, wire
 from mig.agent import cgroups, idle_exit, keeper_link
 from mig.agent.clocks import caught_up
-from mig.agent.deputy_handle import StandIn
-from mig.agent.exit_report import Ending
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.exit_report import ExitReport
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.listener import Switchboard
-from mig.agent.move.home_source import PLAN, Home, HomeSource
-from mig.agent.move.hop_watch import Hop
+from mig.agent.listener import KeeperListener
+from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
+from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
-from mig.agent.recovery.supervisor import Survival
+from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources import address_change
 from mig.agent.resources.externals import Externals
-from mig.agent.resources.mmap_conflict import Together
-from mig.agent.resources.resources import Belongings
+from mig.agent.resources.mmap_conflict import ConflictResolver
+from mig.agent.resources.resources import Resources
 from mig.agent.resources.services import Services
-from mig.agent.stall_reason import Cause, Standing
+from mig.agent.stall_reason import Cause, StallReasons
 from mig.control_socket import ControlSocket, Reply
 from mig.criu.log import CriuKilled
 from mig.deputy import link
@@ -69,20 +69,20 @@ class Agent:
         self.who = pidfd.identity(pid)
         self.token = os.urandom(32)
         self.facts: ProcessFacts = gather(pid)
-        self.board = Switchboard(self.token, self._keeper_connected, self._service_wanted)
-        self.stand_in = StandIn(pid, self._deputy_signal, self._deputy_died)
-        self.externals = Externals(pid, self.stand_in.close_descriptors, self._foreground, lambda *what: self.survival.differs(*what))
+        self.listener = KeeperListener(self.token, self._keeper_connected, self._service_wanted)
+        self.deputy = DeputyHandle(pid, self._deputy_signal, self._deputy_died)
+        self.externals = Externals(pid, self.deputy.close_descriptors, self._foreground, lambda *what: self.supervisor.differs(*what))
         self.externals.on_refused = lambda why: self.tasks.spawn(self.event("connection", "failed", reason=why))
-        self.services = Services(self.stand_in, self.externals)
+        self.services = Services(self.deputy, self.externals)
         self.moving = asyncio.Lock()
-        self.together = Together(node, self._tell_keeper, self._move_order, self.moving.locked, lambda: self._order)
+        self.conflicts = ConflictResolver(node, self._send_to_keeper, self._move_order, self.moving.locked, lambda: self._order)
         network = HomeNetwork(pid, 0 in procfs.status(pid).uids, self)
-        self.belongings = Belongings(pid, self.token, self.externals, self.together, network, self._at_home)
+        self.resources = Resources(pid, self.token, self.externals, self.conflicts, network, self._at_home)
         self.epoch = 0
         self.links: dict[int, KeeperLink] = {}
         self.ended = asyncio.Event()
         self.arrived = asyncio.Event()
-        self._hop: Hop | None = None
+        self._hop: HopWatch | None = None
         self._host_boots: set[str] = set()
         self.host_dead = False
         """Whether the pool has given up the node on which the guest runs."""
@@ -98,19 +98,19 @@ class Agent:
             role="agent", pid=pid, home=node.name, where=node.name, state="running", uid=self.facts.uid, comm=self.facts.comm,
             start=self.who.start, since=time.time(), helper=os.getpid(), rss=self.facts.rss, cpu_s=self.facts.cpu_s, uses=self.facts.uses,
         )  # fmt: skip
-        self.standing = Standing(self.row)
-        self.ending = Ending(pid, self.standing)
-        self.together.is_saved, self.together.on_unwritten = lambda: self.survival.checkpoints.wanted, self._report_loss
+        self.stalls = StallReasons(self.row)
+        self.exit_report = ExitReport(pid, self.stalls)
+        self.conflicts.is_saved, self.conflicts.on_unwritten = lambda: self.supervisor.checkpoints.wanted, self._report_loss
         self.watchers = ControlSocket(paths.AGENTS / f"{pid}.sock", lambda: self.row, self._obey)
-        self.survival = Survival(self)
+        self.supervisor = Supervisor(self)
 
     async def run(self) -> None:
         """Serve until the guest has ended, or the process turned out to stay at home."""
-        self.board.listen(self.node.addr)
+        self.listener.listen(self.node.addr)
         self.watchers.start()
-        self.tasks.spawn(address_change.follow(self.node, self.board, self.belongings))
+        self.tasks.spawn(address_change.follow(self.node, self.listener, self.resources))
         self.tasks.spawn(lasting(self._watch_deputy, 1.0))
-        self.tasks.spawn(lasting(partial(cgroups.follow, self.pid, lambda: self.epoch, self._tell_keeper), 1.0))
+        self.tasks.spawn(lasting(partial(cgroups.follow, self.pid, lambda: self.epoch, self._send_to_keeper), 1.0))
         self.tasks.spawn(idle_exit.end(self.who, lambda: self.epoch > 0, self.moving.locked, self.finish))
         await self.ended.wait()
         self.tasks.cancel()
@@ -118,14 +118,14 @@ class Agent:
             if self._source is not None:
                 await self._source.close()
         with self._reported():
-            await self.stand_in.end_members()
+            await self.deputy.kill_members()
         self.externals.close()
-        self.board.close()
+        self.listener.close()
         self.services.close()
         for k in self.links.values():
             k.close()
-        self.stand_in.close()
-        await self.belongings.stop()
+        self.deputy.close()
+        await self.resources.stop()
         self.watchers.close()
 
     # -- orders from omdiscd ---------------------------------------------------------------------------------------------------
@@ -133,19 +133,19 @@ class Agent:
     async def _obey(self, m: wire.Map, reply: Reply) -> None:
         match read(m, *orders.ORDERS):
             case orders.Move() as wanted:
-                self.survival.wanted(wanted)
-                await self.survival.checkpoints.make_way()
+                self.supervisor.wanted(wanted)
+                await self.supervisor.checkpoints.make_way()
                 await self._move_order(wanted, reply)
             case orders.Save() as save:
-                await self.survival.save_order(save, reply)
+                await self.supervisor.save_order(save, reply)
             case orders.Revive() as revive:
-                await self.survival.revive(revive, reply)
+                await self.supervisor.revive(revive, reply)
             case orders.Lock(on=on):
                 self.row.locked = on
                 await self.watchers.changed()
                 await reply(orders.Locked())
             case orders.Alone():
-                self.survival.alone()
+                self.supervisor.alone()
                 await reply(orders.Locked())
             case watch.Look():
                 self.tasks.spawn(keeper_link.look(self.links.get(self.epoch), reply))
@@ -169,9 +169,9 @@ class Agent:
         elif copy is None and order is not None and name == order.to.name and order.step == "ask" and self.moving.locked():
             order.boots.add(boot)  # a keeper of an older version does not tell its own
         if self.epoch and name == self.row.where and _restarted(boot, self._host_boots):
-            self.survival.permitting.ended(self.epoch)
+            self.supervisor.leases.ended(self.epoch)
             self.tasks.spawn(self.lost(f"{name} was restarted"))
-        elif state == "dead" and self.survival.checkpoints.there:
+        elif state == "dead" and self.supervisor.checkpoints.there:
             pass  # it is started again if its keeper is silent too
         elif self.epoch and name == self.row.where and {self.row.state, state} in ({"running", "dead"}, {"unreachable", "alive"}):
             self.change(state="unreachable" if state == "dead" else "running")
@@ -203,11 +203,11 @@ class Agent:
         result |= {"pid": self.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
         if was_stored:
             result["was"] = "stored"
-            self.standing.set(Cause.PLACE, "; ".join([error.message, *error.reasons]) if error is not None and self._stored else "")
+            self.stalls.set(Cause.PLACE, "; ".join([error.message, *error.reasons]) if error is not None and self._stored else "")
         await self._say_moved(order, error, result)
         await order.answer(error, result)
         if self.epoch == 0 and not self._over:
-            self.survival.ended()
+            self.supervisor.ended()
             self.finish()  # it stays an ordinary process of this machine: nothing to look after
 
     async def _say_moved(self, order: MoveOrder, error: MigError | None, result: MoveResult) -> None:
@@ -260,14 +260,14 @@ class Agent:
 
     async def _leave_home(self, order: MoveOrder) -> MoveResult:
         to = order.to
-        if order.wanted.kind != "remote" and not self.survival.checkpoints.wanted:
+        if order.wanted.kind != "remote" and not self.supervisor.checkpoints.wanted:
             raise BadInput(f"{self.facts.comm} ({self.pid}) is at home already; nothing was done")
         what = f"{self.facts.comm} ({self.pid}) could not be moved to {to.name}"
-        self.board.hosts[1] = to.id
+        self.listener.hosts[1] = to.id
         for attempt in range(TRIES):
-            order.mid = self.board.moves[1] = self.new_move()
-            ours = Home(self.pid, self.node, self.belongings, self.board, bool(order.wanted.by_hand))
-            request = partial(self.homes_part, order.mid, 1, order.wanted.kind, order.wanted.hold_s)
+            order.mid = self.listener.moves[1] = self.new_move()
+            ours = HomeContext(self.pid, self.node, self.resources, self.listener, bool(order.wanted.by_hand))
+            request = partial(self.home_request, order.mid, 1, order.wanted.kind, order.wanted.hold_s)
             source = self._source = HomeSource(ours, self.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
             runner = Runner(source, list(PLAN), progress=order.progress, doubt=self._in_doubt)
             result = await runner.run(order.wanted.timeout, stretch=order.wanted.stretch)
@@ -307,8 +307,8 @@ class Agent:
         self.is_at(to)
         self._arrive(1, [e.id for e in source.facts.externals])
         await self.watchers.changed()
-        await self.stand_in.take_place(source)
-        self.row.holder = self.stand_in.holder
+        await self.deputy.convert(source)
+        self.row.holder = self.deputy.holder
         # not before the original is taken care of: until then a dead agent's work is found by its journal
         await source.settled(Outcome.ARRIVED)
         self.change(state="running")
@@ -326,7 +326,7 @@ class Agent:
         except MigError as e:
             log.error("the memory of the original is lost: %s", e.message)  # its guest is ended by its keeper, which says why
         with self._reported():
-            await self.stand_in.let_go()
+            await self.deputy.release_memory()
         self.row.holder = 0
         self._source = None
         await source.close()
@@ -334,34 +334,34 @@ class Agent:
 
     # -- what a source needs of us ---------------------------------------------------------------------------------------------
 
-    def homes_part(self, mid: str, epoch: int, kind: str, hold_s: float = 0.0) -> dict[str, Any]:
+    def home_request(self, mid: str, epoch: int, kind: str, hold_s: float = 0.0) -> dict[str, Any]:
         """The part of a prepare message that is ours: how the new cell reaches home."""
-        files, saves = self.belongings.files, self.survival.checkpoints.wanted and not self.together.needs_home
+        files, saves = self.resources.files, self.supervisor.checkpoints.wanted and not self.conflicts.needs_home
         network = self._network_for(kind, saves=saves)
         return HomesPart(
-            version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.board.addr, self.board.port),
+            version=wire.VERSION, mid=mid, epoch=epoch, kind=kind, home=self.node, agent=(self.listener.addr, self.listener.port),
             files=(files.addr, files.port), token=self.token, nmigs=self.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
             network=network, keeps_sockets=True,
-            taken=self.belongings.in_use() if network or kind == "remote" else None,
-            deputy=self.pid if self.pid != self.facts.pid else None, leased=self.survival.permitting.begun or None,
+            taken=self.resources.in_use() if network or kind == "remote" else None,
+            deputy=self.pid if self.pid != self.facts.pid else None, leased=self.supervisor.leases.begun or None,
             limits=cgroups.state(self.pid).limits,
         ).to_map()  # fmt: skip
 
     def _network_for(self, kind: str, *, saves: bool) -> HomesNetwork | None:
         """A job with checkpoints has a network of its own at home too: only there can its sockets be saved and resumed."""
         if kind == "remote":
-            return self.belongings.network.offer(self.facts)
+            return self.resources.network.offer(self.facts)
         if kind == "home" and saves:
             try:
-                return self.belongings.network.offer(self.facts)
+                return self.resources.network.offer(self.facts)
             except CannotMove as e:
                 log.warning("it has home's own network, and gets no checkpoint while it has sockets: %s", "; ".join(e.reasons))
         return None
 
     def _at_home(self, k: KeeperLink) -> bool:
         """Whether the keeper is this node's own: another node has nothing to say about processes of this one."""
-        ours = self.board.hosts.get(k.epoch) == self.node.id
+        ours = self.listener.hosts.get(k.epoch) == self.node.id
         if not ours:
             log.warning("the keeper on %s names processes of this node, which is ignored", self.row.where)
         return ours
@@ -373,18 +373,18 @@ class Agent:
         k = self.links.get(self.epoch)
         if k is None:
             raise MigError(f"{self.row.where}, where {self.facts.comm} ({self.pid}) runs, has no connection to us")
-        if not await self.survival.may_resume():
+        if not await self.supervisor.may_resume():
             raise MoveFailed(f"{self.facts.comm} ({self.pid}) was not resumed: a file that it uses has changed")
         epoch, to = self.epoch + 1, order.to
-        order.mid = self.board.moves[epoch] = self.new_move()
-        self.board.hosts[epoch] = to.id
-        hop = self._hop = Hop(k, order)  # from now on the guest's loss is an answer
+        order.mid = self.listener.moves[epoch] = self.new_move()
+        self.listener.hosts[epoch] = to.id
+        hop = self._hop = HopWatch(k, order)  # from now on the guest's loss is an answer
         self.arrived.clear()
         reserve.hold_back()
         try:
-            await self.belongings.serve_again()  # at home it is not needed, and so not missed
+            await self.resources.restart_file_server()  # at home it is not needed, and so not missed
             wanted = order.wanted
-            request = self.homes_part(order.mid, epoch, wanted.kind, wanted.hold_s)
+            request = self.home_request(order.mid, epoch, wanted.kind, wanted.hold_s)
             if not hop.answer.done():
                 await k.send(home.Move(to=to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory))
             answer = await hop.ended(self.arrived, lambda: self.host_dead)
@@ -394,10 +394,10 @@ class Agent:
             self._hop = None
             reserve.release()
         if not answer.ok:
-            self.board.drop(epoch)
-            self.belongings.network.drop(epoch)
+            self.listener.drop(epoch)
+            self.resources.network.drop(epoch)
             self._send_late()
-        await self.belongings.names(back=not answer.ok, done=True)
+        await self.resources.settle_names(back=not answer.ok, done=True)
         if not answer.ok:
             raise MigError.from_wire(answer.error)
         await self._arrival(epoch, to.name)
@@ -428,17 +428,17 @@ class Agent:
         if epoch > self.epoch:
             self.epoch = epoch
             self._shelved, self._stored = False, stored is not None
-            self.standing.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
+            self.stalls.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
             if stored:
                 self.is_at(self.node)
             elif self._order is not None:  # what its new keeper tells next is about that place
                 self.is_at(self._order.to)
             if stored:
-                self.belongings.network.stored(epoch, stored)
+                self.resources.network.stored(epoch, stored)
             else:
                 self._join(epoch)
-                self.belongings.network.arrived(epoch, home=self.board.hosts.get(epoch) == self.node.id)
-            self.externals.attach(epoch, self.board, proxied)
+                self.resources.network.arrived(epoch, home=self.listener.hosts.get(epoch) == self.node.id)
+            self.externals.attach(epoch, self.listener, proxied)
             self.arrived.set()
             self._send_late()
 
@@ -447,22 +447,22 @@ class Agent:
         self._frozen_for_move = False
         if not self._stored and self.epoch in self.links:
             for sig, group in self.late:
-                self._tell_keeper(home.Signal(sig=sig, group=group))
+                self._send_to_keeper(home.Signal(sig=sig, group=group))
             self.late.clear()
 
     def _join(self, epoch: int) -> None:
         """Home's network reaches to the cell of this epoch, if that has it."""
-        self.belongings.network.join(epoch, self.board.take(epoch, home.TUNNEL))
+        self.resources.network.join(epoch, self.listener.take(epoch, home.TUNNEL))
 
     async def _speaks(self, k: KeeperLink) -> None:
         """The guest uses its network for the first time where it is."""
         try:
-            if not self.belongings.network.reaches(k.epoch):  # else our answer was late, and it asks again
-                await self.board.wait_for(k.epoch, [home.TUNNEL])
-                self.belongings.network.open()
+            if not self.resources.network.reaches(k.epoch):  # else our answer was late, and it asks again
+                await self.listener.wait_for(k.epoch, [home.TUNNEL])
+                self.resources.network.open()
                 self._join(k.epoch)
                 if k.epoch == self.epoch:
-                    self.belongings.network.arrived(k.epoch, home=False)
+                    self.resources.network.arrived(k.epoch, home=False)
             await k.send(home.Joined())
         except OSError as e:
             log.warning("the guest on %s cannot use our network: %s", self.row.where, e or type(e).__name__)
@@ -477,8 +477,8 @@ class Agent:
         self.tasks.spawn(self._read_keeper(k))
 
     def _service_wanted(self, connection: socket.socket, hello: home.Hello) -> None:
-        self.survival.connected_at = time.time()
-        self.services.serve(self.belongings.files, connection, hello)
+        self.supervisor.connected_at = time.time()
+        self.services.serve(self.resources.files, connection, hello)
 
     async def _read_keeper(self, k: KeeperLink) -> None:
         try:
@@ -503,7 +503,7 @@ class Agent:
         if self.links.get(k.epoch) is k:
             del self.links[k.epoch]
             if k.epoch < self.epoch:
-                self.belongings.network.drop(k.epoch)
+                self.resources.network.drop(k.epoch)
             await self._keeper_gone(k)
         # else a move that was given up had the same number: the end of its keeper, which a cut link tells late, means nothing
 
@@ -513,38 +513,38 @@ class Agent:
             self._join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
-        if await self.belongings.answer(k, m, self.facts, stored=self._stored):
+        if await self.resources.answer(k, m, self.facts, stored=self._stored):
             return
         moves = self._hop is not None and self._hop.source is k  # else what it says of a move is of an earlier one
         match read(m, *home.NEWS):
             case home.Ping(sent=sent, guest=guest):
                 k.stamped(sent)
-                self.belongings.ahead = caught_up(self.belongings.ahead, guest, clocks.now())
+                self.resources.ahead = caught_up(self.resources.ahead, guest, clocks.now())
                 with contextlib.suppress(OSError):  # the reader of this link reports its end
-                    await k.send(home.Pong(cut_off=self.survival.cut_off))
+                    await k.send(home.Pong(cut_off=self.supervisor.cut_off))
             case home.AskMayRun(sent=sent):
                 if sent is not None:
                     k.stamped(sent)
-                if await self.survival.may_resume():  # its copy has opened its files by now
-                    await self.survival.permitting.permit(k)
+                if await self.supervisor.may_resume():  # its copy has opened its files by now
+                    await self.supervisor.leases.permit(k)
             case home.Accepted() if k.epoch > self.epoch:
-                self.belongings.network.goes_on(k.epoch)
+                self.resources.network.goes_on(k.epoch)
                 if self.epoch:
-                    self._tell_keeper(home.Elsewhere())
+                    self._send_to_keeper(home.Elsewhere())
                 elif self._source is not None:
                     self._source.hear_of_copy()
             case home.Running() as runs:
                 self._arrive(k.epoch, runs.proxied)
-                self.together.arrived(runs.answers, runs.offers)
-                if why := runs.no_network and (self.belongings.network.why_not or runs.no_network):
+                self.conflicts.arrived(runs.answers, runs.offers)
+                if why := runs.no_network and (self.resources.network.why_not or runs.no_network):
                     self.network_failed(f"on {self.row.where} it has the host's network and localhost, not home's: {why}")
                 if runs.offers:
-                    self.tasks.spawn(home_names.follow(self.belongings.in_use, self._tell_keeper, lambda: self.present()[1] is k))
-                await self.survival.arrived(bool(runs.saves))
+                    self.tasks.spawn(home_names.follow(self.resources.in_use, self._send_to_keeper, lambda: self.present()[1] is k))
+                await self.supervisor.arrived(bool(runs.saves))
             case home.Mark(number=number):
-                self.tasks.spawn(self.survival.checkpoints.mark(k, number))
+                self.tasks.spawn(self.supervisor.checkpoints.mark(k, number))
             case home.Saved() as saved:
-                self.survival.checkpoints.saved(saved)
+                self.supervisor.checkpoints.saved(saved)
             case home.Stored(uses=uses) as stored:
                 if self._at_home(k):
                     self.change(uses=uses or self.row.uses)  # what it did in its last second there is not told otherwise
@@ -552,11 +552,11 @@ class Agent:
             case home.Duplicated(what=what) if k.epoch == self.epoch:
                 why = f"it has made {what} on {self.row.where}, and another program has made the same at home: the two are not shared"
                 self._report_loss(why)
-                self.ending.warn(f"{why}; run it at home", unreliable=True)
+                self.exit_report.warn(f"{why}; run it at home", unreliable=True)
             case home.Speaks():
                 self.tasks.spawn(self._speaks(k))
             case home.Bound(protocol=protocol, local=local, address=address):
-                self.belongings.network.answered(Question(protocol, local), address)
+                self.resources.network.answered(Question(protocol, local), address)
             case home.Progress(step=step):
                 if self._order is not None:
                     self._order.progress(step)
@@ -567,7 +567,7 @@ class Agent:
             case home.Stats() as stats:
                 self.change(**{name: value for name, value in vars(stats).items() if name != "stands"})
                 if k.epoch == self.epoch:
-                    self.standing.set(Cause.KEEPER, stats.stands)
+                    self.stalls.set(Cause.KEEPER, stats.stands)
             case home.Shelved(on=on, state=state) if k.epoch == self.epoch:
                 self._shelved = on
                 if self.row.state in ("running", "stopped", "frozen"):
@@ -576,18 +576,18 @@ class Agent:
             case home.Memory() as memory:
                 await self._memory_arrived(memory)
             case home.Lost(why=why) if k.epoch == self.epoch:
-                self.survival.permitting.ended(k.epoch)
+                self.supervisor.leases.ended(k.epoch)
                 self.tasks.spawn(self.lost(why))
             case home.Stopped(sig=sig) if k.epoch == self.epoch:
                 self.change(state="stopped")
                 if (terminal := self.externals.terminal) is not None:
                     with contextlib.suppress(ConnectionError):
                         await terminal.sync()  # what it wrote and set comes before the shell takes the terminal
-                self.stand_in.stop(sig)
+                self.deputy.stop(sig)
             case home.Continued() if k.epoch == self.epoch:
                 self.change(state="running")
             case home.Exit(status=status, positions=positions) if k.epoch == self.epoch:
-                if not self.survival.ends_with_home(signal.SIGTERM):  # at home a shutdown signals the guest itself, in its unit
+                if not self.supervisor.ends_with_home(signal.SIGTERM):  # at home a shutdown signals the guest itself, in its unit
                     await self._guest_ended(status, positions)
 
     async def _memory_arrived(self, m: home.Memory) -> None:
@@ -601,7 +601,7 @@ class Agent:
 
     async def _keeper_gone(self, k: KeeperLink) -> None:
         while not self._over and k.epoch == self.epoch and self.moving.locked() and k.epoch + 1 in self.links:
-            if self.links[k.epoch + 1].silent_s > timeouts.SILENCE() and self.survival.checkpoints.there:
+            if self.links[k.epoch + 1].silent_s > timeouts.SILENCE() and self.supervisor.checkpoints.there:
                 break
             await asyncio.sleep(0.02)  # the next cell may run already: its keeper says so, or ends
         if self._over:
@@ -616,29 +616,29 @@ class Agent:
     async def _guest_ended(self, status: int, positions: dict[int, int]) -> None:
         """The guest ended: its output first, then the deputy ends in the same way, whatever fails in between."""
         self._over = True
-        self.survival.stop_saving()
+        self.supervisor.stop_saving()
         with self._reported():
-            await self.stand_in.end_members()  # they hold the ends of pipes whose readers wait for the end of the file
+            await self.deputy.kill_members()  # they hold the ends of pipes whose readers wait for the end of the file
         if not self.arrived.is_set():
             e = MoveFailed(f"{self.facts.comm} ({self.pid}) ended on {self.row.where} before it was moved")
             self.answer_hop(home.Moved(ok=False, error=e.to_wire()))
         while self.moving.locked():  # a move that has just ended is reported before the end
             await asyncio.sleep(0.005)
         try:
-            status = await self.ending.flush(self.externals.finished()) or status
+            status = await self.exit_report.flush(self.externals.finished()) or status
             self.externals.set_positions(positions)
         except Exception as e:
             log.exception("its last output was not delivered")
             self._report_error(e)
-            self.ending.warn(f"its last output may be incomplete: {e}", unreliable=True)
-        if self.together.unwritten:
-            self.ending.warn(self.together.unwritten, unreliable=True)
-        own, status = status, self.ending.status(status)
+            self.exit_report.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        if self.conflicts.unwritten:
+            self.exit_report.warn(self.conflicts.unwritten, unreliable=True)
+        own, status = status, self.exit_report.status(status)
         with self._reported():
-            await self.survival.checkpoints.let_go(own)
+            await self.supervisor.checkpoints.let_go(own)
         with self._reported():
-            self.survival.ended(own, reported=status)
-        self.ending.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=not self.survival.checkpoints.there)
+            self.supervisor.ended(own, reported=status)
+        self.exit_report.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=not self.supervisor.checkpoints.there)
         with self._reported():
             self.externals.close()
         await self.event("end", "ended", status=status)
@@ -648,23 +648,23 @@ class Agent:
 
     async def lost(self, why: str) -> None:
         """The guest is gone with its host; it is started again if there is a checkpoint."""
-        if self._over or self.survival.starting_again:
+        if self._over or self.supervisor.starting_again:
             return
-        if self.survival.checkpoints.there:
-            why = await self.survival.start_again(why)
+        if self.supervisor.checkpoints.there:
+            why = await self.supervisor.start_again(why)
             if not why or self._over:
                 return
-            self.ending.warn(why, unreliable=True)
+            self.exit_report.warn(why, unreliable=True)
         self._over = True
         log.error("the guest is lost: %s", why)
         with self._reported():
-            self.survival.checkpoints.lost()
+            self.supervisor.checkpoints.lost()
         e = MigError(f"{self.facts.comm} ({self.pid}) is lost: {why}")
         self.answer_hop(home.Moved(ok=False, error=e.to_wire()))
         await self.event("lost", "lost", reason=f"the guest is lost: {why}", **{"from": self.row.where})
-        self.ending.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=False)
+        self.exit_report.print_warnings(f"{self.facts.comm} ({self.pid})", into_files=False)
         with self._reported():
-            await self.stand_in.end_members()
+            await self.deputy.kill_members()
         with self._reported():
             await self._end_deputy(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # who has ordered a move that was under way hears what became of it
@@ -679,7 +679,7 @@ class Agent:
     async def _end_deputy(self, status: int) -> None:
         while self.row.state == "settling":  # a guest that ended before its deputy was made
             await asyncio.sleep(0.005)
-        await self.stand_in.end(status)
+        await self.deputy.end(status)
 
     def finish(self) -> None:
         self._over = True
@@ -687,7 +687,7 @@ class Agent:
 
     # -- home's side of the guest ----------------------------------------------------------------------------------------------
 
-    def _tell_keeper(self, m: Message) -> None:
+    def _send_to_keeper(self, m: Message) -> None:
         k = self.links.get(self.epoch)
         if k is None:
             return
@@ -700,15 +700,15 @@ class Agent:
 
     def ask_bound(self, question: Question) -> None:
         """As :class:`mig.network.home.Owner`."""
-        self._tell_keeper(home.AskBound(protocol=question.protocol, local=question.local))
+        self._send_to_keeper(home.AskBound(protocol=question.protocol, local=question.local))
 
     def lend(self, network: HomesNetwork) -> None:
         """As :class:`mig.network.home.Owner`."""
-        self._tell_keeper(home.Network(network=network))
+        self._send_to_keeper(home.Network(network=network))
 
     def deliver(self, packet: bytes) -> None:
         """As :class:`mig.network.home.Owner`."""
-        self._tell_keeper(home.Datagram(packet=packet))
+        self._send_to_keeper(home.Datagram(packet=packet))
 
     def network_failed(self, reason: str) -> None:
         """As :class:`mig.network.home.Owner`."""
@@ -720,7 +720,7 @@ class Agent:
         self.tasks.spawn(self.watchers.changed())
 
     def _deputy_signal(self, s: link.Signal) -> None:
-        self.ending.interrupt(s.sig)
+        self.exit_report.interrupt(s.sig)
         terminal = self.externals.terminal
         if terminal is not None and s.sig == signal.SIGWINCH and s.code == link.SI_KERNEL:
             terminal.winsize_changed()  # the cell's terminal makes the signal by itself
@@ -728,32 +728,32 @@ class Agent:
         if terminal is not None and s.sig == signal.SIGCONT:
             terminal.check_foreground()  # a guest that reads before its cell knows would be stopped again
         group = (s.code == link.SI_KERNEL and s.sig in GROUP_SIGNALS) or s.sig == signal.SIGCONT
-        if self.survival.ends_with_home(s.sig):
+        if self.supervisor.ends_with_home(s.sig):
             return
-        self.survival.checkpoints.signal(s.sig, group=group)
-        if self._stored or self._frozen_for_move or self.survival.starting_again:
+        self.supervisor.checkpoints.signal(s.sig, group=group)
+        if self._stored or self._frozen_for_move or self.supervisor.starting_again:
             self.late.append((s.sig, group))
         else:
-            self._tell_keeper(home.Signal(sig=s.sig, group=group, sender=s.pid))
+            self._send_to_keeper(home.Signal(sig=s.sig, group=group, sender=s.pid))
 
     def _deputy_died(self) -> None:
         """Somebody killed the deputy with SIGKILL: that was meant for the guest."""
-        self.ending.interrupt(signal.SIGKILL)
-        if not self._over and not self.survival.ends_with_home(signal.SIGKILL):
+        self.exit_report.interrupt(signal.SIGKILL)
+        if not self._over and not self.supervisor.ends_with_home(signal.SIGKILL):
             self._over = True
-            self.survival.ended(signal.SIGKILL)
-            self._tell_keeper(home.Kill())
+            self.supervisor.ended(signal.SIGKILL)
+            self._send_to_keeper(home.Kill())
             asyncio.get_running_loop().call_later(0.5, self.ended.set)
 
     def _foreground(self, on: bool) -> None:
-        self._tell_keeper(home.Foreground(on=on))
+        self._send_to_keeper(home.Foreground(on=on))
 
     async def _watch_deputy(self) -> None:
         """SIGSTOP cannot be caught: a deputy that stands stopped without our doing means that the guest shall stand still as well."""
         while True:
             await asyncio.sleep(0.25)
-            if self.row.state == "running" and self.stand_in.stopped():
-                self._tell_keeper(home.Signal(sig=int(signal.SIGSTOP)))
+            if self.row.state == "running" and self.deputy.stopped():
+                self._send_to_keeper(home.Signal(sig=int(signal.SIGSTOP)))
 
 
 def _restarted(boot: str, known: set[str]) -> bool:

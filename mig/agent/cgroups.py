@@ -76,7 +76,7 @@ def check_thawed(pid: int, what: str) -> None:
         raise CannotMove(what, reasons=[FROZEN])
 
 
-def against_leaving(pid: int, rss: int, *, stays: bool) -> list[str]:
+def reasons_against_move(pid: int, rss: int, *, stays: bool) -> list[str]:
     """Why the tree of ``pid`` cannot become a guest and remain in its unit.  ``stays``: its cell is at home, beside the original."""
     groups, reasons = _places(pid), []
     for member in procfs.tree(pid)[1:]:

@@ -30,7 +30,7 @@ _FORGOTTEN_S = 10.0
 """Age of an empty cell without a directory from which on nobody is about to use it."""
 
 
-def litter() -> bool:
+def has_leftovers() -> bool:
     """Whether there is anything to look at.  As a rule there is not, and a thread for :func:`sweep` would cost more than this look."""
     with contextlib.suppress(FileNotFoundError):
         if workdir.existing() or os.listdir(paths.JOURNAL):

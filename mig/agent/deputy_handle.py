@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class StandIn:
+class DeputyHandle:
     """Of process ``pid``, once it has left: ``on_signal(Signal)`` for each signal to pass on, ``on_death()`` once it is gone.
 
     ``holder``: the process that holds the original's memory; 0 for none.
@@ -43,14 +43,14 @@ class StandIn:
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
-        self._members: held_memory.Members | None = None  # of the tree that left home, while their memory is served
+        self._members: held_memory.HeldMembers | None = None  # of the tree that left home, while their memory is served
 
-    async def take_place(self, source: HomeSource) -> None:
+    async def convert(self, source: HomeSource) -> None:
         """After the commit: the original becomes the deputy, and its descendants end.  Where that fails it stays as it is, frozen."""
         holds = source.carrier.mode != "full"
         served = _terminals_served(source.group.procs())
         try:
-            await release_locks.let_go(source.group.procs(), source.home.belongings.locks)
+            await release_locks.let_go(source.group.procs(), source.home.resources.locks)
             await held_memory.keep_exit_writes(source)
             await robust_locks.disown(source.group.procs(), source.carrier)
             self._keep_members(source)
@@ -91,7 +91,7 @@ class StandIn:
         """The descendants run elsewhere: here they end at once, or, where their memory is still to be sent, later."""
         descendants = procfs.tree(self.pid)[1:]
         if needed := source.held_members() & set(descendants):
-            self._members = held_memory.Members(sorted(needed))
+            self._members = held_memory.HeldMembers(sorted(needed))
         for p in set(descendants) - needed:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(p, signal.SIGKILL)
@@ -102,17 +102,17 @@ class StandIn:
             if stat.S_ISREG(os.stat(f"/proc/{self.pid}/fd/{fd}").st_mode):
                 deputy.close_descriptor(fd)
 
-    async def end_members(self) -> None:
+    async def kill_members(self) -> None:
         """Their memory is not needed any more, or the pipes that they hold are in the way; idempotent."""
         if self._members is not None:
             await self._members.end()
 
-    async def let_go(self) -> None:
+    async def release_memory(self) -> None:
         """The guest has all of its memory, or never will: nothing is held for it."""
         try:
-            await self.end_members()
+            await self.kill_members()
         finally:
-            await held_memory.let_go(self.holder, self._deputy)
+            await held_memory.release(self.holder, self._deputy)
             self.holder = 0
 
     async def reach(self, to: int | bytes, kind: int) -> socket.socket:

@@ -10,7 +10,7 @@ import signal
 import stat
 from collections.abc import Awaitable
 
-from mig.agent.stall_reason import Cause, Standing
+from mig.agent.stall_reason import Cause, StallReasons
 from mig.kernel import libc
 from mig.kernel.fullio import write_all
 
@@ -22,11 +22,11 @@ _INTERRUPTS = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, sig
 _SHOWN_AFTER_S = 2.0
 
 
-class Ending:
+class ExitReport:
     """Of the guest whose deputy is ``pid``."""
 
-    def __init__(self, pid: int, standing: Standing) -> None:
-        self._pid, self._standing = pid, standing
+    def __init__(self, pid: int, stalls: StallReasons) -> None:
+        self._pid, self._stalls = pid, stalls
         self._warnings: list[str] = []
         self._unreliable = False
         self._interrupted: asyncio.Future[int] | None = None
@@ -48,7 +48,7 @@ class Ending:
         either: list[asyncio.Future[int] | asyncio.Future[None]] = [done, self._interrupted]
         try:
             if not (await asyncio.wait(either, timeout=_SHOWN_AFTER_S, return_when=asyncio.FIRST_COMPLETED))[0]:
-                self._standing.set(Cause.OUTPUT, "it has finished, and waits until its last output is read")
+                self._stalls.set(Cause.OUTPUT, "it has finished, and waits until its last output is read")
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             if not done.done():
                 return self._interrupted.result()

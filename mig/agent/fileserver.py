@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterator
 
 from mig import logs, process_names, timeouts, wire
-from mig.agent.resources.fileserver_queries import Questions
+from mig.agent.resources.fileserver_queries import QueryClient
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
 from mig.homefs.callers import nobody_knows
@@ -35,7 +35,7 @@ from mig.os_errors import explain_exception, failure, shortage
 from mig.trust import links, listening
 
 
-class Doors:
+class ClientListener:
     """Where clients connect."""
 
     def __init__(self, server: HomeServer, addr: str) -> None:
@@ -69,7 +69,7 @@ class Doors:
         self._listener.close()
 
 
-def answer(server: HomeServer, doors: Doors, recorder: Recorder, m: wire.Map) -> Message:
+def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: wire.Map) -> Message:
     """The answer to one order; raises :class:`MigError` when it fails, or is not understood."""
     match read(m, *f.ORDERS):
         case f.Groups(groups=groups):
@@ -119,7 +119,7 @@ def answer(server: HomeServer, doors: Doors, recorder: Recorder, m: wire.Map) ->
         case f.LetGo(file=file):
             return f.Gone(done=server.let_go(file))
         case f.Listen(addr=addr):
-            doors.move(addr)
+            listener.move(addr)
             return f.Moved()
         case f.Service(number=number):
             return f.ServiceFile(fd=server.services.fd(number))
@@ -154,7 +154,7 @@ def _named(what: str) -> Iterator[None]:
         raise failure(what, e) from e
 
 
-def serve(server: HomeServer, doors: Doors, recorder: Recorder, control: socket.socket) -> None:
+def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, control: socket.socket) -> None:
     """Answer the agent until it says ``quit`` or is gone."""
     while True:
         try:
@@ -162,7 +162,7 @@ def serve(server: HomeServer, doors: Doors, recorder: Recorder, control: socket.
         except EOFError:
             return
         try:
-            reply = answer(server, doors, recorder, m)
+            reply = answer(server, listener, recorder, m)
         except MigError as e:
             reply = f.Failed(error=e.to_wire())
         except Exception as e:
@@ -198,7 +198,7 @@ def main() -> None:
     secure = None if args.bare else lambda s: links.answer(s, dead_after=timeouts.grace())[0]
     ask, offer, dying, parts, questions = nobody_asks, nobody_offers, never_dying, None, None
     if args.ask_fd is not None:
-        questions = Questions(socket.socket(fileno=args.ask_fd))
+        questions = QueryClient(socket.socket(fileno=args.ask_fd))
         ask, offer, dying = questions.ask, questions.offer, questions.dying
         if args.partial:
             from mig.guard.files.partial import Partial  # few need it, and it takes a while
@@ -213,12 +213,12 @@ def main() -> None:
     control = socket.socket(fileno=args.control_fd)
     control.set_inheritable(False)
     recorder = Recorder(server)
-    doors = Doors(server, args.listen)
-    wire.send(control, **f.Listening(port=doors.port).to_map())
+    listener = ClientListener(server, args.listen)
+    wire.send(control, **f.Listening(port=listener.port).to_map())
     try:
-        serve(server, doors, recorder, control)
+        serve(server, listener, recorder, control)
     finally:
-        doors.close()
+        listener.close()
         server.close()
 
 

@@ -21,7 +21,7 @@ from mig.trust.rejected_peers import Strangers
 log = logging.getLogger(__name__)
 
 
-class Switchboard:
+class KeeperListener:
     """Accepts connections of nodes of the pool that bring this guest's token; those of an epoch from the node that was chosen for it."""
 
     def __init__(self, token: bytes, on_keeper: Callable[[KeeperLink], None], on_service: Callable[[socket.socket, Hello], None]) -> None:

@@ -38,9 +38,9 @@ def main() -> int:
             return LOST_STATUS if asyncio.run(recover(a.recover)) == "ended" else 0
         else:
             from mig.agent.agent import Agent
-            from mig.agent.move.crash_recovery import left_by_others
+            from mig.agent.move.crash_recovery import unfinished_moves
 
-            for move in left_by_others(a.pid):
+            for move in unfinished_moves(a.pid):
                 asyncio.run(recover(move))  # an agent before us died in the middle of it
             node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
             asyncio.run(Agent(a.pid, node).run())

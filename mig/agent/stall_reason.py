@@ -19,7 +19,7 @@ class Cause(IntEnum):
     KEEPER = auto()  # what its keeper reports
 
 
-class Standing:
+class StallReasons:
     """Keeps ``row.stands`` up to date."""
 
     def __init__(self, row: GuestState) -> None:

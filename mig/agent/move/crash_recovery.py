@@ -93,7 +93,7 @@ def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
     leave(group, {int(p): Path(g) for p, g in records.get(CAPTURED, {}).get("groups", [])}, pid)
 
 
-def left_by_others(pid: int) -> list[str]:
+def unfinished_moves(pid: int) -> list[str]:
     """Unfinished first moves of process ``pid``: their agents are dead, as there is one agent for a process at a time."""
     return [mid for mid in unfinished() if mid.split("-")[1:2] == [str(pid)]]
 

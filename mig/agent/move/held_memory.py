@@ -1,7 +1,7 @@
 """The memory of the originals at home, until the guest has all of it.
 
 The root's is left by the deputy's making to a holder; other members of the tree stand frozen in a cgroup of their own
-(:class:`Members`).
+(:class:`HeldMembers`).
 
 The holder is a process that shares the old address space (see :mod:`mig.deputy.convert`).  The exec that makes the deputy ends the other
 threads, and the kernel writes into the held memory when a thread ends: zero to its clear_child_tid, and a mark into each robust futex that
@@ -71,7 +71,7 @@ def _robust_words(memory: PageSource, head: int) -> list[int]:
     return out
 
 
-class Members:
+class HeldMembers:
     """The descendants of a process that has left home, frozen where nothing thaws them; ``end`` when nobody needs their memory any more.
 
     The cgroup's name says whose they are, so that those of an agent that was killed are found (:mod:`mig.agent.cleanup`).
@@ -107,7 +107,7 @@ def owner(name: str) -> ProcessId | None:
     return ProcessId(int(m[1]), int(m[2]), pidfd.boot_id()) if m else None
 
 
-async def let_go(holder: int, deputy: DeputyLink | None) -> None:
+async def release(holder: int, deputy: DeputyLink | None) -> None:
     """The guest has everything: end the holder, which frees the memory (0.1 s a GiB), and have the deputy wait for it."""
     if not holder:
         return

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from mig.agent import cgroups
-from mig.agent.listener import Switchboard
-from mig.agent.resources.externals import Gone
-from mig.agent.resources.resources import Belongings
+from mig.agent.listener import KeeperListener
+from mig.agent.resources.externals import DescriptorClosed
+from mig.agent.resources.resources import Resources
 from mig.cpu import features, programs
 from mig.cpu.features import NOTHING, Abilities
 from mig.criu import file_offsets, images, pipe_data
@@ -46,13 +46,13 @@ _LOOKS = 16
 
 
 @dataclass(frozen=True)
-class Home:
+class HomeContext:
     """What a first move needs of the process's home."""
 
     pid: int
     node: NodeInfo
-    belongings: Belongings
-    board: Switchboard
+    resources: Resources
+    listener: KeeperListener
     by_hand: bool = False
 
 
@@ -60,7 +60,7 @@ class HomeSource(SourceBase):
     """The actions of one first move to ``dest``.  ``request`` makes home's part of the prepare message, once home's files are served."""
 
     def __init__(
-        self, home: Home, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]], *,
+        self, home: HomeContext, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]], *,
         held: Cgroup | None = None, memory: tuple[str, int] = ("auto", 0),
     ) -> None:  # fmt: skip
         super().__init__(mid, dest, held or Cgroup(hierarchies.captured(home.pid)), facts, home.pid, home.node)
@@ -84,30 +84,30 @@ class HomeSource(SourceBase):
             case Step.PRECOPY:
                 await self.precopy()
                 self.listening()  # to know its sockets takes 3 ms for 100 of them, and next to nothing once they are known
-                self.home.belongings.network.rehearse(self.inet.values())
+                self.home.resources.network.rehearse(self.inet.values())
             case Step.FREEZE:
-                self.home.belongings.network.gate(ports := self.listening())
+                self.home.resources.network.gate(ports := self.listening())
                 await self.let_connect(ports)
                 # its members may have forked meanwhile: children are born into the cgroup and stand still with it
                 await self.freeze()
                 self.journal.write(FROZEN, calls=[dataclasses.astuple(c) for c in self.calls])
                 self._look_again()
-                self.home.belongings.externals.leaves()
+                self.home.resources.externals.record_offsets()
                 if self.inet and not self.facts.connected:
                     raise Changed("it connected to the network while the move was prepared")
                 if self.inet:
                     self.lent = True
-                    self.home.belongings.network.hold_here(self.inet)
+                    self.home.resources.network.hold_here(self.inet)
             case Step.DUMP:
                 await self._dump()
-                self.home.belongings.pipes.take(pipe_data.unread(self.img))
+                self.home.resources.pipes.take(pipe_data.unread(self.img))
             case Step.LOCKS:
                 if images.locks(self.img):
-                    await self.home.belongings.inherit_locks(self.group.procs())
+                    await self.home.resources.inherit_locks(self.group.procs())
             case Step.SHIP:
                 if self.names:
                     self.journal.write(NAMED, names=self.names)
-                await self.home.belongings.keep_names(self.names)
+                await self.home.resources.keep_names(self.names)
                 await self.ship({})
             case Step.RESTORE:
                 await self.dest.ready()
@@ -124,20 +124,20 @@ class HomeSource(SourceBase):
             case Step.ASK:
                 await self.stop_dumper()
                 await self.dest.abort()
-                self.home.board.drop(1)
-                self.home.belongings.network.drop(1)
+                self.home.listener.drop(1)
+                self.home.resources.network.drop(1)
             case Step.SHIP:
                 await self.dest.abort()  # the copy has what only one can have: names and locks
-                await self.home.belongings.names(back=True)
+                await self.home.resources.settle_names(back=True)
             case Step.CAPTURE:
                 if self.captured:
                     if self.held is not None:
                         self.group.thaw()
                     self.leave_group()
             case Step.DUMP:
-                await all_of(self.home.belongings.inherit_locks([]), self.undo_dump())
+                await all_of(self.home.resources.inherit_locks([]), self.undo_dump())
             case Step.FREEZE:
-                self.home.belongings.network.stays()
+                self.home.resources.network.stays()
                 self.thaw()
             case _:
                 pass
@@ -148,24 +148,24 @@ class HomeSource(SourceBase):
         a = self.home
         self.converter = Helper()  # its start-up costs as much CPU as the dump: over long before the freeze
         facts = await self._look()
-        if reasons := cgroups.against_leaving(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
+        if reasons := cgroups.reasons_against_move(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
             raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
         self.journal.write(BEGIN, pid=a.pid, start=facts.start, cgroup=str(self.group.path), to=dataclasses.asdict(self.dest.node))
         record_locks = filelocks.has_records(procfs.tree(a.pid))
         await self.choose_carrier(a.node, lambda: {p: p for p in procfs.tree(a.pid) if _lives(p)}, record_locks=record_locks)
         request = self._request()
         if facts.connected:
-            if why := a.belongings.network.why_not:
+            if why := a.resources.network.why_not:
                 what = f"it has network connections, and {a.node.name} cannot lend its network: {why}"
                 raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=[what])
-            a.belongings.network.open()
+            a.resources.network.open()
         used = await asyncio.to_thread(prefetch.used, procfs.tree(a.pid))
         await self.prepare(request, used)
-        await a.board.wait_for(1, [*(e.id for e in facts.externals), *([TUNNEL] if facts.connected else [])])
-        a.belongings.network.join(1, a.board.take(1, TUNNEL))
+        await a.listener.wait_for(1, [*(e.id for e in facts.externals), *([TUNNEL] if facts.connected else [])])
+        a.resources.network.join(1, a.listener.take(1, TUNNEL))
 
     async def _look(self) -> ProcessFacts:
-        """The facts, with copies taken of what is shared; again where that was gone by then.  Raises :class:`CannotMove`, :class:`Gone`."""
+        """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""
         a = self.home
         for left in reversed(range(_LOOKS)):
             self.seen = _special(procfs.targets(procfs.tree(a.pid)))
@@ -176,9 +176,9 @@ class HomeSource(SourceBase):
                     continue
                 raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=facts.reasons)
             try:
-                await a.belongings.open(facts, a.node.addr)
+                await a.resources.open(facts, a.node.addr)
                 break
-            except Gone:
+            except DescriptorClosed:
                 if not left:
                     raise
         if self.held is not None:
@@ -212,14 +212,14 @@ class HomeSource(SourceBase):
 
     async def _dump(self) -> None:
         await self.dump(self.pid, str(self.group.path))
-        files = self.home.belongings.externals.files()
+        files = self.home.resources.externals.files()
         file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
         images.mend_interrupted(self.img, self.calls)
         self.drop_signals = images.pending_signals(self.img, self.pid)
 
     async def meanwhile(self) -> None:
         """As :meth:`SourceBase.meanwhile`.  Most hold no lock: then the file server need not be waited for after the dump."""
-        home, pids = self.home.belongings, list(self.targets)
+        home, pids = self.home.resources, list(self.targets)
         await all_of(home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(pids))
         await home.inherit_locks(pids, locked=False)
 
@@ -231,7 +231,7 @@ class HomeSource(SourceBase):
         return programs.started_here(procfs.tree(self.pid), here)
 
     def held_members(self) -> set[int]:
-        """Members of the tree whose memory is not in the images."""
+        """HeldMembers of the tree whose memory is not in the images."""
         return {pid for _, pid, ranges in self.carrier.processes if ranges} if isinstance(self.carrier, LazyMemory) else set()
 
     def leave_group(self) -> None:
@@ -248,7 +248,7 @@ class HomeSource(SourceBase):
 
     async def settled(self, outcome: Outcome) -> None:
         """As :meth:`SourceBase.settled`; a copy that was given up takes no name any more."""
-        await self.home.belongings.names(back=outcome is not Outcome.ARRIVED, done=True)
+        await self.home.resources.settle_names(back=outcome is not Outcome.ARRIVED, done=True)
         await super().settled(outcome)
 
     async def close(self) -> None:

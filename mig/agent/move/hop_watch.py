@@ -14,7 +14,7 @@ from mig.messages import home
 _LOOK_S = 1.0
 
 
-class Hop:
+class HopWatch:
     """One such move."""
 
     def __init__(self, source: KeeperLink, order: MoveOrder) -> None:

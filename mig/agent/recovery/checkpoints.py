@@ -23,10 +23,10 @@ from mig import timeouts
 from mig.agent.cgroups import Placement
 from mig.agent.clocks import resumed
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.listener import Switchboard
+from mig.agent.listener import KeeperListener
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
-from mig.agent.resources.resources import Belongings
+from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import KEPT, About, Damaged, Kept, State
 from mig.checkpoints.receive import Arrival
@@ -58,14 +58,14 @@ class Owner(Protocol):
     who: ProcessId
     facts: ProcessFacts
     row: GuestState
-    board: Switchboard
-    belongings: Belongings
+    listener: KeeperListener
+    resources: Resources
     arrived: asyncio.Event
 
     def present(self) -> tuple[int, KeeperLink | None]:
         """The epoch, and the connection to its keeper."""
 
-    def homes_part(self, mid: str, epoch: int, kind: str) -> dict[str, Any]: ...
+    def home_request(self, mid: str, epoch: int, kind: str) -> dict[str, Any]: ...
     def new_move(self) -> str: ...
 
 
@@ -78,7 +78,7 @@ class Checkpoints:
         self.every, self.strict = 0.0, False
         self.flags: dict[str, Any] = {}
         """As :attr:`About.flags`."""
-        self.files = JobFiles(self.kept, owner.belongings)
+        self.files = JobFiles(self.kept, owner.resources)
         self._keep = 0
         self.wanted = False
         """Whether there may be any."""
@@ -137,18 +137,18 @@ class Checkpoints:
             await self._begin_anew()
         elif not self.number:
             self.kept.note(self._about())  # it is its own program now
-        if (old := a.board.take(epoch, home.IMAGES)) is not None:
+        if (old := a.listener.take(epoch, home.IMAGES)) is not None:
             old.close()  # of one that was given up
         await self.files.prepare()
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
-        arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss, lambda: a.belongings.ahead)
+        arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss, lambda: a.resources.ahead)
         arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
         try:
             async with self.busy:
-                request = a.homes_part(a.board.moves[epoch], epoch, "store")
+                request = a.home_request(a.listener.moves[epoch], epoch, "store")
                 await k.send(home.Save(number=self.number, request=request, ahead=True))
                 coming = asyncio.create_task(self._receive(epoch, arrival))
                 coming.add_done_callback(lambda t: t.cancelled() or t.exception())  # its host may know better what failed
@@ -178,8 +178,8 @@ class Checkpoints:
         """Somebody has deleted all that there was on home's disk; from this checkpoint on it can be started again."""
         log.warning("%s is not there any more: the next checkpoint is the first one", self.kept.directory)
         self.kept.open(self._about())
-        if used := self.owner.belongings.used:
-            await self.owner.belongings.files.ask(f.NoteUse(file=used), f.UseNoted)
+        if used := self.owner.resources.used:
+            await self.owner.resources.files.ask(f.NoteUse(file=used), f.UseNoted)
 
     def guard_by(self, by: Guarded) -> Guarded:
         """The job has a guard, so what it uses of home's files is noted from its beginning on; returns who guards what."""
@@ -187,7 +187,7 @@ class Checkpoints:
         self.guarded = by
         self.kept.open(self._about())
         self._opened = True
-        self.owner.belongings.used = str(self.kept.directory / USED)
+        self.owner.resources.used = str(self.kept.directory / USED)
         return by
 
     def alone(self) -> None:
@@ -271,10 +271,10 @@ class Checkpoints:
             self._arrival.give_up(why)
 
     async def _receive(self, epoch: int, arrival: Arrival) -> int:
-        board = self.owner.board
-        while (conn := board.take(epoch, home.IMAGES)) is None:
+        listener = self.owner.listener
+        while (conn := listener.take(epoch, home.IMAGES)) is None:
             with contextlib.suppress(TimeoutError):  # an older version connects after the pause
-                await board.wait_for(epoch, [home.IMAGES])
+                await listener.wait_for(epoch, [home.IMAGES])
         arrival.comes = conn
         if arrival.why:
             arrival.give_up(arrival.why)
@@ -285,10 +285,10 @@ class Checkpoints:
         held = self.kept.held
         self.kept.drop(n for n in self.kept.numbers() if n < oldest and n not in held)
         oldest = min([oldest, *held])
-        await self.owner.belongings.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
+        await self.owner.resources.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
         await asyncio.to_thread(self.files.forget, oldest)
         oldest = min([self.kept.needed(KEPT), *held])  # older ones are recovered by hand, with other pipes
-        self.owner.belongings.externals.forget(oldest)
+        self.owner.resources.externals.forget(oldest)
         self._signals = [s for s in self._signals if s[0] >= oldest]
 
     def signal(self, sig: int, *, group: bool) -> None:
@@ -325,11 +325,11 @@ class Checkpoints:
         if self._starts.get(number, 0) >= STARTS:
             raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
         try:
-            a.belongings.externals.rewind(number)
+            a.resources.externals.rewind(number)
         except MoveFailed as e:
             raise CannotMove(e.message) from e
-        await a.belongings.serve_again()
-        files = a.belongings.files
+        await a.resources.restart_file_server()
+        files = a.resources.files
         await files.ask(f.HandOver(), f.HandedOver)  # its locks stay its own: nobody sees what is half done
         undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=timeouts.UNDOING())
         if undone.conflicts:
@@ -345,9 +345,9 @@ class Checkpoints:
         """Start the keeper of a guest that is this checkpoint, and wait until it has the guest."""
         a = self.owner
         epoch = a.present()[0] + 1
-        mid = a.board.moves[epoch] = a.new_move()
-        a.board.hosts[epoch] = a.node.id
-        request = a.homes_part(mid, epoch, "store") | {"facts": state.facts.to_map(), "patience": timeouts.factor()}
+        mid = a.listener.moves[epoch] = a.new_move()
+        a.listener.hosts[epoch] = a.node.id
+        request = a.home_request(mid, epoch, "store") | {"facts": state.facts.to_map(), "patience": timeouts.factor()}
         a.arrived.clear()
         self._keeper = StoredKeeper(request, img, state, self.files.old)
         await self._keeper.has_it(a.arrived)
@@ -370,7 +370,7 @@ class Checkpoints:
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != a.who.boot, force=trust)
-        a.belongings.ahead = resumed(state, about, a.who.boot, clocks.now(), time.time())
+        a.resources.ahead = resumed(state, about, a.who.boot, clocks.now(), time.time())
         about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
         self.every, self.wanted, self._opened = about.every, True, True
         self.keep(about.keep)
@@ -378,10 +378,10 @@ class Checkpoints:
         about.failed, about.placement = False, Placement.of(about.pid).to_map()
         self.number = self._from = self.kept.adopt(old, number, about)
         self.files.adopted()
-        a.belongings.root = about.root
+        a.resources.root = about.root
         if about.guarded:
             self.guarded = Guarded.from_map(about.guarded)
-            a.belongings.used = str(self.kept.directory / USED)
+            a.resources.used = str(self.kept.directory / USED)
 
         async def begin() -> None:
             await self._note(self.number)
@@ -393,8 +393,8 @@ class Checkpoints:
     async def _note(self, number: int) -> None:
         """From now on home notes what the guest does."""
         mark = f.Mark(number=number, directory=str(self.kept.undo))
-        await self.owner.belongings.files.ask(mark, f.Marked)
-        self.owner.belongings.externals.mark(number)
+        await self.owner.resources.files.ask(mark, f.Marked)
+        self.owner.resources.externals.mark(number)
         self._noted = number
 
     def signals(self) -> list[tuple[int, bool]]:
@@ -420,29 +420,29 @@ class Checkpoints:
         """Nothing of the last try may come to life."""
         if self._keeper is not None:
             await self._keeper.end()
-        self.owner.board.drop(self.owner.present()[0] + 1)
+        self.owner.listener.drop(self.owner.present()[0] + 1)
 
     async def stop(self) -> None:
         """The guest is at home, and uses home's files directly: what was noted is of no use any more."""
         self._give_up("the guest is at home")
         if self._opened:
             self._opened = False
-            await self.owner.belongings.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
-            self.owner.belongings.externals.forget(-1)
+            await self.owner.resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
+            self.owner.resources.externals.forget(-1)
             self._signals.clear()
             self.kept.forget()
 
     async def let_go(self, status: int) -> None:
         """The guest has ended by itself: whoever hears of that finds its locks free, even if its host had no time to give them back."""
         if self._outlast(status):
-            await self.owner.belongings.files.stop()
+            await self.owner.resources.files.stop()
         elif self._opened:
             with contextlib.suppress(OSError, EOFError, TimeoutError):  # the file server has ended, and they with it
-                await self.owner.belongings.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
+                await self.owner.resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
 
     def _outlast(self, status: int | None) -> bool:
         """Whether its checkpoints stay when it ends so.  On a guard nothing does: its files go home."""
-        return bool(self._keep and status and self._opened and not self.owner.belongings.root and self.kept.numbers())
+        return bool(self._keep and status and self._opened and not self.owner.resources.root and self.kept.numbers())
 
     def ended(self, status: int | None) -> None:
         """The guest has ended by itself."""

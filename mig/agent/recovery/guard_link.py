@@ -41,7 +41,7 @@ _LONGEST = 10
 Event = Callable[..., Awaitable[None]]
 
 
-class Guarding:
+class GuardLink:
     """Of one guest.  ``has``: called when the guard has a checkpoint; ``taken``: once when it has taken over."""
 
     def __init__(self, kept: Callable[[], Kept], event: Event, has: Callable[[], None], taken: Callable[[NodeInfo], None]) -> None:

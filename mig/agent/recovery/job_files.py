@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from mig import timeouts
-from mig.agent.resources.resources import Belongings
+from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import Damaged, Kept, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses, scratch
 from mig.checkpoints.files.copies import Copies
@@ -26,8 +26,8 @@ _NAMED = 10
 class JobFiles:
     """Of the job whose checkpoints are ``kept``."""
 
-    def __init__(self, kept: Kept, belongings: Belongings) -> None:
-        self._kept, self._belongings = kept, belongings
+    def __init__(self, kept: Kept, resources: Resources) -> None:
+        self._kept, self._resources = kept, resources
         self.untracked = True
         """Whether the job has run before its file server tracked it."""
         self._introduced = False
@@ -48,7 +48,7 @@ class JobFiles:
 
     async def manifest(self) -> list[dict[str, Any]]:
         """See :class:`mig.messages.file_server.ListFiles`."""
-        return (await self._belongings.files.ask(f.ListFiles(directory=str(self._kept.directory)), f.Listed, wait=timeouts.SAVED())).files
+        return (await self._resources.files.ask(f.ListFiles(directory=str(self._kept.directory)), f.Listed, wait=timeouts.SAVED())).files
 
     async def mark(self, number: int) -> None:
         """What the guest reads from now on, it reads after this checkpoint."""
@@ -56,7 +56,7 @@ class JobFiles:
 
     async def _track(self, **what: Any) -> bytes:
         order = f.TrackFiles(directory=str(self._kept.directory), **what)
-        return (await self._belongings.files.ask(order, f.Tracking, wait=timeouts.SAVED())).unwritten
+        return (await self._resources.files.ask(order, f.Tracking, wait=timeouts.SAVED())).unwritten
 
     def sync(self, manifest: list[dict[str, Any]]) -> None:
         """Write its new copies to the disk.  Blocking."""
@@ -104,7 +104,7 @@ class JobFiles:
         old = self._inputs.verdict.old if self._inputs is not None else {}
         return {path: str(self._kept.directory / COPIES / os.path.basename(copy)) for path, copy in old.items()}
 
-    async def still_hold(self) -> bool:
+    async def are_unchanged(self) -> bool:
         """Whether nothing that matters has changed since :meth:`check`, while the job waited for a node."""
         return self._inputs is None or await asyncio.to_thread(self._inputs.still_hold)
 

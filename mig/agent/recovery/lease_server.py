@@ -11,9 +11,9 @@ from typing import Any, Protocol
 from mig import timeouts
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.recovery.checkpoints import Checkpoints
-from mig.agent.recovery.guard_link import Guarding
-from mig.agent.resources.mmap_conflict import Together
-from mig.agent.stall_reason import Cause, Standing
+from mig.agent.recovery.guard_link import GuardLink
+from mig.agent.resources.mmap_conflict import ConflictResolver
+from mig.agent.stall_reason import Cause, StallReasons
 from mig.checkpoints import lease
 from mig.messages import home
 from mig.model import GuestState
@@ -28,8 +28,8 @@ class Owner(Protocol):
 
     row: GuestState
     host_dead: bool
-    together: Together
-    standing: Standing
+    conflicts: ConflictResolver
+    stalls: StallReasons
     tasks: Tasks
 
     def present(self) -> tuple[int, KeeperLink | None]: ...
@@ -38,11 +38,11 @@ class Owner(Protocol):
     def lost(self, why: str) -> Awaitable[None]: ...
 
 
-class Permitting:
+class LeaseServer:
     """Of one guest."""
 
-    def __init__(self, agent: Owner, checkpoints: Checkpoints, guarding: Guarding) -> None:
-        self._agent, self._checkpoints, self._guarding = agent, checkpoints, guarding
+    def __init__(self, agent: Owner, checkpoints: Checkpoints, guard: GuardLink) -> None:
+        self._agent, self._checkpoints, self._guard = agent, checkpoints, guard
         self._permits = lease.Permits()
         self._stands = False
         self.begun = False
@@ -58,7 +58,7 @@ class Permitting:
     async def permit(self, k: KeeperLink) -> None:
         """Tell this keeper for how long its copy may run."""
         self._permits, until = lease.grant(
-            self._permits, k.epoch, time.monotonic(), silent_s=k.silent_s, guard_s=self._guarding.left_s, slow=timeouts.factor()
+            self._permits, k.epoch, time.monotonic(), silent_s=k.silent_s, guard_s=self._guard.left_s, slow=timeouts.factor()
         )
         with contextlib.suppress(OSError):  # the reader of this link reports its end
             await k.send(home.MayRun(until=int(until * 1e9) + k.told_ahead, expires=k.its_time(int(until * 1e9))))
@@ -80,9 +80,9 @@ class Permitting:
 
     def _tell_standing(self) -> None:
         """The guest stands still, or goes on, by what others permit."""
-        a, why = self._agent, self._guarding.standing
-        a.standing.set(Cause.GUARD, why)
-        a.standing.set(Cause.FILE, a.together.waits_for)
+        a, why = self._agent, self._guard.standing
+        a.stalls.set(Cause.GUARD, why)
+        a.stalls.set(Cause.FILE, a.conflicts.waits_for)
         if bool(why) != self._stands:
             self._stands = bool(why)
             told = ("stands still", why) if why else ("goes on", "it is permitted again")
@@ -97,6 +97,6 @@ class Permitting:
             silent = k.silent_s if k is not None else 0.0
             expired = silent > lease.LEASE_S * timeouts.factor() and a.row.where != a.row.home  # a stored guest's keeper is quiet
             waits = f"its host {a.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
-            a.standing.set(Cause.SILENT_HOST, waits if expired else "")
+            a.stalls.set(Cause.SILENT_HOST, waits if expired else "")
             if lease.given_up(dead=a.host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()) and self._checkpoints.there:
                 a.tasks.spawn(a.lost(f"{a.row.where if a.host_dead else 'the node to which it was moved'} is silent"))

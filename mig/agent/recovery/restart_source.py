@@ -11,7 +11,7 @@ import dataclasses
 import os
 from collections.abc import Awaitable, Callable
 
-from mig.agent.move.home_source import Home, HomeSource
+from mig.agent.move.home_source import HomeContext, HomeSource
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.kernel import pidfd, procfs
@@ -23,11 +23,13 @@ from mig.model import External, ProcessFacts
 PLAN = (Step.ASK, Step.CAPTURE, Step.FREEZE, Step.SHIP, Step.VERIFY)
 
 
-class Revival(HomeSource):
+class RestartSource(HomeSource):
     """``facts``: of the guest, as it was saved; ``ends``: a descriptor of the process for each of its externals.  ``begin`` starts the
     guest's keeper, and returns when that has the images."""
 
-    def __init__(self, home: Home, facts: ProcessFacts, ends: dict[int, int], mid: str, begin: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, home: HomeContext, facts: ProcessFacts, ends: dict[int, int], mid: str, begin: Callable[[], Awaitable[None]]
+    ) -> None:
         super().__init__(home, facts, Destination(home.node), mid, dict)
         self._ends, self._begin = ends, begin
 
@@ -39,7 +41,7 @@ class Revival(HomeSource):
                 me = pidfd.identity(self.pid)
                 to = dataclasses.asdict(self.dest.node)
                 self.journal.write(BEGIN, pid=me.pid, start=me.start, cgroup=str(self.group.path), to=to)
-                await self.home.belongings.open(with_ends(self.facts, self.pid, self._ends), self.home.node.addr)
+                await self.home.resources.open(with_ends(self.facts, self.pid, self._ends), self.home.node.addr)
             case Step.FREEZE:
                 await self.freeze()
                 self.journal.write(FROZEN, calls=[dataclasses.astuple(c) for c in self.calls])

@@ -11,15 +11,15 @@ from typing import Protocol
 
 from mig import systemd, timeouts
 from mig.agent import cgroups
-from mig.agent.deputy_handle import StandIn
-from mig.agent.exit_report import Ending
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.exit_report import ExitReport
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.move.home_source import Home
+from mig.agent.move.home_source import HomeContext
 from mig.agent.recovery import checkpoints, lease_server, restart_source
 from mig.agent.recovery.checkpoints import RUNS, Checkpoints
-from mig.agent.recovery.guard_link import Guarding
-from mig.agent.recovery.lease_server import RENEWED_S, Permitting
-from mig.agent.recovery.restart_source import Revival
+from mig.agent.recovery.guard_link import GuardLink
+from mig.agent.recovery.lease_server import RENEWED_S, LeaseServer
+from mig.agent.recovery.restart_source import RestartSource
 from mig.agent.resources.mmap_conflict import lacking
 from mig.agent.stall_reason import Cause
 from mig.checkpoints import CUT_OFF, disk
@@ -56,8 +56,8 @@ class Agent(checkpoints.Owner, lease_server.Owner, Protocol):
     moving: asyncio.Lock
     late: list[tuple[int, bool]]
     links: dict[int, KeeperLink]
-    ending: Ending
-    stand_in: StandIn
+    exit_report: ExitReport
+    deputy: DeputyHandle
     watchers: ControlSocket
 
     def answer_hop(self, answer: home.Moved) -> None: ...
@@ -66,20 +66,20 @@ class Agent(checkpoints.Owner, lease_server.Owner, Protocol):
     def is_at(self, host: NodeInfo) -> None: ...
 
 
-class Survival:
+class Supervisor:
     """Of one agent's guest."""
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self.checkpoints = Checkpoints(agent)
-        self.guarding = Guarding(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
-        self.permitting = Permitting(agent, self.checkpoints, self.guarding)
+        self.guard = GuardLink(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
+        self.leases = LeaseServer(agent, self.checkpoints, self.guard)
         self.starting_again = False
         self.connected_at = 0.0
         """Wall time at which the guest was last seen to make a connection, whose effects no undo reaches."""
         self.cut_off: list[int] | None = None
         """Input pipes whose writer was lost when home restarted, by their ids."""
-        agent.together.lacks = self._lacks
+        agent.conflicts.lacks = self._lacks
         self._saving: asyncio.Future[None] | None = None
         self._why_not = ""
         """Why the last checkpoint could not be taken."""
@@ -96,13 +96,13 @@ class Survival:
         """What an order says of checkpoints."""
         self.checkpoints.wanted |= bool(order.saves or order.save_s)
         if self.checkpoints.wanted and not self.agent.present()[0]:
-            self.agent.belongings.tracked, self.checkpoints.files.untracked = True, not order.frozen
+            self.agent.resources.tracked, self.checkpoints.files.untracked = True, not order.frozen
         self.checkpoints.flags = order.flags or self.checkpoints.flags
         if order.save_s:
             self.checkpoints.every, self.checkpoints.strict = order.save_s, bool(order.strict)
             self.checkpoints.keep(order.keep or 0)
-        if order.guarded and self.guarding.by is None:
-            self.guarding.begin(self.checkpoints.guard_by(Guarded.from_map(order.guarded)))
+        if order.guarded and self.guard.by is None:
+            self.guard.begin(self.checkpoints.guard_by(Guarded.from_map(order.guarded)))
 
     async def save_order(self, order: orders.Save, reply: Reply) -> None:
         """Take a checkpoint now."""
@@ -112,7 +112,7 @@ class Survival:
             await reply(orders.Saved(ok=False, error=CannotMove(why, hint="move it to another node first").to_wire()))
             return
         self.checkpoints.wanted = True
-        self.permitting.begin()
+        self.leases.begin()
         try:
             result = await self._save(order.reason)
         except MigError as e:
@@ -131,7 +131,7 @@ class Survival:
                 await self.agent.event("checkpoint", "failed", reason=reason, error=e.message, reasons=e.reasons)
             raise
         self._why_not = ""
-        self.guarding.saved(self.checkpoints.number)
+        self.guard.saved(self.checkpoints.number)
         self._outlives_home()
         await self.agent.event("checkpoint", "saved", reason=reason, **result)
         return result
@@ -145,11 +145,11 @@ class Survival:
             self._saving = None
         if saves and self.checkpoints.wanted:
             self._saving = self.agent.tasks.spawn(self._save_regularly())
-            self.permitting.begin()
+            self.leases.begin()
         else:
             self._due = 0.0
             await self.checkpoints.stop()
-            self.guarding.over()
+            self.guard.over()
 
     def stop_saving(self) -> None:
         """Take no more regular checkpoints."""
@@ -159,11 +159,11 @@ class Survival:
     def ended(self, status: int | None = None, *, reported: int = 0) -> None:
         """The guest has ended by itself, or stays an ordinary process of this machine.  ``reported``: the status that its user gets, if
         that is another."""
-        if (root := self.agent.belongings.root) and status is not None:
+        if (root := self.agent.resources.root) and status is not None:
             notes.note_end(root, reported or status)  # its home will ask for that
         self.stop_saving()
         self.checkpoints.ended(status)
-        self.guarding.over()
+        self.guard.over()
 
     async def _save_regularly(self) -> None:
         ahead = time.time() - clock()
@@ -172,7 +172,7 @@ class Survival:
             ahead = max(ahead, time.time() - clock())
             if time.monotonic() < self._due and not set_back:
                 await asyncio.sleep(min(1.0, self._due - time.monotonic()))
-            elif self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guarding.left_s <= 0:
+            elif self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guard.left_s <= 0:
                 await asyncio.sleep(0.5)
             else:
                 ahead = time.time() - clock()
@@ -186,7 +186,7 @@ class Survival:
     def _next_in(self) -> float:
         """Seconds from one checkpoint to the next."""
         c = self.checkpoints
-        return next_in(c.every, c.number, time.monotonic() - self._began, guarded=self.guarding.by is not None)
+        return next_in(c.every, c.number, time.monotonic() - self._began, guarded=self.guard.by is not None)
 
     # -- its host is lost ----------------------------------------------------------------------------------------------------------
 
@@ -206,17 +206,17 @@ class Survival:
             for k in list(a.links.values()):
                 k.hang_up()  # whatever it still says comes from a copy that does not count any more
             a.links.clear()
-            a.board.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
-            stands = time.monotonic() + self.permitting.stands_in()
+            a.listener.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
+            stands = time.monotonic() + self.leases.stands_in()
             async with a.moving:
-                a.standing.set(Cause.GUARD, self.guarding.standing)
-                await self.guarding.permitted()
-                a.standing.clear(Cause.GUARD)
+                a.stalls.set(Cause.GUARD, self.guard.standing)
+                await self.guard.permitted()
+                a.stalls.clear(Cause.GUARD)
                 taken = await self._store(stands)
             a.late = self.checkpoints.signals()
             self._due = time.monotonic() + self._next_in()
             a.change(state=a.idle_state())
-            a.standing.clear(Cause.RESTART)
+            a.stalls.clear(Cause.RESTART)
             a.is_at(a.node)
         except Exception as error:  # whatever it is, the deputy must not wait for ever
             log.exception("it cannot be started again")
@@ -229,10 +229,10 @@ class Survival:
         again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
         again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
         again += self._with_old_files()
-        if max(self.connected_at, a.belongings.network.last_contact()) > taken:
+        if max(self.connected_at, a.resources.network.last_contact()) > taken:
             repeats = "it was connected to the network or a service after its checkpoint, and may have done there twice what it did"
             again += f"; {repeats}"
-            a.ending.warn(f"it was restarted; {repeats}", unreliable=False)
+            a.exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
         took = round((time.monotonic() - began) * 1e3, 1)
         await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
         await a.watchers.changed()
@@ -244,7 +244,7 @@ class Survival:
 
     async def may_resume(self) -> bool:
         """Whether the stored guest's files are still as they were found when it was restarted.  If not, it is restarted once more."""
-        if await self.checkpoints.files.still_hold():
+        if await self.checkpoints.files.are_unchanged():
             return True
         self.agent.tasks.spawn(self.agent.lost("a file that it uses has changed while it waited for a node"))
         return False
@@ -268,7 +268,7 @@ class Survival:
                 log.exception("it could not be stored; once more in %g s", wait)
                 error = failure(f"{a.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {a.pid}")
             await self.checkpoints.drop_stored()
-            a.standing.set(Cause.RESTART, error.message)
+            a.stalls.set(Cause.RESTART, error.message)
             if error.message != said:
                 said = error.message
                 await a.event("recover", "waits", reason="; ".join(filter(None, [said, *error.reasons, error.hint])))
@@ -289,14 +289,14 @@ class Survival:
         a.tasks.spawn(a.event("differs", "ended" if self.checkpoints.strict else "goes on", reason=what))
         # Programs read pipes and would take the spliced output for a result; people read terminals and standard error.
         is_result = e is None or (e.kind == "pipe" and any(fd != 2 for _, fd in e.holders))
-        a.ending.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
+        a.exit_report.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
         if self.checkpoints.strict:
             self.checkpoints.give_up()
             a.tasks.spawn(a.lost(what))
 
     def alone(self) -> None:
         """The job has no guard any more."""
-        self.guarding.alone()
+        self.guard.alone()
         self.checkpoints.alone()
 
     def _guard_has(self) -> None:
@@ -319,9 +319,9 @@ class Survival:
         a.links.clear()
         async with a.moving:
             self.stop_saving()
-            await a.belongings.stop()
+            await a.resources.stop()
             a.is_at(guard)
-            a.standing.clear(*Cause)
+            a.stalls.clear(*Cause)
             a.change(state="running")
         await a.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
         kept = self.checkpoints.kept
@@ -329,7 +329,7 @@ class Survival:
         while not (said := kept.elsewhere).startswith(ENDED):
             await asyncio.sleep(RENEWED_S)
         await asyncio.to_thread(kept.forget)
-        await a.stand_in.end(int(said.removeprefix(ENDED)))
+        await a.deputy.end(int(said.removeprefix(ENDED)))
         a.finish()
 
     def _lacks(self, path: str) -> None:
@@ -362,16 +362,16 @@ class Survival:
         self._not_again()
         for k in list(a.links.values()):
             k.hang_up()
-        await a.belongings.stop()
+        await a.resources.stop()
         try:
             number = time.time_ns()
             await asyncio.to_thread(self.checkpoints.kept.leave, number)
         except OSError as e:
             log.error("that all is on the disk cannot be noted: %s", e)
         else:
-            await self.guarding.leave(number)
+            await self.guard.leave(number)
         # a shell tells of a signal on its standard error, which may be a file that the job writes to; of a status it does not
-        await a.stand_in.end(128 + signal.SIGTERM << 8)
+        await a.deputy.end(128 + signal.SIGTERM << 8)
         a.finish()
 
     # -- home was restarted --------------------------------------------------------------------------------------------------------
@@ -400,20 +400,20 @@ class Survival:
         await _old_copy_stands(order.checkpoint)
         state, begin = await self.checkpoints.adopt(order.checkpoint, trust=order.trust)
         if guarded := self.checkpoints.guarded:
-            self.guarding.begin(guarded, needed=True)
-        self.permitting.begin()
+            self.guard.begin(guarded, needed=True)
+        self.leases.begin()
         a.facts = f = state.facts
         a.change(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses, state="settling")
 
         async def stored() -> None:
-            await self.guarding.permitted()
+            await self.guard.permitted()
             await begin()
 
-        source = Revival(Home(a.pid, a.node, a.belongings, a.board), f, order.ends, a.new_move(), stored)
+        source = RestartSource(HomeContext(a.pid, a.node, a.resources, a.listener), f, order.ends, a.new_move(), stored)
         try:
             result = await Runner(source, list(restart_source.PLAN)).run()
             if result.outcome is Outcome.ARRIVED:
-                await a.stand_in.take_place(source)
+                await a.deputy.convert(source)
             await source.settled(result.outcome)
         finally:
             await source.close()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from mig.agent.listener import Switchboard
-from mig.agent.resources.resources import Belongings
+from mig.agent.listener import KeeperListener
+from mig.agent.resources.resources import Resources
 from mig.errors import MigError
 from mig.model import NodeInfo
 from mig.trust import links
@@ -17,8 +17,8 @@ EVERY = 2.0
 """Seconds between two looks."""
 
 
-async def follow(node: NodeInfo, board: Switchboard, belongings: Belongings) -> None:
-    """Keep ``board`` and the file server where this ``node`` is, and its address as it is."""
+async def follow(node: NodeInfo, listener: KeeperListener, resources: Resources) -> None:
+    """Keep ``listener`` and the file server where this ``node`` is, and its address as it is."""
     said = ""
     while True:
         await asyncio.sleep(EVERY)
@@ -26,9 +26,9 @@ async def follow(node: NodeInfo, board: Switchboard, belongings: Belongings) -> 
         if addr in ("", node.addr):
             continue
         try:
-            if board.addr != addr:
-                board.listen(addr)
-            await belongings.move(addr)
+            if listener.addr != addr:
+                listener.listen(addr)
+            await resources.move(addr)
         except (OSError, EOFError, TimeoutError, MigError) as e:
             if said != addr:
                 log.warning("this node is %s now, but its guest cannot be served there yet: %s", addr, e or type(e).__name__)

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Collection
 from functools import partial
 
-from mig.agent.listener import Switchboard
+from mig.agent.listener import KeeperListener
 from mig.channels.desktop import FromAfar
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
@@ -25,7 +25,7 @@ from mig.model import FIRST_REMOTE_ID, External, ProcessFacts
 log = logging.getLogger(__name__)
 
 
-class Gone(MoveFailed):
+class DescriptorClosed(MoveFailed):
     """What was to be copied has been closed since it was seen: looking again helps."""
 
 
@@ -57,7 +57,7 @@ class Externals:
         self._passed: dict[int, dict[int, int]] = {}  # by mark and connection to a service: how much had passed
 
     def open(self, facts: ProcessFacts) -> None:
-        """Take copies of the descriptors; what an earlier attempt left is closed.  Raises :class:`Gone`, :class:`MoveFailed`."""
+        """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
         self.close()
         try:
             for e in facts.externals:
@@ -66,7 +66,7 @@ class Externals:
                 self._files[i] = libc.pidfd_getfd(f.pid, f.fd)
         except OSError as e:
             self.close()
-            kind = Gone if e.errno in _CLOSED else MoveFailed
+            kind = DescriptorClosed if e.errno in _CLOSED else MoveFailed
             hint = "it may have closed it just now: try again"
             raise kind(f"a descriptor that it shares could not be copied: {e}", hint=hint) from e
 
@@ -120,10 +120,10 @@ class Externals:
         """Our descriptors of the open files whose position the guest shares with processes at home, by index in its facts."""
         return dict(self._files)
 
-    def attach(self, epoch: int, board: Switchboard, proxied: Collection[int]) -> None:
+    def attach(self, epoch: int, listener: KeeperListener, proxied: Collection[int]) -> None:
         """The guest runs in another cell: talk to its keeper, or stand back where the guest has the real descriptor."""
         for i, end in list(self._ends.items()):
-            sock = board.take(epoch, i)
+            sock = listener.take(epoch, i)
             if i in proxied and sock is not None:
                 end.attach(sock)
                 continue
@@ -201,7 +201,7 @@ class Externals:
         """The guest has ended: returns when its output has reached the descriptors at home."""
         await asyncio.gather(*(end.finished() for end in list(self._ends.values())))
 
-    def leaves(self) -> None:
+    def record_offsets(self) -> None:
         """The guest stands still at home: where it is in files whose description it shares with processes that stay."""
         self._left_at = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._files.items()}
 

@@ -18,19 +18,21 @@ from mig.messages.message import M, Message, read
 log = logging.getLogger(__name__)
 
 
-class FileServer:
+class FileServerLink:
     """Starts ``mig.agent.fileserver`` and asks it things; ``port`` is where the guest's host connects.  ``questions``: what
     it asks us (:mod:`mig.agent.resources.fileserver_queries`)."""
 
     def __init__(self, proc: spawn.Process, control: socket.socket, questions: socket.socket, addr: str, port: int) -> None:
         self.proc, self.control, self.questions, self.addr, self.port = proc, control, questions, addr, port
-        self.again: Callable[[], Awaitable[FileServer]]
+        self.again: Callable[[], Awaitable[FileServerLink]]
         """Start another like this, in the name of who was served last."""
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
 
     @classmethod
-    async def start(cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, stand_in: int, root: str = "") -> FileServer:
+    async def start(
+        cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, stand_in: int, root: str = ""
+    ) -> FileServerLink:
         """Spawn the server on ``addr`` (any port); clients must begin with ``token``.  ``groups``: supplementary groups by uid.
         ``guest``: in whose name it serves; ``stand_in``: the process at home in whose place the guest runs.
         ``root``: the copy of another home's files that is served in the place of ours."""

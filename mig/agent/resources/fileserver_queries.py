@@ -16,7 +16,7 @@ from mig.messages.fileserver_queries import Answer, Caller, Dying, Lacks, Offer,
 log = logging.getLogger(__name__)
 
 
-class Questions:
+class QueryClient:
     """The file server's end."""
 
     def __init__(self, sock: socket.socket) -> None:

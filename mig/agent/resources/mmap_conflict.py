@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 
 from mig import timeouts, wire
 from mig.agent.move.order import MoveOrder
-from mig.agent.resources.fileserver_link import FileServer
+from mig.agent.resources.fileserver_link import FileServerLink
 from mig.control_socket import Reply
 from mig.errors import MigError
 from mig.homefs.callers import COMES_HOME
@@ -48,7 +48,7 @@ def lacking(path: str) -> str:
     return f"it needs {path}, which had not come from its home; it goes on when the same file is there, with its time (cp -p)"
 
 
-class Together:
+class ConflictResolver:
     """Answers the file server's questions about a guest whose home is ``node``.
 
     ``tell`` says something to the keeper of its present cell, ``obey`` moves it, ``moving``: whether that is being done, by ``order``.
@@ -94,7 +94,7 @@ class Together:
             if not answer.done():
                 answer.set_result(False)
 
-    async def listen(self, files: FileServer) -> None:
+    async def listen(self, files: FileServerLink) -> None:
         """Answer until the file server has ended."""
         try:
             while True:
@@ -118,7 +118,7 @@ class Together:
         except (EOFError, OSError):
             self._tasks.cancel()
 
-    async def _offer(self, files: FileServer, m: fileserver_queries.Offer) -> None:
+    async def _offer(self, files: FileServerLink, m: fileserver_queries.Offer) -> None:
         """The guest is about to hear of a socket of home's."""
         done = False
         if self._offers:
@@ -127,7 +127,7 @@ class Together:
                 done = await asyncio.wait_for(self._ask(offer), timeouts.FACTS())
         await wire.asend(files.questions, **fileserver_queries.Answer(id=m.id, comes=done).to_map())
 
-    async def _caller(self, files: FileServer, m: fileserver_queries.Caller) -> None:
+    async def _caller(self, files: FileServerLink, m: fileserver_queries.Caller) -> None:
         """See :mod:`mig.homefs.callers`.  In a move the keeper that hears us may be an older one, which never answers."""
         await self._settled()
         on = False
@@ -148,7 +148,7 @@ class Together:
             finally:
                 self._comes = False
 
-    async def _dying(self, files: FileServer, number: int) -> None:
+    async def _dying(self, files: FileServerLink, number: int) -> None:
         """See :mod:`mig.homefs.locks.killed_cell`."""
         dies = False
         if self._able:
@@ -156,7 +156,7 @@ class Together:
                 dies = await asyncio.wait_for(self._ask(Dying(id=next(self._numbers))), timeouts.DYING())
         await wire.asend(files.questions, **fileserver_queries.Answer(id=number, comes=dies).to_map())
 
-    async def _lack(self, files: FileServer, m: fileserver_queries.Lacks) -> None:
+    async def _lack(self, files: FileServerLink, m: fileserver_queries.Lacks) -> None:
         """Have it look again from time to time: somebody may put the file there."""
         if m.path not in self._lacking:
             self._lacking.add(m.path)
@@ -172,7 +172,7 @@ class Together:
         """Whether the guest is on its way home: then CRIU opens its files here."""
         return self._moving() and (order := self._order()) is not None and order.to.id == self._node.id
 
-    async def _used(self, files: FileServer, m: fileserver_queries.Used | fileserver_queries.Opened) -> None:
+    async def _used(self, files: FileServerLink, m: fileserver_queries.Used | fileserver_queries.Opened) -> None:
         name = os.path.basename(m.path.removesuffix(" (deleted)"))
         await self._settled()
         comes = self._comes or (self._able and await self._has_mapped(m.file[1], name, sleeps=isinstance(m, fileserver_queries.Opened)))
@@ -204,7 +204,7 @@ class Together:
         except TimeoutError:
             return True  # a thread of it that maps something waits for another that waits for us
 
-    async def _bring_home(self, files: FileServer, path: str, other: int) -> bool:
+    async def _bring_home(self, files: FileServerLink, path: str, other: int) -> bool:
         """Until it is home, or (True) is to go on where it is: it then touches the page again."""
         await self._let_go(files)
         who = f"{procfs.comm(other)} ({other})" if other > 0 and procfs.state(other) else "a program"
@@ -235,7 +235,7 @@ class Together:
         self.waits_for, self._wait, self._waited_at = "", min(2 * self._wait, WAITS_S[1]), time.monotonic()
         return True
 
-    async def _let_go(self, files: FileServer) -> None:
+    async def _let_go(self, files: FileServerLink) -> None:
         for key, path in list(self._touched.items()):
             if not (await files.ask(LetGo(file=key), Gone)).done:
                 log.warning("the guest's host does not say that it has dropped %s", path)

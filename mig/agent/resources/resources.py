@@ -14,8 +14,8 @@ from mig.agent import cgroups
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.fifos import NamedPipes
-from mig.agent.resources.fileserver_link import FileServer
-from mig.agent.resources.mmap_conflict import Together
+from mig.agent.resources.fileserver_link import FileServerLink
+from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import clocks, ipc, procfs
@@ -32,14 +32,15 @@ from mig.tasks import Tasks, all_of
 log = logging.getLogger(__name__)
 
 
-class Belongings:
+class Resources:
     """Of process ``pid``; served to who has the ``token``.  ``at_home`` tells whether a keeper is this node's own: another one has nothing
     to say about processes and files of this node."""
 
     def __init__(
-        self, pid: int, token: bytes, externals: Externals, together: Together, network: HomeNetwork, at_home: Callable[[KeeperLink], bool]
-    ) -> None:
-        self.pid, self.token, self.externals, self.together = pid, token, externals, together
+        self, pid: int, token: bytes, externals: Externals, conflicts: ConflictResolver, network: HomeNetwork,
+        at_home: Callable[[KeeperLink], bool],
+    ) -> None:  # fmt: skip
+        self.pid, self.token, self.externals, self.conflicts = pid, token, externals, conflicts
         self._originals: list[f.Original] = []  # in the move that is under way
         self.network, self.at_home = network, at_home
         self.pipes = NamedPipes()
@@ -51,12 +52,12 @@ class Belongings:
         """Whether the file server tracks the guest's files for its checkpoints from the start; to be said before :meth:`open`."""
         self.ahead: clocks.Pair = (0, 0)
         """By how much the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
-        self._files: FileServer | None = None
+        self._files: FileServerLink | None = None
         self._kept = 0
         self._tasks = Tasks()
 
     @property
-    def files(self) -> FileServer:
+    def files(self) -> FileServerLink:
         """The file server; only after :meth:`open`."""
         assert self._files is not None
         return self._files
@@ -69,7 +70,7 @@ class Belongings:
             guest = Guest.of(self.pid, facts.tree)
             if self.root:  # what stands for it here may not be in all groups of its user at home
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.told(facts)
-            self._files = await FileServer.start(addr, self.token, groups, guest, self.pid, self.root)
+            self._files = await FileServerLink.start(addr, self.token, groups, guest, self.pid, self.root)
             await self._begin()
         await self._share()
 
@@ -78,13 +79,13 @@ class Belongings:
 
     async def _begin(self) -> None:
         """The file server is new."""
-        self._tasks.spawn(self.together.listen(self.files))
+        self._tasks.spawn(self.conflicts.listen(self.files))
         if self.tracked:
             await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
             await self.files.ask(f.NoteUse(file=self.used), f.UseNoted)
 
-    async def serve_again(self) -> None:
+    async def restart_file_server(self) -> None:
         """Have another file server where this one was killed: it has neither locks nor marks, and no mount."""
         if self.files.proc.poll() is not None:
             log.warning("the guest's file server was killed: another takes its place")
@@ -94,7 +95,7 @@ class Belongings:
             await self._share()
 
     async def move(self, addr: str) -> None:
-        """Home has another address; as :meth:`FileServer.move`."""
+        """Home has another address; as :meth:`FileServerLink.move`."""
         if self._files is not None and self._files.addr != addr:
             await self._files.move(addr)
 
@@ -108,7 +109,7 @@ class Belongings:
         self._kept = (await self.files.ask(f.Keep(names=sockets), f.Kept)).count if sockets else 0
         return self._kept
 
-    async def names(self, *, back: bool, done: bool = False) -> None:
+    async def settle_names(self, *, back: bool, done: bool = False) -> None:
         """The names of its sockets: ``back`` to what they were if the move fails, ``done`` when it is over either way.  Its locks are the
         copy's from then on, if that has arrived."""
         try:
@@ -196,7 +197,7 @@ class Belongings:
                     files = [] if stored else (await self.files.ask(f.AskRefused(files=wanted), f.Refused)).files
                     await k.send(home.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
             case home.Answer() as answer:
-                self.together.answered(answer)
+                self.conflicts.answered(answer)
             case home.AskBusy(unread=unread):
                 if self.at_home(k):
                     self.pipes.make_room(unread)
@@ -214,7 +215,7 @@ class Belongings:
             case home.KeepNames(names=names):
                 await k.send(home.NamesKept(count=await self.keep_names(names)))
             case home.NamesBack():
-                await self.names(back=True)
+                await self.settle_names(back=True)
                 await k.send(home.NamesAreBack())
             case _:
                 return False
@@ -223,7 +224,7 @@ class Belongings:
     async def stop(self) -> None:
         """End the file server; the externals end with the guest's output.  Idempotent."""
         if self._files is not None:
-            await self.names(back=False, done=True)
+            await self.settle_names(back=False, done=True)
             self._tasks.cancel()
             await self._files.stop()
             self._files = None

@@ -22,9 +22,9 @@ from mig.messages.home import Hello, Reached
 from mig.tasks import Tasks
 
 if TYPE_CHECKING:
-    from mig.agent.deputy_handle import StandIn
+    from mig.agent.deputy_handle import DeputyHandle
     from mig.agent.resources.externals import Externals
-    from mig.agent.resources.fileserver_link import FileServer
+    from mig.agent.resources.fileserver_link import FileServerLink
 
 log = logging.getLogger(__name__)
 
@@ -35,12 +35,12 @@ _AGAIN_S = 0.01
 class Services:
     """Makes them, as the process that stands for the guest, and adds them to its ``externals``."""
 
-    def __init__(self, stand_in: StandIn, externals: Externals) -> None:
-        self._stand_in, self._externals = stand_in, externals
+    def __init__(self, deputy: DeputyHandle, externals: Externals) -> None:
+        self._deputy, self._externals = deputy, externals
         self._tasks = Tasks()
         self._told = ""
 
-    def serve(self, files: FileServer, connection: socket.socket, hello: Hello) -> None:
+    def serve(self, files: FileServerLink, connection: socket.socket, hello: Hello) -> None:
         """A keeper brings a connection of the guest."""
         which = hello.name if hello.name and hello.name[0] == 0 else hello.number
         if which is None or hello.type is None or hello.uid is None:
@@ -50,7 +50,7 @@ class Services:
             self._tell("it sends datagrams to a unix socket at home from a socket with a name: no answer will reach it there (mosrun -h)")
         self._tasks.spawn(self._serve(files, connection, which, hello.type, hello.uid))
 
-    async def _serve(self, files: FileServer, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
+    async def _serve(self, files: FileServerLink, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
         try:
             self._check(uid)
             service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
@@ -75,13 +75,13 @@ class Services:
 
     def _check(self, uid: int) -> None:
         """Raises ``PermissionError`` unless what stands for the guest is that user's and may connect."""
-        deputy = procfs.status(self._stand_in.pid)
+        deputy = procfs.status(self._deputy.pid)
         if deputy.uids[1] != uid:
             raise PermissionError(f"user {uid} asks, and what stands for the guest at home is user {deputy.uids[1]}'s")
         if deputy.seccomp:
             raise PermissionError("what stands for the guest at home has its seccomp filter")
 
-    async def _reach_file(self, files: FileServer, number: int, kind: int) -> socket.socket:
+    async def _reach_file(self, files: FileServerLink, number: int, kind: int) -> socket.socket:
         fd = (await files.ask(Service(number=number), ServiceFile)).fd
         if fd < 0:
             raise OSError("it is gone")
@@ -97,7 +97,7 @@ class Services:
     async def _reach(self, to: int | bytes, kind: int) -> socket.socket:
         while True:
             try:
-                return await self._stand_in.reach(to, kind)
+                return await self._deputy.reach(to, kind)
             except BlockingIOError:
                 await asyncio.sleep(_AGAIN_S)
 

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from mig.agent.listener import Switchboard
+from mig.agent.listener import KeeperListener
 from mig.agent.resources.externals import Externals
 from mig.channels.cell_pipe import cell_pipe
 from mig.channels.sockets import SocketEnd
@@ -19,14 +19,14 @@ from mig.model import External
 from tests.support.kernel.channels_lab import Reader, connection, in_loop, until, write_all
 
 
-class Board(Switchboard):
+class Board(KeeperListener):
     """Has the connections that a test gives it."""
 
     def __init__(self) -> None:
         self.made: dict[int, socket.socket] = {}
 
     def take(self, epoch: int, external: int) -> socket.socket | None:
-        """As :meth:`Switchboard.take`."""
+        """As :meth:`KeeperListener.take`."""
         return self.made.pop(external, None)
 
 

@@ -28,9 +28,9 @@ class Guest:
         self.who, self.facts = pidfd.identity(os.getpid()), gather(os.getpid())
         self.row: Any = SimpleNamespace(state="running", where="n2", rss=0)
         self.node: Any = None
-        self.board: Any = SimpleNamespace(take=lambda *_: None, moves={1: "move"}, wait_for=lambda *_: asyncio.Event().wait())
+        self.listener: Any = SimpleNamespace(take=lambda *_: None, moves={1: "move"}, wait_for=lambda *_: asyncio.Event().wait())
         externals = SimpleNamespace(mark=lambda number: None)
-        self.belongings: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
+        self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
 
     async def _ask(self, question: Any, *_: Any, **__: Any) -> Any:
         if not isinstance(question, TrackFiles | ListFiles):
@@ -43,7 +43,7 @@ class Guest:
     async def send(self, m: Any) -> None:
         self.told.append(m)
 
-    def homes_part(self, mid: str, epoch: int, kind: str) -> dict[str, Any]:
+    def home_request(self, mid: str, epoch: int, kind: str) -> dict[str, Any]:
         return {}
 
     def new_move(self) -> str:

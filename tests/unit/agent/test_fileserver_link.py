@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from mig import spawn, timeouts, wire
-from mig.agent.resources.fileserver_link import FileServer
+from mig.agent.resources.fileserver_link import FileServerLink
 from mig.homefs.guest import Guest
 from mig.messages.file_server import AskLocks, AskMounts, GuestKnown, Listening, Locks, Mounts
 
@@ -21,7 +21,7 @@ FIRST, SECOND = (AskMounts(), Mounts), (AskLocks(), Locks)
 def test_a_server_that_ended_by_itself_is_no_error_at_the_stop(command: list[str]) -> None:
     ours, theirs = socket.socketpair()
     with theirs:
-        server = FileServer(subprocess.Popen(command), ours, socket.socket(), "127.0.0.1", 0)
+        server = FileServerLink(subprocess.Popen(command), ours, socket.socket(), "127.0.0.1", 0)
         if command == ["true"]:
             os.waitid(os.P_PID, server.proc.pid, os.WEXITED | os.WNOWAIT)
         for _ in range(2):
@@ -35,7 +35,7 @@ def test_an_answer_that_nobody_waits_for_any_more_is_not_the_next_one_s(how: str
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         theirs.setblocking(False)
-        server = FileServer(subprocess.Popen(["true"]), ours, socket.socket(), "127.0.0.1", 0)
+        server = FileServerLink(subprocess.Popen(["true"]), ours, socket.socket(), "127.0.0.1", 0)
         try:
             if how == "cancelled":
                 asked = asyncio.create_task(server.ask(*FIRST))
@@ -75,7 +75,7 @@ def test_who_waits_for_an_answer_hears_of_the_end() -> None:
         ours.setblocking(False)
         theirs.setblocking(False)
         with theirs:
-            server = FileServer(subprocess.Popen(["true"]), ours, socket.socket(), "127.0.0.1", 0)
+            server = FileServerLink(subprocess.Popen(["true"]), ours, socket.socket(), "127.0.0.1", 0)
             asked = asyncio.create_task(server.ask(*FIRST))
             assert (await wire.arecv(theirs))["op"] == "mounts"
             await server.stop()
@@ -98,7 +98,7 @@ def test_a_server_in_the_place_of_a_killed_one_serves_the_same_tree(monkeypatch:
         return subprocess.Popen(["true"])
 
     async def twice() -> None:
-        first = await FileServer.start("127.0.0.1", b"token", {}, Guest(), 1, "/the/copy")
+        first = await FileServerLink.start("127.0.0.1", b"token", {}, Guest(), 1, "/the/copy")
         for server in (first, await first.again()):
             await server.stop()
 

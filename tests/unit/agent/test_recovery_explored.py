@@ -96,7 +96,7 @@ def _granted(w: World, n: int, silent: float) -> World:
 
 
 def _given_up(w: World, permits: Permits) -> World:
-    """Survival.start_again: no keeper is heard any more."""
+    """Supervisor.start_again: no keeper is heard any more."""
     return w._replace(home="stores", wait=lease.stands_in(permits, 0.0), permits=Permits(), epoch=0, silent=LONG)
 
 
