@@ -1,8 +1,8 @@
-"""What it costs a guest that home notes its changes of files, and has what undoes them on the disk first.
+"""Measures what the undo log costs a guest, including writing each record to disk before the change.
 
-``python -m omdev.bench.noted [ROUNDS [LOG]]``, as root: the same work through home's file server with a mark and without one, in turns,
-in a directory of ``$TMPDIR``, which should be on a disk; the undo log is there too, or in a directory of LOG.  Nodes of a lab have their
-files in memory, where none of this costs anything.
+``python -m omdev.bench.noted [ROUNDS [LOG]]``, as root, alternates the same work through home's file server with and without a
+checkpoint mark. It works in ``$TMPDIR``, which should be on a disk, and keeps the undo log there or below LOG. It uses no lab, because a
+lab's files are in memory.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def _update() -> None:
 
 
 def _programs() -> None:
-    """What most jobs are like: they compute, and write."""
+    """Run a typical job, which computes and writes its result."""
     for command in (["sort", "-S", "4M", "-T", ".", "-o", "lines", "lines"], ["gzip", "-kf", "lines"]):
         subprocess.run(command, check=True, env={"LC_ALL": "C", "PATH": os.environ["PATH"]})
 
@@ -86,7 +86,7 @@ def _prepare(directory: Path) -> None:
 
 
 class Home:
-    """A file server."""
+    """A running file server, with or without an undo log."""
 
     def __init__(self) -> None:
         self._control, its = socket.socketpair()
@@ -114,7 +114,7 @@ class Home:
 
 
 def measure(directory: str, logs: str, *, noted: bool) -> dict[str, float]:
-    """Seconds of each kind of work."""
+    """Return the seconds that each kind of work takes, with an undo log if ``noted``."""
     here = Path(directory, "noted" if noted else "plain")
     _prepare(here)
     log = tempfile.mkdtemp(dir=logs)

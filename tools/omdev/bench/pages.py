@@ -1,7 +1,7 @@
-"""Where the time of a page goes on its way before the freeze, and how fast that way is beside one encrypted stream.
+"""Profiles the path of a page during pre-copy, and compares its throughput with that of one encrypted stream.
 
-``python -m omdev.bench.pages [MIB [RUNS]]`` needs no nodes: a process that stands there, who sends its memory, and who keeps it.  It tells
-CPU time, which others on this machine disturb less, and compares the two rates within one run.
+``python -m omdev.bench.pages [MIB [RUNS]]`` needs no lab, only an idle process, a sender and a receiver. It reports CPU time, which
+other load disturbs less than wall time, and compares the two rates within one run.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SOURCE, DESTINATION = "the source, all together", "the destination, until the fr
 STREAM, WAY = "one encrypted stream, MB/s", "memory, MB/s"
 STEPS = (READ, LOOK, SEND, SOURCE, RECEIVE, DESTINATION, PLACE)
 Seen = dict[str, float]
-"""Microseconds of CPU time a page, by step; and the two rates."""
+"""Microseconds of CPU time per page for each step, and the two throughputs."""
 
 
 def _us(seconds: float, mib: int) -> float:
@@ -56,7 +56,7 @@ def _rate(mib: int, seconds: float) -> float:
 
 
 def _stand(mib: int) -> None:
-    """A process with memory that does not pack."""
+    """Be the source process: fill ``mib`` MiB with incompressible data and wait."""
     memory = mmap.mmap(-1, mib << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     for _ in range(mib):
         memory.write(os.urandom(1 << 20))
@@ -71,7 +71,7 @@ def _listen() -> socket.socket:
 
 
 def _hear() -> None:
-    """The end of one encrypted stream."""
+    """Receive one plain encrypted stream, as the baseline."""
     connection, _ = direct.answer(_listen())
     buffer, began = bytearray(BATCH), time.process_time()
     while connection.recv_into(buffer):
@@ -80,7 +80,7 @@ def _hear() -> None:
 
 
 def _keep() -> None:
-    """A destination: it keeps what comes, then puts it into memory of its own as if that were a guest's."""
+    """Be the destination: store the arriving pages, then copy them into our own memory as if it were a guest's."""
     connection, _ = direct.answer(_listen())
     connection.setblocking(False)
     stream, kept, poll = Stream(connection), PageStore(), select.poll()
@@ -120,7 +120,7 @@ def _place(kept: PageStore) -> None:
 
 
 class _Other:
-    """One of those above.  Use it as a context manager."""
+    """A child process that runs one of the roles above; a context manager."""
 
     def __init__(self, word: str, *args: str) -> None:
         command = [sys.executable, "-m", __spec__.name, word, *args]
@@ -134,7 +134,7 @@ class _Other:
         self._process.communicate()
 
     def tells(self) -> Any:
-        """Its next line."""
+        """Return the child's next line of output, parsed as JSON."""
         assert self._process.stdout is not None
         return json.loads(self._process.stdout.readline())
 
@@ -186,7 +186,7 @@ def _run(mib: int, runs: int) -> None:
 
 
 def times(mib: int, runs: int) -> list[Seen]:
-    """One entry for each run."""
+    """Return the measurements of ``runs`` runs with ``mib`` MiB."""
     with tempfile.TemporaryDirectory() as own:
         command = [sys.executable, "-m", __spec__.name, "run", str(mib), str(runs)]
         done = subprocess.run(command, env=os.environ | {"MIG_RUN": own}, stdout=subprocess.PIPE, text=True, check=True)
@@ -194,7 +194,7 @@ def times(mib: int, runs: int) -> list[Seen]:
 
 
 def report(found: list[Seen]) -> str:
-    """Medians, and how the way of memory compares with one encrypted stream in the same run."""
+    """Format the medians, and the page path's throughput relative to one encrypted stream in the same run."""
     body = [[step, f"{statistics.median(x[step] for x in found):.2f}"] for step in STEPS]
     body += [[rate, f"{statistics.median(x[rate] for x in found):.0f}"] for rate in (STREAM, WAY)]
     body.append(["the second beside the first", f"{statistics.median(x[WAY] / x[STREAM] for x in found):.2f}"])
@@ -202,7 +202,7 @@ def report(found: list[Seen]) -> str:
 
 
 def main() -> None:
-    """The command line, and the processes that take part."""
+    """Run the benchmark or, in a child process, one of its roles."""
     match sys.argv[1:]:
         case ["stand", mib]:
             _stand(int(mib))
