@@ -209,7 +209,9 @@ class Config:
     # leaves sooner; cost: a cron job counts as an owner.  An idle desktop needs less than half a thread.
     owner_load: float = 0.5
     # PAM services whose sessions do not count as presence.
-    ignore_sessions: tuple[str, ...] = ("cron", "crond", "atd", "systemd-user", "sudo", "sudo-i", "runuser", "runuser-l", "polkit-1")
+    ignore_sessions: tuple[str, ...] = (
+        "cron", "crond", "atd", "systemd-user", "sudo", "sudo-i", "runuser", "runuser-l", "polkit-1", "cockpit",
+    )  # fmt: skip
     # Nice value of all guests together against this node's own processes: 0 equal, 10 a ninth, 19 a sixty-eighth of a contended CPU; -1: no
     # limit.  Lower: guests make progress beside local work; cost: local users feel them.  Ten is hardly felt.
     guest_nice: int = 10

@@ -63,6 +63,7 @@ from omdiscd.requests.control import Control
 from omdiscd.requests.invitations import Invitations
 from omdiscd.requests.owner_ops import OwnerOperations
 from omdiscd.requests.peers import PeerServer
+from omdiscd.requests.pool_processes import PoolProcesses
 from omdiscd.requests.remote_admin import Steered
 from omdiscd.requests.settings import Steering
 from omdiscd.service import notify, ready, reloading, starting_anew, watchdog
@@ -141,7 +142,9 @@ class Daemon:
         self.coming_home = ComingHome(self.events)
         saved = SavedJobs(self.mover, self.spawner, self.jobs, self.guards, self.coming_home, operations.subject)
         tables = operations.table() | saved.table() | of_owner.table() | self.steering.table() | self.peers.invitations.table()
-        self.control = Control(paths.CONTROL, tables)
+        processes = PoolProcesses(self.targets, operations.rows)
+        self.peers.processes = processes.answer
+        self.control = Control(paths.CONTROL, tables | processes.table())
         self._tasks: set[asyncio.Task[None]] = set()
 
     def me(self) -> NodeInfo:

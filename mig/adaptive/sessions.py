@@ -77,9 +77,9 @@ def utmp(data: bytes, *, boot: float = 0.0) -> list[Session]:
     for at in range(0, len(data) - _UTMP.size + 1, _UTMP.size):
         kind, pid, line, _, user, host, _, _, _, seconds, _, _ = _UTMP.unpack_from(data, at)
         if kind == _USER_PROCESS and pid > 0 and user.strip(b"\0"):
-            out.append(
-                Session(pid, _text(user), tty=_text(line), host=_text(host), since=max(0.0, seconds - boot) if boot else 0.0, source="utmp")
-            )
+            tty, since = _text(line), max(0.0, seconds - boot) if boot else 0.0
+            service = "cockpit" if tty == "web console" else ""  # utmp has no field for the service, but only Cockpit uses this line
+            out.append(Session(pid, _text(user), service, tty, _text(host), since=since, source="utmp"))
     return out
 
 

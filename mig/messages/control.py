@@ -75,6 +75,36 @@ class AskGuests(Message, op="guests", by="a tool", answered=(Guests,)):
     """Those of all users, not only of who asks; root gets all of them."""
 
 
+class NodeReport(TypedDict):
+    """An item before the answer to ``processes``: the processes of one node."""
+
+    node: str
+    """The node's name."""
+    guests: list[dict[str, Any]]
+    """The node's answer to ``guests``."""
+    checkpoints: list[dict[str, Any]]
+    """The caller's checkpoints on that node (for root all), without their command lines."""
+    missing: str
+    """Why the node's lists are missing; empty if it has answered."""
+
+
+class Polled(TypedDict):
+    """Answers ``processes``."""
+
+    asked: int
+    """The number of nodes that were asked."""
+
+
+@record(frozen=True, kw_only=True)
+class AskProcesses(Message, op="processes", by="a tool", answered=(NodeReport, Polled)):
+    """List the jobs and guests of every live node."""
+
+    all: bool = False
+    """Include the processes of other users; root always gets them."""
+    checkpoints: bool = False
+    """List checkpoints too."""
+
+
 class Explained(TypedDict):
     """Answers ``why``."""
 

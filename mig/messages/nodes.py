@@ -143,6 +143,22 @@ class AskEvents(Message, op="events", by="a node on which somebody looks", answe
 
 
 @record(frozen=True, kw_only=True)
+class Processes(Message, op="processes", by="the node that is asked"):
+    """The node's jobs and guests of all users, and the checkpoints that were asked for."""
+
+    guests: list[dict[str, Any]]
+    checkpoints: list[dict[str, Any]] = field(default_factory=list)
+
+
+@record(frozen=True, kw_only=True)
+class AskProcesses(Message, op="processes", by="any node", answered=(Processes,)):
+    """List your jobs and guests."""
+
+    checkpoints_of: int | None = None
+    """Also list the checkpoints of this user id; 0: of all users."""
+
+
+@record(frozen=True, kw_only=True)
 class Order(Message, op="order", by="a guest's host", answered=(Progress, Moved)):
     """An order for a guest of yours that runs here, for its home agent."""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
-from omtools import output
+from omtools import output, pool_rows
 
 if TYPE_CHECKING:
     import argparse
+
+    from omtools.client import Client
 
 EXIT_CODES = """exit status:
   0 done   2 wrong usage   7 no omdiscd answers on this machine"""
@@ -50,6 +53,7 @@ def parser() -> argparse.ArgumentParser:
         "mosps", "Show the processes of the pool that this node knows: its own jobs and guests, and guests from elsewhere.", EXIT_CODES
     )
     p.add_argument("-a", "--all", action="store_true", help="those of all users (root sees them anyway)")
+    p.add_argument("--pool", action="store_true", help="list the processes of all nodes")
     p.add_argument("--json", action="store_true", help=f"print a list of objects: {', '.join(JSON_KEYS)}")
     return p
 
@@ -57,14 +61,14 @@ def parser() -> argparse.ArgumentParser:
 def main(argv: list[str] | None = None) -> int:
     """Entry point."""
     a = parser().parse_args(argv)
-    return output.run(lambda: _show(a.all, a.json), "mosps", json=a.json)
+    return output.run(lambda: _show(a.all, a.pool, a.json), "mosps", json=a.json)
 
 
-def _show(everything: bool, json: bool) -> int:
+def _show(everything: bool, pool: bool, json: bool) -> int:
     from omtools.client import Client
 
     with Client() as client:
-        guests = client.call("guests", all=everything)["guests"]
+        guests = _of_pool(client, everything) if pool else client.call("guests", all=everything)["guests"]
     rows = sorted((row(g) for g in guests), key=lambda r: (str(r["home"]), int(r["pid"])))
     if json:
         output.print_json(rows)
@@ -77,6 +81,16 @@ def _show(everything: bool, json: bool) -> int:
         elif r["state"] in _WAITS:
             output.paragraph(f"{r['pid']} is {r['state']}: {_WAITS[r['state']].format(**r)}")
     return 0
+
+
+def _of_pool(client: Client, everything: bool) -> list[dict[str, Any]]:
+    """Return the processes of all nodes, and name on stderr the nodes whose lists are missing."""
+    rows = []
+    for item in filter(None, client.stream("processes", all=everything)):
+        rows += item.get("guests", [])
+        if item.get("missing"):
+            print(f"mosps: {output.plain(item['missing'])}; the list may be incomplete", file=sys.stderr)
+    return pool_rows.merge(rows)
 
 
 def row(guest: dict[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from mig.economy.measured import Measured
 from mig.economy.price import NodeView
 from mig.errors import BadInput
 from mig.messages.message import Message, read
-from mig.messages.nodes import AskEvents, AskInfo, Consider, Considered, Events, Info, Reserve, Reserved
+from mig.messages.nodes import AskEvents, AskInfo, AskProcesses, Consider, Considered, Events, Info, Processes, Reserve, Reserved, Unknown
 from mig.model import NodeInfo, ProcessFacts
 from mig.trust import links
 from omdiscd.load.node_facts import restores
@@ -153,6 +153,11 @@ class Targets:
     async def events(self, n: NodeInfo, question: AskEvents) -> Events | None:
         """What happened there; None when it does not answer."""
         return read(await self._request(n, question), Events)
+
+    async def processes(self, n: NodeInfo, question: AskProcesses) -> Processes | Unknown | None:
+        """Return the processes of node ``n``; :class:`Unknown` if its version cannot list them, None if it does not answer."""
+        m = await self._request(n, question)
+        return read(m, Processes) or read(m, Unknown)
 
     async def _request(self, n: NodeInfo, question: Message) -> wire.Map | None:
         async def talk() -> wire.Map:

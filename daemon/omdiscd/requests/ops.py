@@ -77,16 +77,18 @@ class Operations:
 
     async def list_guests(self, call: Call) -> c.Guests:
         """Guests of ours, guests that run here, jobs."""
+        uid, everybody = call.caller.uid, call.read(c.AskGuests).all
+        return {"guests": [r for r in self.rows() if everybody or uid in (0, r["uid"])]}
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Return this node's jobs and guests of all users, as maps of :class:`mig.model.GuestState`."""
         rows = self.guests.rows()
         rows += self.jobs.rows({r.pid for r in rows if r.role == "agent"})
-        uid = call.caller.uid
-        if not call.read(c.AskGuests).all and uid != 0:
-            rows = [r for r in rows if r.uid == uid]
         out = []
         for r in sorted(rows, key=lambda r: (r.home, r.pid)):
             why_not = r.cantmove or self.balancer.reasons.get(r.host_pid or r.pid, [])
             out.append(dataclasses.asdict(r) | {"cantmove": why_not, "locked": r.locked or self._locked(r.pid, r.role)})
-        return {"guests": out}
+        return out
 
     def _locked(self, pid: int, role: str) -> bool:
         j = self.jobs.table.get(pid)

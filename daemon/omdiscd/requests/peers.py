@@ -67,6 +67,8 @@ class PeerServer:
         """Who serves the orders of nodes on which guests of ours run."""
         self.steer: Steer | None = None
         """Who serves what root of another node wants of this one."""
+        self.processes: Callable[[nodes.AskProcesses], Awaitable[nodes.Processes]] | None = None
+        """Lists this node's processes for another node."""
         self.guards: Guards | None = None
         """Who knows of jobs that have guards."""
         self.invitations: Invitations | None = None
@@ -201,6 +203,9 @@ class PeerServer:
                 if m.get("op") == nodes.Steer.op and self.steer is not None:
                     await self.steer(conn, nodes.Steer.from_map(m), peer)
                     return
+                if m.get("op") == nodes.AskProcesses.op and self.processes is not None:
+                    await wire.asend(conn, **(await self.processes(nodes.AskProcesses.from_map(m))).to_map())
+                    continue
                 await wire.asend(conn, **self._answer(m, peer, conn).to_map())
         except (EOFError, TimeoutError):
             pass  # the peer has asked all that it wanted

@@ -40,6 +40,11 @@ def test_utmp_lists_users_and_nothing_else() -> None:
     assert utmp(data + b"torn", boot=900.0) == [Session(77, "ann", tty="pts/3", host="10.0.0.9", since=100.0, source="utmp")]
 
 
+def test_a_cockpit_login_is_recognized_without_pam_or_logind() -> None:
+    (session,) = utmp(record(7, 77, "web console", "ann", "10.0.0.9"))
+    assert session.service == "cockpit"
+
+
 @given(st.binary(max_size=2000))
 def test_utmp_takes_any_bytes(data: bytes) -> None:
     for s in utmp(data):

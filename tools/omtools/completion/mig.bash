@@ -5,7 +5,7 @@
 declare -gA _mig_options=(
     [migrate]='-h --help --version --checkpoint --dry-run --json --timeout --mode --free --own-sockets --limit'
     [mosrun]='-b -h -L -S -q -N -j -A --anywhere --strict --keep --help --version'
-    [mosps]='-h --help --version -a --all --json'
+    [mosps]='-h --help --version -a --all --pool --json'
     [mosctl]='-h --help --version'
     ['mosctl status']='-h --help --json'
     ['mosctl whois']='-h --help --json'

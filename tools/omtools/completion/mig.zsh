@@ -56,6 +56,7 @@ _mig_mosps() {
         '--version[show program'\''s version number and exit]' \
         '(-a --all)-a[those of all users (root sees them anyway)]' \
         '(-a --all)--all[those of all users (root sees them anyway)]' \
+        '--pool[list the processes of all nodes]' \
         '--json[print a list of objects\: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands]'
 }
 
