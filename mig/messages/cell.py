@@ -1,7 +1,7 @@
 """Keeper to the processes of its cell.
 
-Packets over two sockets.  On one the guest's parent in the cell hears what to do and tells what becomes of the guest; on the other whoever
-leads the guest's session obeys about its terminal.
+Packets are sent over two sockets. On one, the guest's parent in the cell takes commands and reports the guest's state changes. On the
+other, the leader of the guest's session takes commands about the terminal.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the cell"):
-    """A step failed, and the cell is of no use any more; but for one about the terminal."""
+    """A step failed. The cell is unusable from now on, unless the step concerned the terminal."""
 
     step: str
     message: str
     code: str = "failed"
-    """As in ``docs/errors.md``."""
+    """The error code, as in ``docs/errors.md``."""
     reasons: list[str] = field(default_factory=list)
     hint: str = ""
 
 
 @record(frozen=True, kw_only=True)
 class Init(Message, op="init", by="the cell"):
-    """There is a process 1."""
+    """The cell's init process (PID 1) is running."""
 
     pid: int
-    """As the keeper sees it."""
+    """The init process's PID in the keeper's namespace."""
 
 
 @record(frozen=True, kw_only=True)
 class Terminal(Message, op="tty", by="the cell"):
-    """A terminal of the guest's is made.  Its master comes along."""
+    """A pseudoterminal was created for the guest. Its master descriptor is attached."""
 
     id: int
-    """Which of those that are proxied."""
+    """The ID of the proxied terminal."""
 
 
 @record(frozen=True, kw_only=True)
 class Worker(Message, op="worker", by="the cell"):
-    """CRIU stands ready."""
+    """The CRIU worker is ready for the restore."""
 
     pid: int
-    """In the cell."""
+    """The worker's PID in the cell."""
 
 
 @record(frozen=True, kw_only=True)
 class Pivoted(Message, op="pivoted", by="the cell"):
-    """The cell sees the guest's files."""
+    """The cell has pivoted its root to the guest's file system."""
 
 
 # -- the restore ----------------------------------------------------------------------------------------------------------------------
@@ -61,40 +61,40 @@ class Pivoted(Message, op="pivoted", by="the cell"):
 
 @record(frozen=True, kw_only=True)
 class Opened(Message, op="opened", by="the cell"):
-    """They are open, as far as they can be."""
+    """The files named in ``open`` have been opened, where that was possible."""
 
 
 @record(frozen=True, kw_only=True)
 class Open(Message, op="open", by="the keeper", answered=(Opened, Failed)):
-    """The guest will be frozen next, and has these files of home's mapped."""
+    """Open the home files that the guest has mapped, ahead of its freeze."""
 
     names: list[str]
 
 
 @record(frozen=True, kw_only=True)
 class Connected(Message, op="connected", by="the cell"):
-    """They are made."""
+    """The connections named in ``connect`` have been recreated."""
 
 
 @record(frozen=True, kw_only=True)
 class Connect(Message, op="connect", by="the keeper", answered=(Connected, Failed)):
-    """Make these connections of the guest anew."""
+    """Recreate these TCP connections of the guest."""
 
     each: list[Any]
-    """``mig.network.plain.Saved``"""
+    """One ``mig.network.plain.Saved`` for each connection."""
 
 
 @record(frozen=True, kw_only=True)
 class Barrier(Message, op="barrier", by="the cell"):
-    """The guest stands still, complete; so does CRIU."""
+    """The guest is fully restored but still frozen, and CRIU waits for ``go``."""
 
 
 @record(frozen=True, kw_only=True)
 class Share(Message, op="share", by="the keeper"):
-    """At home, before ``restore``: open file descriptions that the guest shares with processes here.  They come along, in this order."""
+    """Pass the open file descriptions that the guest shares with processes at home. Sent only at home, before ``restore``."""
 
     files: list[int]
-    """By index in the guest's facts."""
+    """The index in the guest's facts of each attached descriptor, in order."""
 
 
 @record(frozen=True, kw_only=True)
@@ -102,26 +102,26 @@ class Restore(Message, op="restore", by="the keeper", answered=(Barrier, Failed)
     """Restore the guest from the images."""
 
     alternatives: list[int]
-    """Pipes and sockets, by number, of which it gets the other end."""
+    """IDs of the pipes and sockets for which the guest gets the alternative end."""
     lazy: bool
     """Whether a pager serves memory that the images do not hold."""
     shared: list[str] | None = None
-    """Those that lack shared memory.  The files that have it come along, in this order."""
+    """Names of the images that lack shared memory. The files with that memory are attached in this order."""
     same_mapped: bool | None = None
-    """Whether the files of ``open`` may be used."""
+    """Whether the files opened for ``open`` may be used."""
 
 
 @record(frozen=True, kw_only=True)
 class Restored(Message, op="restored", by="the cell"):
-    """It runs, and CRIU has left."""
+    """The guest is running, and CRIU has exited."""
 
     pid: int
-    """In the cell."""
+    """The guest's PID in the cell."""
 
 
 @record(frozen=True, kw_only=True)
 class Go(Message, op="go", by="the keeper", answered=(Restored, Failed)):
-    """Let it run."""
+    """Let the restored guest run."""
 
 
 # -- the guest's life -----------------------------------------------------------------------------------------------------------------
@@ -129,26 +129,26 @@ class Go(Message, op="go", by="the keeper", answered=(Restored, Failed)):
 
 @record(frozen=True, kw_only=True)
 class Exited(Message, op="exited", by="the cell"):
-    """The guest has ended."""
+    """The guest has exited."""
 
     status: int
-    """As wait(2) gives it."""
+    """The wait(2) status."""
     utime: float
-    """CPU seconds of it and of the children it waited for."""
+    """User CPU seconds of the guest and of the children that it waited for."""
     stime: float
-    """The same in the kernel."""
+    """System CPU seconds of the same processes."""
 
 
 @record(frozen=True, kw_only=True)
 class Stopped(Message, op="stopped", by="the cell"):
-    """A signal has stopped it."""
+    """A signal has stopped the guest."""
 
     sig: int
 
 
 @record(frozen=True, kw_only=True)
 class Continued(Message, op="continued", by="the cell"):
-    """It goes on."""
+    """The stopped guest has been continued."""
 
 
 # -- the terminal ---------------------------------------------------------------------------------------------------------------------
@@ -156,17 +156,17 @@ class Continued(Message, op="continued", by="the cell"):
 
 @record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the cell"):
-    """It is done."""
+    """The terminal command succeeded."""
 
 
 @record(frozen=True, kw_only=True)
 class Foreground(Message, by="the keeper", answered=(Done, Failed)):
-    """Who is in the foreground of the guest's terminal?  It has no ``op``, and one of these."""
+    """Set the foreground process group of the guest's terminal. The message has no ``op``, and exactly one of its fields."""
 
     group: int | None = None
-    """This process group."""
+    """The process group to put in the foreground."""
     on: bool | None = None
-    """The guest's side, or nobody there."""
+    """True puts the guest in the foreground, False in the background."""
 
 
 NEWS = (Init, Terminal, Worker, Pivoted, Opened, Connected, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)

@@ -1,8 +1,8 @@
 """Tools to omdiscd.
 
-Any user may speak on omdiscd's control socket, by ZeroMQ; omdiscd knows from the kernel who it is.  A request has the version of the
-protocol under ``v`` and a number under ``id``, which its answers repeat.  ``ok`` tells whether it went well; if not, ``error`` is what
-commands print with ``--json``.  Where an answer has ``more``, it is an item, and others follow.
+Any user may connect to omdiscd's ZeroMQ control socket; omdiscd gets the caller's credentials from the kernel. A request has the
+protocol version under ``v`` and a number under ``id``, which its replies repeat. ``ok`` reports success; on failure, ``error`` is what
+commands print with ``--json``. A reply with ``more`` is an intermediate item, and further replies follow.
 """
 
 from __future__ import annotations
@@ -15,64 +15,63 @@ from mig.messages.rows import Asked, Check, Frozen, InvitationRow, Login, Price
 from mig.model import EventMap, MoveResult, SaveResult
 from mig.records import record
 
-# Answers are typed maps: tools, which must start quickly, name them without an import of this module, which takes longer than they do.
+# Replies are TypedDicts, so that tools can use them without importing this module, which would dominate their start-up time.
 
 # -- looking --------------------------------------------------------------------------------------------------------------------------
 
 
 class Nodes(TypedDict):
-    """Answers ``status``."""
+    """The reply to ``status``."""
 
     nodes: list[dict[str, Any]]
-    """``NodeInfo`` of each."""
+    """The ``NodeInfo`` of each node."""
     self: str
-    """The name of this one."""
+    """The name of the replying node."""
     auto: str
-    """As configured."""
+    """The ``auto`` setting of the configuration."""
     policy: str
-    """By which the load is spread."""
+    """The name of the load balancing policy."""
     efficiency: float
-    """Of the pool: 0 to 1."""
+    """The pool's efficiency, from 0 to 1."""
     switches: list[str]
-    """Those of this node that are on."""
+    """The switches that are turned on at this node."""
 
 
 @record(frozen=True, kw_only=True)
 class Status(Message, op="status", by="a tool", answered=(Nodes,)):
-    """How is the pool?"""
+    """Request the state of the pool's nodes."""
 
     node: str = ""
-    """By name, id or address: only this one."""
+    """The name, ID or address of the only node to report; empty for all."""
 
 
 class Node(TypedDict):
-    """Answers ``whois``."""
+    """The reply to ``whois``."""
 
     node: dict[str, Any]
-    """``NodeInfo``."""
+    """The node's ``NodeInfo``."""
 
 
 @record(frozen=True, kw_only=True)
 class Whois(Message, op="whois", by="a tool", answered=(Node,)):
-    """Which node is that?"""
+    """Look up a node by name, ID or address."""
 
     node: str = ""
-    """Its name, id or address."""
 
 
 class Guests(TypedDict):
-    """Answers ``guests``."""
+    """The reply to ``guests``."""
 
     guests: list[dict[str, Any]]
-    """``GuestState`` of each."""
+    """The ``GuestState`` of each guest."""
 
 
 @record(frozen=True, kw_only=True)
 class AskGuests(Message, op="guests", by="a tool", answered=(Guests,)):
-    """Which guests and jobs belong here, or run here?"""
+    """List the guests and jobs that have their home on this node or run on it."""
 
     all: bool = False
-    """Those of all users, not only of who asks; root gets all of them."""
+    """Whether to list those of all users, not only the caller's. Root always gets all."""
 
 
 class NodeReport(TypedDict):
@@ -106,34 +105,34 @@ class AskProcesses(Message, op="processes", by="a tool", answered=(NodeReport, P
 
 
 class Explained(TypedDict):
-    """Answers ``why``."""
+    """The reply to ``why``."""
 
     pid: int
     comm: str
     where: str
-    """The node on which it runs."""
+    """The node on which the process runs."""
     text: str
-    """All of it in a sentence."""
+    """The whole explanation as one sentence."""
     expects: str
-    """What it will want of a node."""
+    """The resources that the process is expected to need on a node."""
     verdict: NotRequired[str]
-    """Whether it goes or stays; only where it runs here."""
+    """Whether the process moves or stays; present only if it runs on this node."""
     prices: list[Price]
-    """Of each open node and this one."""
+    """The price of this node and of each node that accepts guests."""
     nodes: list[Asked]
     reasons: list[str]
-    """Rules that keep it from moving by itself."""
+    """The rules that keep the balancer from moving the process."""
 
 
 @record(frozen=True, kw_only=True)
 class Why(Message, op="why", by="a tool", answered=(Explained,)):
-    """Why does this process stay, or go?"""
+    """Explain why the balancer moves a process or leaves it."""
 
     pid: int = 0
 
 
 class Events(TypedDict):
-    """Answers ``events``.  Who follows gets items instead, with an ``event`` each, and at first ``silent``."""
+    """The reply to ``events``. With ``follow``, items are sent instead: first one with ``silent``, then one for each ``event``."""
 
     events: list[EventMap]
     silent: NotRequired[list[str]]
@@ -142,91 +141,91 @@ class Events(TypedDict):
 
 @record(frozen=True, kw_only=True)
 class AskEvents(Message, op="events", by="a tool", answered=(Events,)):
-    """What happened?"""
+    """Request the event log."""
 
     since: float = 0.0
-    """By this node's clock, in seconds since 1970."""
+    """The earliest time to report, in Unix time by this node's clock."""
     follow: bool = False
-    """Tell what will happen, too."""
+    """Whether to stream future events too."""
     pool: bool = False
-    """On all nodes, not only on this one."""
+    """Whether to report the events of all nodes, not only this one's."""
 
 
 class Checks(TypedDict):
-    """Answers ``doctor``."""
+    """The reply to ``doctor``."""
 
     checks: list[Check]
 
 
 @record(frozen=True, kw_only=True)
 class Doctor(Message, op="doctor", by="a tool", answered=(Checks,)):
-    """Is anything wrong with you?"""
+    """Run the daemon's health checks."""
 
 
 class PoolReport(TypedDict):
-    """This node's part in the pool, as ``mosctl pool --json`` prints it."""
+    """This node's state in the pool, as ``mosctl pool --json`` prints it."""
 
     node: str
-    """Its name."""
+    """The node's name."""
     state: str
     """``in-pool``, ``lingering``, ``leaving``, ``out`` or ``blocked``."""
     why: str
     accepting: bool
-    """Whether guests may come."""
+    """Whether the node accepts guests."""
     why_not: str
     since_s: float
-    """Seconds for which it has been so."""
+    """Seconds since the node entered this state."""
     rejoins_in_s: float | None
-    """Seconds until it is back, if nobody shows up."""
+    """Seconds until the node rejoins the pool, unless somebody uses it first."""
     leave_on: str
-    """As configured."""
+    """The ``leave_on`` setting of the configuration."""
     rejoin_after: str
-    """As configured."""
+    """The ``rejoin_after`` setting of the configuration."""
     idle_s: float | None
-    """Seconds since somebody has touched it."""
+    """Seconds since the last user input on the node."""
     guest_share: str
-    """How guests share its CPU, in words."""
+    """A description of the CPU share that guests get on the node."""
     guests: int
-    """That run here."""
+    """The number of guests that run on the node."""
     frozen: list[Frozen]
     sessions: list[Login]
 
 
 class InPool(TypedDict):
-    """Answers ``pool``."""
+    """The reply to ``pool``."""
 
     pool: PoolReport
 
 
 @record(frozen=True, kw_only=True)
 class Pool(Message, op="pool", by="a tool", answered=(InPool,)):
-    """Is this node in the pool?  Only root hears who is logged in."""
+    """Ask whether this node is in the pool. Only root gets the list of logins."""
 
 
 # -- processes ------------------------------------------------------------------------------------------------------------------------
 
 
 class Plan(TypedDict):
-    """What a move would be."""
+    """The result of a dry run of a move."""
 
     plan: list[str]
-    """Its steps, in words."""
+    """A description of each step of the move."""
     reasons: list[str]
-    """What speaks against it."""
+    """The obstacles to the move."""
     price: list[Price]
-    """On each open node and on this one."""
+    """The process's price on this node and on each node that accepts guests."""
 
 
 class Step(TypedDict):
-    """An item before the answer to ``migrate``: the move has come to another step."""
+    """A progress item before the reply to ``migrate``: the move has reached another step."""
 
     step: str
     text: str
-    """The same for people."""
+    """The step in human-readable form."""
 
 
 class Moved(TypedDict):
-    """Answers ``migrate``."""
+    """The reply to ``migrate``."""
 
     result: MoveResult | Plan
 
@@ -239,21 +238,21 @@ class Migrate(Message, op="migrate", by="a tool", answered=(Step, Moved)):
     to: str = ""
     """A node's name, id or address, ``home`` or ``balance``."""
     dry_run: bool = False
-    """Only say what would be done, and what speaks against it."""
+    """Whether to report only the plan and the obstacles, without moving."""
     timeout: float | None = None
-    """Seconds after which it is given up."""
+    """Seconds after which the move is aborted."""
     mode: str = "auto"
-    """How memory travels."""
+    """The memory transfer mode."""
     limit_bps: int = 0
-    """Bits a second for what is sent before the pause; 0: no limit."""
+    """The rate limit for pre-copy, in bits per second; 0 for none."""
     free: bool = False
-    """The balancer may move it on at once."""
+    """Whether the balancer may move the process again at once."""
     own_sockets: bool = False
-    """Its named unix sockets are for its own processes alone."""
+    """Whether only the process's own tree uses its named unix sockets."""
 
 
 class Saved(TypedDict):
-    """Answers ``save``."""
+    """The reply to ``save``."""
 
     result: SaveResult
 
@@ -266,46 +265,46 @@ class Save(Message, op="save", by="a tool", answered=(Saved,)):
 
 
 class Checkpoints(TypedDict):
-    """Answers ``checkpoints``."""
+    """The reply to ``checkpoints``."""
 
     checkpoints: list[dict[str, Any]]
-    """As ``mosctl checkpoints --json`` prints them."""
+    """The checkpoints, as ``mosctl checkpoints --json`` prints them."""
 
 
 @record(frozen=True, kw_only=True)
 class AskCheckpoints(Message, op="checkpoints", by="a tool", answered=(Checkpoints,)):
-    """Which checkpoints lie on this node's disk?  Those of who asks; root hears of all."""
+    """List the caller's checkpoints on this node's disk. Root gets those of all users."""
 
 
 class Recovered(TypedDict):
-    """Answers ``recover``: the process stands for the job, or is still needed."""
+    """The reply to ``recover``: the process has become the job's deputy, or these are the requirements for such a process."""
 
     pid: int
-    """The number that it must have; the next process that is started here gets it, as a rule.  0: any."""
+    """The PID that the deputy must have, or 0 for any. Normally the next process started on this node gets that PID."""
     comm: str
     directory: str
-    """In which the job was started."""
+    """The directory in which the job was started."""
     needs: list[dict[str, Any]]
     """Pipes and terminals that the job has open: ``id``, ``kind``, ``dir``, and the descriptors (``fds``) of its first process."""
     runs: NotRequired[bool]
-    """It goes on as that process, which had only stood still."""
+    """Whether the job resumes in that process, which had only been frozen."""
 
 
 @record(frozen=True, kw_only=True)
 class Recover(Message, op="recover", by="a tool", answered=(Recovered,)):
-    """Start the job of a checkpoint again whose process is gone."""
+    """Restart from a checkpoint a job whose process no longer exists."""
 
     checkpoint: str = ""
     pid: int = 0
-    """The process that is to stand for it; 0: what must it be like?"""
+    """The process that is to become the job's deputy; 0 asks for the requirements for such a process."""
     ends: dict[int, int] = field(default_factory=dict)
-    """Its descriptor for each of ``needs``."""
+    """That process's descriptor for each entry of ``needs``."""
     force: bool = False
-    """Even if this machine has lost power since."""
+    """Whether to restart even if this machine has lost power since the checkpoint."""
 
 
 class Dropped(TypedDict):
-    """Answers ``drop checkpoint``."""
+    """The reply to ``drop checkpoint``."""
 
     dropped: str
 
@@ -319,7 +318,7 @@ class Drop(Message, op="drop checkpoint", by="a tool", answered=(Dropped,)):
 
 @record(frozen=True, kw_only=True)
 class Flags(Message, by="mosrun"):
-    """Its options, as part of ``job``."""
+    """The options of mosrun, as part of ``job``."""
 
     best: bool = False
     home: bool = False
@@ -332,26 +331,26 @@ class Flags(Message, by="mosrun"):
     save_s: float = 0.0
     """Seconds from one checkpoint to the next; 0: none."""
     strict: bool = False
-    """With it: whether the job ends if it does something else when it is started again."""
+    """With checkpoints: whether the job is killed if it behaves differently after a restart."""
     guard: str = ""
-    """With it: the node that takes over if this one stays away."""
+    """With checkpoints: the node that takes over if this one stays unreachable."""
     keep: int = 0
-    """With it: so many checkpoints are kept, and outlast a job that fails; 0: two, which do not."""
+    """With checkpoints: how many are kept, even after the job fails. 0 keeps two and removes them with the job."""
 
 
 class Placed(TypedDict):
-    """Answers ``job``."""
+    """The reply to ``job``."""
 
     hold: bool
-    """Whether it is stopped at its next program, to begin elsewhere."""
+    """Whether the process is stopped at its next exec, to start on another node."""
     to: str
-    """The node on which it begins."""
+    """The node on which the job starts."""
     environment: NotRequired[dict[str, str]]
-    """With ``anywhere``: variables with which it uses only what all CPUs have."""
+    """With ``anywhere``: variables that restrict the job to the features that all CPUs have."""
     unknown: NotRequired[list[str]]
-    """With it: nodes that do not tell what their CPU can do."""
+    """With ``anywhere``: the nodes that do not report their CPU features."""
     uncovered: NotRequired[list[str]]
-    """With ``save_s``: what stands in the way of checkpoints on this node."""
+    """With ``save_s``: the obstacles to checkpoints on this node."""
 
 
 @record(frozen=True, kw_only=True)
@@ -361,11 +360,11 @@ class Job(Message, op="job", by="mosrun", answered=(Placed,)):
     pid: int = 0
     flags: Flags = field(default_factory=Flags)
     program: str = ""
-    """What it will be, as its user tells one from others: the name and the first argument."""
+    """The program's name and first argument, by which its user recognizes the job."""
 
 
 class Locked(TypedDict):
-    """Answers ``lock`` and ``unlock``."""
+    """The reply to ``lock`` and ``unlock``."""
 
     pid: int
     locked: bool
@@ -373,24 +372,24 @@ class Locked(TypedDict):
 
 @record(frozen=True, kw_only=True)
 class Lock(Message, op="lock", by="a tool", answered=(Locked,)):
-    """The balancer leaves this process alone."""
+    """Keep the balancer from moving this process."""
 
     pid: int = 0
 
 
 @record(frozen=True, kw_only=True)
 class Unlock(Message, op="unlock", by="a tool", answered=(Locked,)):
-    """It may move it again."""
+    """Allow the balancer to move this process again."""
 
     pid: int = 0
 
 
 class Masked(TypedDict):
-    """Answers ``mask``."""
+    """The reply to ``mask``."""
 
     pid: int
     nodes: list[str]
-    """Their names."""
+    """The names of the allowed nodes."""
 
 
 @record(frozen=True, kw_only=True)
@@ -399,76 +398,76 @@ class Mask(Message, op="mask", by="a tool", answered=(Masked,)):
 
     pid: int = 0
     nodes: list[str] = field(default_factory=list)
-    """None: on any."""
+    """The allowed nodes; empty for any."""
 
 
 # -- the node, for root ---------------------------------------------------------------------------------------------------------------
 
 
 class Blocked(TypedDict):
-    """It is done."""
+    """The empty reply to ``block``."""
 
 
 @record(frozen=True, kw_only=True)
 class Block(Message, op="block", by="a tool", answered=(Blocked,)):
-    """No new guests from now on."""
+    """Stop accepting new guests on a node."""
 
     node: str = ""
-    """By name, id or address; missing: this one."""
+    """The node's name, ID or address; empty for this node."""
 
 
 class Opened(TypedDict):
-    """Answers ``noblock``."""
+    """The reply to ``noblock``."""
 
     accepting: bool
-    """Whether guests may come."""
+    """Whether the node accepts guests now."""
     why_not: str
-    """What its owner has against it."""
+    """Why the owner's use of the node still keeps guests out."""
 
 
 @record(frozen=True, kw_only=True)
 class Noblock(Message, op="noblock", by="a tool", answered=(Opened,)):
-    """The administrator has nothing against guests any more."""
+    """Lift the administrator's block on new guests."""
 
     node: str = ""
-    """As for ``block``."""
+    """The node's name, ID or address; empty for this node."""
 
 
 class Gone(TypedDict):
-    """An item before the answer to ``expel``: what has become of a guest.  ``left``: how many are still to go."""
+    """A progress item before the reply to ``expel``: the outcome for one guest. ``left`` counts the guests that remain."""
 
     pid: int
     comm: str
     home: str
     here: int
-    """Its pid on this node."""
+    """The guest's PID on this node."""
     outcome: str
-    """``arrived``, ``stored``, or ``frozen`` where nobody could take it."""
+    """``arrived``, ``stored``, or ``frozen`` if no node could take the guest."""
     to: NotRequired[str]
-    """Where it went."""
+    """The node to which the guest moved."""
     reasons: NotRequired[list[str]]
-    """Why it could not."""
+    """Why the guest could not move."""
 
 
 _From = TypedDict("_From", {"from": str})
 
 
 class CameHome(_From):
-    """An item before the answer to ``bring``: what has become of a guest.  ``left``: how many are still to come."""
+    """A progress item before the reply to ``bring``: the outcome for one guest. ``left`` counts the guests that remain."""
 
     pid: int
     comm: str
     outcome: str
-    """``arrived``, ``stays``, or ``ended`` where it has ended or come by itself."""
+    """``arrived``, ``stays``, or ``ended`` if the guest exited or came home for another reason."""
     reasons: NotRequired[list[str]]
-    """Why it stays."""
+    """Why the guest stays on its host."""
 
 
 class Left(TypedDict):
-    """Answers ``expel`` and ``bring``."""
+    """The reply to ``expel`` and ``bring``."""
 
     moved: int
-    """How many guests have gone, or come."""
+    """The number of guests that moved."""
 
 
 @record(frozen=True, kw_only=True)
@@ -476,40 +475,40 @@ class Expel(Message, op="expel", by="a tool", answered=(Gone, Left)):
     """Block the node, and send all guests away."""
 
     node: str = ""
-    """As for ``block``."""
+    """The node's name, ID or address; empty for this node."""
     fast: bool = False
-    """All home at once."""
+    """Whether to send all guests home at once."""
 
 
 @record(frozen=True, kw_only=True)
 class Bring(Message, op="bring", by="a tool", answered=(CameHome, Left)):
-    """Bring all guests home that belong here."""
+    """Bring back all guests whose home is this node."""
 
 
 class Speed(TypedDict):
-    """Answers ``setspeed``."""
+    """The reply to ``setspeed``."""
 
     speed: float
 
 
 @record(frozen=True, kw_only=True)
 class SetSpeed(Message, op="setspeed", by="a tool", answered=(Speed,)):
-    """This is the speed of the node until the next boot."""
+    """Override the node's speed until the next boot."""
 
     speed: float
     """Relative to a standard CPU; 0: as configured or measured."""
 
 
 class Switched(TypedDict):
-    """Answers ``switch``."""
+    """The reply to ``switch``."""
 
     switches: list[str]
-    """Those that are on."""
+    """The switches that are turned on."""
 
 
 @record(frozen=True, kw_only=True)
 class Switch(Message, op="switch", by="a tool", answered=(Switched,)):
-    """Turn one of openMosix's switches of this node."""
+    """Turn one of this node's openMosix switches on or off."""
 
     name: str = ""
     """``stay``, ``lstay`` or ``quiet``."""
@@ -517,10 +516,10 @@ class Switch(Message, op="switch", by="a tool", answered=(Switched,)):
 
 
 class Reloaded(TypedDict):
-    """Answers ``reload``."""
+    """The reply to ``reload``."""
 
     said: list[str]
-    """What has changed, and what waits for a restart."""
+    """The settings that have changed, and those that need a restart."""
 
 
 @record(frozen=True, kw_only=True)
@@ -532,12 +531,12 @@ class Reload(Message, op="reload", by="a tool", answered=(Reloaded,)):
 
 
 class Invited(TypedDict):
-    """Answers ``invite``."""
+    """The reply to ``invite``."""
 
     token: str
-    """What the other machine has to know."""
+    """The token with which the other machine joins."""
     name: str
-    """Of the invitation."""
+    """The invitation's name."""
     addr: str
     others: list[str]
     """Other addresses of this node."""
@@ -549,32 +548,32 @@ class Invite(Message, op="invite", by="a tool", answered=(Invited,)):
     """Invite machines into the pool."""
 
     seconds: int
-    """For which the invitation is good."""
+    """Seconds for which the invitation is valid."""
     uses: int
-    """For so many machines; 0: any number."""
+    """The number of machines that may use the invitation; 0 for any number."""
 
 
 class Invitations(TypedDict):
-    """Answers ``invitations``."""
+    """The reply to ``invitations``."""
 
     invitations: list[InvitationRow]
 
 
 @record(frozen=True, kw_only=True)
 class AskInvitations(Message, op="invitations", by="a tool", answered=(Invitations,)):
-    """Which are there?"""
+    """List this node's invitations."""
 
 
 class Withdrawn(TypedDict):
-    """Answers ``withdraw``."""
+    """The reply to ``withdraw``."""
 
     withdrawn: list[str]
-    """The names of those that were good until now."""
+    """The names of the invitations that were revoked."""
 
 
 @record(frozen=True, kw_only=True)
 class Withdraw(Message, op="withdraw", by="a tool", answered=(Withdrawn,)):
-    """End invitations."""
+    """Revoke invitations."""
 
     name: str = ""
-    """Only this one."""
+    """The only invitation to revoke; empty for all."""

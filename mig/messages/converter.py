@@ -1,7 +1,7 @@
 """Home agent to its converter.
 
-The helper that makes the original of a guest the guest's deputy (``mig.deputy.convert_main``).  It gets one message and ends after the
-answer.  Both are JSON.
+The converter is the helper that turns a guest's original process into its deputy (``mig.deputy.convert_main``). It receives one message
+and exits after replying. Both messages are JSON.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Converted(Message, by="the converter"):
-    """The process is a deputy, whose socket comes along.  It has no ``op``."""
+    """The process has become a deputy, whose socket is attached. The message has no ``op``."""
 
     pid: int
     peer_fd: int
-    """The deputy's descriptor of the other end."""
+    """The deputy's descriptor for the other end of the socket."""
     holder: int | None = None
-    """The process that keeps the old memory."""
+    """The PID of the process that retains the guest's old memory."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, by="the converter"):
-    """It is none.  It has no ``op``, and no socket comes along."""
+    """The conversion failed. The message has no ``op``, and no socket is attached."""
 
     message: str
     rolled_back: bool
-    """Whether the process is as it was."""
+    """Whether the process was restored to its previous state."""
     hint: str = ""
 
 
@@ -37,17 +37,17 @@ class Convert(Message, op="convert", by="the agent", answered=(Converted, Failed
 
     pid: int
     cgroup: str
-    """In which it stands frozen."""
+    """The cgroup in which the process is frozen."""
     drop: int
-    """Mask of the signals that the guest has taken along."""
+    """The mask of the pending signals that moved with the guest."""
     hold: bool
-    """Whether its old memory is kept."""
+    """Whether the process's old memory is retained."""
 
 
 @record(frozen=True, kw_only=True)
 class Repair(Message, op="repair", by="the agent", answered=(Converted, Failed)):
-    """A converter has died with this process in its hands: finish what it began, or undo it."""
+    """Finish or roll back the conversion of a process whose converter died midway."""
 
     pid: int
     cgroup: str
-    """In which it stands frozen."""
+    """The cgroup in which the process is frozen."""

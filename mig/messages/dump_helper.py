@@ -1,6 +1,6 @@
 """Source of a move to its dump helper.
 
-The home agent or keeper that a process leaves has a helper that asks CRIU for the dump (``mig.criu.dump_helper``).
+The source (the home agent or keeper that a process leaves) runs a helper that requests the dump from CRIU (``mig.criu.dump_helper``).
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Memory(Mapped):
-    """What the images are to hold of memory."""
+    """The part of the processes' memory that CRIU's images are to contain."""
 
     mode: str = "full"
-    """``full``: everything; ``hidden``: not the large private memory of some."""
+    """``full`` for everything; ``hidden`` to omit the large private mappings of the processes in ``pids``."""
     pids: list[int] = field(default_factory=list)
-    """Of these, numbered as CRIU sees them."""
+    """The processes whose memory is omitted, by their PIDs as CRIU sees them."""
 
 
 @record(frozen=True, kw_only=True)
 class Started(Message, op="started", by="the helper"):
-    """CRIU runs, everything is imported."""
+    """The helper has finished its imports, and CRIU is running."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the helper"):
-    """It is not done, and the helper ends."""
+    """The request failed, and the helper exits."""
 
     message: str
     first_error: str = ""
@@ -43,90 +43,90 @@ class Failed(Message, op="failed", by="the helper"):
 
 @record(frozen=True, kw_only=True)
 class Begin(Message, by="the source", answered=(Started, Failed)):
-    """The helper's argument, as JSON.  It has no ``op``."""
+    """The helper's command-line argument, as JSON. The message has no ``op``."""
 
     img_fd: int
     """The descriptor of the directory for the images."""
     sock: int
-    """That of the socket for what follows."""
+    """The descriptor of the socket for all further messages."""
     alive: int
-    """That of a pipe which tells by its end that helper and CRIU have ended."""
+    """The descriptor of a pipe whose EOF tells the source that the helper and CRIU have exited."""
     parent: int
     """The source's pid."""
     cell_init: int | None = None
     """The first process of the cell in which the helper is to work."""
     base: str | None = None
-    """Where CRIU is."""
+    """The directory in which CRIU is installed."""
 
 
 @record(frozen=True, kw_only=True)
 class Looked(Message, op="looked", by="the helper"):
-    """It has looked."""
+    """The helper has inspected the process tree."""
 
     bytes: int
-    """That can be hidden."""
+    """Bytes of memory that can be hidden from CRIU."""
     mapped: dict[str, bool] = field(default_factory=dict)
     """The names of the files that the tree has mapped, and whether only privately."""
 
 
 @record(frozen=True, kw_only=True)
 class Look(Message, op="look", by="the source", answered=(Looked, Failed)):
-    """The tree will be frozen next: read now what need not be read then."""
+    """Inspect the process tree ahead of its freeze, to shorten the pause."""
 
     pids: list[int]
-    """Whose memory will be hidden."""
+    """The processes whose memory will be hidden from CRIU."""
     root: int = 0
 
 
 @record(frozen=True, kw_only=True)
 class Dumped(Message, op="dumped", by="the helper"):
-    """The images are there."""
+    """CRIU has written the images."""
 
     ms: dict[str, float]
-    """Milliseconds that it took, by part: ``hide``, ``criu``, ``rest``."""
+    """Milliseconds that each phase took: ``hide``, ``criu``, ``rest``."""
     pages_bytes: int
     """Bytes of memory in the images."""
     hidden: list[Any]
     """Pid, as in the images, and ranges of each process whose memory is hidden."""
     links: int
-    """Names that were made for the restore."""
+    """The number of temporary hard links that were created for the restore."""
     starts: dict[int, int]
-    """When each process was started, in ticks, as it sees it itself."""
+    """Each process's start time in clock ticks, as the process itself sees it."""
     same_mapped: bool = False
-    """Whether the names of what was mapped at ``look`` stand for the same files, as far as they are mapped still."""
+    """Whether the paths reported by ``look`` that are still mapped refer to the same files."""
 
 
 @record(frozen=True, kw_only=True)
 class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
-    """Dump this tree, which stands frozen."""
+    """Dump this frozen process tree."""
 
     pid: int
     freeze_cgroup: str
-    """In which it does."""
+    """The cgroup in which the tree is frozen."""
     memory: Memory
     external: list[str]
-    """CRIU's names of what the restore will be given."""
+    """CRIU's names for the external resources that will be passed to the restore."""
     connected: bool = False
-    """Whether it has sockets of TCP or UDP."""
+    """Whether the tree has TCP or UDP sockets."""
     shared: list[tuple[int, int]] = field(default_factory=list)
-    """Device and inode of each area of shared memory that the images are to lack."""
+    """Device and inode of each shared memory area to omit from the images."""
     plain: bool = False
-    """Whether ``plain`` follows."""
+    """Whether a ``plain`` message follows."""
 
 
 @record(frozen=True, kw_only=True)
 class Plain(Message, op="plain", by="the source"):
-    """The connections that the images are to lack.  They are chosen while the helper gets ready."""
+    """The TCP connections to omit from the images. The source selects them while the helper prepares the dump."""
 
     each: list[tuple[int, int]]
-    """Device and inode, in ascending order."""
+    """Device and inode of each socket, in ascending order."""
 
 
 @record(frozen=True, kw_only=True)
 class Forgotten(Message, op="forgotten", by="the helper"):
-    """It is done."""
+    """The temporary hard links have been removed."""
 
 
 @record(frozen=True, kw_only=True)
 class Forget(Message, op="forget", by="the source", answered=(Forgotten,)):
-    """There will be no restore: remove the names that were made for it."""
+    """Remove the temporary hard links, because there will be no restore."""

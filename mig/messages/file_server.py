@@ -1,6 +1,7 @@
 """Home agent to its file server.
 
-The helper that serves home's files to the guest's host (``mig.agent.fileserver``).  One answer to each order, one order at a time.
+The file server is the helper that serves home's files to the guest's host (``mig.agent.fileserver``). It handles one request at a time
+and sends one reply to each.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Identity(Mapped):
-    """Who the guest is at home."""
+    """The guest's credentials at home."""
 
     uid: int
     gid: int
     uids: list[int]
-    """All that its processes have, the first one's too."""
+    """The user IDs of all the guest's processes, including the first."""
     gids: list[int]
-    """Likewise, supplementary ones too."""
+    """The group IDs of all the guest's processes, including supplementary groups."""
     privileged: bool
-    """Whether it may become anybody."""
+    """Whether the guest may assume any user ID."""
 
 
 @record(frozen=True, kw_only=True)
@@ -32,19 +33,19 @@ class Listening(Message, op="listening", by="the file server"):
     """The first message: the guest's host can connect."""
 
     port: int
-    """The same for life."""
+    """The TCP port, which never changes while the file server runs."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="error", by="the file server"):
-    """The answer to any order that was not understood, or failed."""
+    """The reply to any request that failed or was not understood."""
 
     error: ErrorMap
 
 
 @record(frozen=True, kw_only=True)
 class GroupsKnown(Message, op="groups", by="the file server"):
-    """It is done."""
+    """The file server has recorded the supplementary groups."""
 
 
 @record(frozen=True, kw_only=True)
@@ -52,57 +53,57 @@ class Groups(Message, op="groups", by="the agent", answered=(GroupsKnown,)):
     """These users have these supplementary groups from now on."""
 
     groups: dict[int, list[int]]
-    """By user id."""
+    """The supplementary groups, by user ID."""
 
 
 @record(frozen=True, kw_only=True)
 class GuestKnown(Message, op="guest", by="the file server"):
-    """It is done."""
+    """The file server has recorded the guest's credentials."""
 
 
 @record(frozen=True, kw_only=True)
 class Serve(Message, op="guest", by="the agent", answered=(GuestKnown,)):
-    """In whose name its host asks: before it is mounted there."""
+    """Set the credentials with which the host's requests are served. Sent before the host mounts the file system."""
 
     guest: Identity
 
 
 @record(frozen=True, kw_only=True)
 class Shared(Message, op="shared", by="the file server"):
-    """It has duplicates."""
+    """The file server has duplicated the descriptors named in ``share``."""
 
 
 @record(frozen=True, kw_only=True)
 class Share(Message, op="share", by="the agent", answered=(Shared,)):
-    """The open files whose position the guest shares with processes at home: before it is mounted anywhere."""
+    """Register the open files whose offset the guest shares with processes at home. Sent before any host mounts the file system."""
 
     pid: int
-    """Of the agent, which has them open."""
+    """The PID of the agent, which has the files open."""
     fds: dict[int, int]
-    """Its descriptor for each, by index in the guest's facts."""
+    """The agent's descriptor for each file, by index in the guest's facts."""
 
 
 @record(frozen=True, kw_only=True)
 class Expired(Message, op="expired", by="the file server"):
-    """Hosts look up every name again."""
+    """The hosts' cached directory entries have been invalidated."""
 
     complete: bool
-    """Whether all of them have confirmed it."""
+    """Whether all hosts have confirmed the invalidation."""
     misnamed: list[str]
-    """Paths by which they know open files though home has given them away."""
+    """Paths under which hosts know open files that were renamed or replaced at home."""
 
 
 @record(frozen=True, kw_only=True)
 class Expire(Message, op="expire", by="the agent", answered=(Expired,)):
-    """The guest's next host may know names that it has looked up before the freeze."""
+    """Invalidate the directory entries that the guest's next host may have cached before the freeze."""
 
     heard: bool = True
-    """Also those of which it would be told if they changed."""
+    """Whether to include entries for which the host would get an invalidation on a change anyway."""
 
 
 @record(frozen=True, kw_only=True)
 class Misnamed(Message, op="misnamed", by="the file server"):
-    """As in ``expired``; hosts look these up again."""
+    """The paths under which hosts know open files that were renamed or replaced at home. Hosts look these up again."""
 
     misnamed: list[str]
 
@@ -114,54 +115,54 @@ class AskMisnamed(Message, op="misnamed", by="the agent", answered=(Misnamed,)):
 
 @record(frozen=True, kw_only=True)
 class AskReplaced(Message, op="replaced", by="the agent", answered=(Misnamed,)):
-    """Of which are the names those of other files now?"""
+    """Which paths of the guest's open files refer to other files now?"""
 
 
 @record(frozen=True, kw_only=True)
 class Kept(Message, op="kept", by="the file server"):
-    """It remembers them."""
+    """The file server has saved the socket files named in ``keep``."""
 
     count: int
-    """How many of them it can put back."""
+    """The number of socket files that the file server can restore."""
 
 
 @record(frozen=True, kw_only=True)
 class Keep(Message, op="keep", by="the agent", answered=(Kept,)):
-    """Remember to what these names of the guest's sockets lead, before the copy's restore takes them away."""
+    """Save the socket files at these paths of the guest, before the restore of the copy rebinds the paths."""
 
     names: list[str]
 
 
 @record(frozen=True, kw_only=True)
 class NamesSettled(Message, op="names", by="the file server"):
-    """It is done."""
+    """The saved socket files have been restored or discarded."""
 
 
 @record(frozen=True, kw_only=True)
 class Names(Message, op="names", by="the agent", answered=(NamesSettled,)):
-    """What becomes of the names that it has kept."""
+    """Restore or discard the socket files that ``keep`` saved."""
 
     back: bool
-    """The copy is given up: they lead to the guest's sockets again."""
+    """Whether to restore the paths to the guest's sockets, because the move was aborted."""
     done: bool
-    """The move is over: they are forgotten."""
+    """Whether to discard the saved files, because the move is over."""
 
 
 @record(frozen=True, kw_only=True)
 class Locks(Message, op="locks", by="the file server"):
-    """All of them."""
+    """All file locks that the guest holds."""
 
     locks: list[HeldLock]
 
 
 @record(frozen=True, kw_only=True)
 class AskLocks(Message, op="locks", by="the agent", answered=(Locks,)):
-    """Which locks has the guest?"""
+    """List the guest's file locks."""
 
 
 @record(frozen=True, kw_only=True)
 class Mounts(Message, op="mounts", by="the file server"):
-    """Their ids."""
+    """The IDs of the connected mounts."""
 
     mounts: list[str]
 
@@ -173,54 +174,54 @@ class AskMounts(Message, op="mounts", by="the agent", answered=(Mounts,)):
 
 @record(frozen=True, kw_only=True)
 class Inherited(Message, op="inherit", by="the file server"):
-    """It is done."""
+    """The file server has registered the processes named in ``inherit``."""
 
 
 @record(frozen=True, kw_only=True)
 class Inherit(Message, op="inherit", by="the agent", answered=(Inherited,)):
-    """What these frozen processes at home have open and locked is the copy's when it asks for it."""
+    """Let the guest's copy inherit the open files and locks of these frozen processes at home when it requests them."""
 
     pids: list[int]
     locked: bool = True
-    """Whether they hold any lock: to look at what each of them has open takes a while."""
+    """Whether the processes hold any lock. If not, the slow scan of their descriptors is skipped."""
 
 
 @record(frozen=True, kw_only=True)
 class HandedOver(Message, op="handed over", by="the file server"):
-    """It is done."""
+    """The guest's locks are ready for its copy to take."""
 
 
 @record(frozen=True, kw_only=True)
 class HandOver(Message, op="hand over", by="the agent", answered=(HandedOver,)):
-    """The guest stands frozen on its host, and its copy elsewhere will ask for the same locks."""
+    """Prepare the lock handover: the guest is frozen on its host, and its copy on another node will request the same locks."""
 
 
 @record(frozen=True, kw_only=True)
 class ArrivalKnown(Message, op="arrived", by="the file server"):
-    """It is done."""
+    """The file server has recorded that the copy owns the locks."""
 
 
 @record(frozen=True, kw_only=True)
 class Arrived(Message, op="arrived", by="the agent", answered=(ArrivalKnown,)):
-    """The copy is the guest, and the locks are its own."""
+    """Complete the lock handover: the copy has become the guest and owns the locks."""
 
 
 @record(frozen=True, kw_only=True)
 class LocksBack(Message, op="given up", by="the file server"):
-    """The guest has its locks as before."""
+    """The guest holds its locks again after an aborted move."""
 
     lost: int
-    """But for so many, which others have taken."""
+    """The number of locks that other processes took in the meantime."""
 
 
 @record(frozen=True, kw_only=True)
 class GivenUp(Message, op="given up", by="the agent", answered=(LocksBack,)):
-    """The copy will not run."""
+    """Roll back the lock handover: the move was aborted, and the copy will not run."""
 
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the file server"):
-    """Those that it may not."""
+    """The files that the guest may not open."""
 
     files: list[str]
 
@@ -235,14 +236,14 @@ class AskRefused(Message, op="refused", by="the agent", answered=(Refused,)):
 
 @record(frozen=True, kw_only=True)
 class Gone(Message, op="let go", by="the file server"):
-    """Whether all hosts have confirmed it."""
+    """The reply to ``let go``: whether all hosts have confirmed that they dropped the file's pages."""
 
     done: bool
 
 
 @record(frozen=True, kw_only=True)
 class LetGo(Message, op="let go", by="the agent", answered=(Gone,)):
-    """The guest stands still and has this file mapped, which home uses too: no host is to have a page of it."""
+    """Make all hosts drop their cached pages of a file that the frozen guest has mapped and a process at home also uses."""
 
     file: tuple[int, int]
     """Device and inode."""
@@ -250,7 +251,7 @@ class LetGo(Message, op="let go", by="the agent", answered=(Gone,)):
 
 @record(frozen=True, kw_only=True)
 class Moved(Message, op="listen", by="the file server"):
-    """It is done."""
+    """The file server listens on the new address."""
 
 
 @record(frozen=True, kw_only=True)
@@ -262,10 +263,10 @@ class Listen(Message, op="listen", by="the agent", answered=(Moved, Failed)):
 
 @record(frozen=True, kw_only=True)
 class ServiceFile(Message, op="service", by="the file server"):
-    """The file server's descriptor of it."""
+    """The file server's descriptor for the socket file named in ``service``."""
 
     fd: int
-    """-1: it is not offered any more."""
+    """The descriptor, or -1 if the socket is no longer offered."""
 
 
 @record(frozen=True, kw_only=True)
@@ -277,25 +278,28 @@ class Service(Message, op="service", by="the agent", answered=(ServiceFile,)):
 
 @record(frozen=True, kw_only=True)
 class Marked(Message, op="marked", by="the file server"):
-    """It is done."""
+    """The checkpoint mark has been set in the undo log."""
 
 
 @record(frozen=True, kw_only=True)
 class Mark(Message, op="mark", by="the agent", answered=(Marked, Failed)):
-    """The guest stands still at a checkpoint, and all that it wrote has arrived: what it changes from now on can be undone."""
+    """Set a checkpoint mark in the undo log, so that the guest's later changes can be undone.
+
+    The guest is frozen for the checkpoint, and all its writes have reached home.
+    """
 
     number: int
-    """Of the checkpoint: higher than any before."""
+    """The checkpoint's number, higher than all earlier ones."""
     directory: str
-    """Of root's, on home's disk, where the undo log lies: the same for all marks."""
+    """The root-owned directory at home that contains the undo log; the same for all marks."""
 
 
 @record(frozen=True, kw_only=True)
 class Tracking(Message, op="tracking", by="the file server"):
-    """It is done."""
+    """The file server is tracking the guest's files."""
 
     unwritten: bytes = b""
-    """Records of what the guest has read for which the disk had no room."""
+    """Records of the guest's reads that could not be written because the disk was full."""
 
 
 @record(frozen=True, kw_only=True)
@@ -303,15 +307,15 @@ class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, 
     """The guest has checkpoints: track what it uses in /tmp, and what it reads (:mod:`mig.checkpoints.files`).  May be repeated."""
 
     directory: str = ""
-    """Of its checkpoints."""
+    """The directory of the guest's checkpoints."""
     number: int | None = None
-    """What it reads from now on is logged for this checkpoint."""
+    """The checkpoint for which the guest's reads are logged from now on."""
     began: int = 0
     """When the job was started, in nanoseconds since 1970."""
     paths: list[bytes] | None = None
-    """That it is known to use."""
+    """Paths that the guest is known to use."""
     untracked: bool = False
-    """Whether it has run before it was tracked."""
+    """Whether the guest ran before tracking began."""
 
 
 @record(frozen=True, kw_only=True)
@@ -327,65 +331,65 @@ class ListFiles(Message, op="list files", by="the agent", answered=(Listed, Fail
     """List and copy what the guest has open, and what it keeps in /tmp."""
 
     directory: str
-    """Of its checkpoints."""
+    """The directory of the guest's checkpoints."""
 
 
 @record(frozen=True, kw_only=True)
 class UseNoted(Message, op="use noted", by="the file server"):
-    """It is done."""
+    """The file server is logging the paths that the job uses."""
 
 
 @record(frozen=True, kw_only=True)
 class NoteUse(Message, op="note use", by="the agent", answered=(UseNoted, Failed)):
-    """The job has a guard, who needs copies of the files and directories that it uses: note which those are."""
+    """Log the files and directories that the job uses, because its guard needs replicas of them."""
 
     file: str
-    """Where: it is made, or goes on."""
+    """The log file, which is created or appended to."""
 
 
 @record(frozen=True, kw_only=True)
 class MarksForgotten(Message, op="marks forgotten", by="the file server"):
-    """It is done."""
+    """The checkpoint marks have been discarded."""
 
 
 @record(frozen=True, kw_only=True)
 class ForgetMarks(Message, op="forget marks", by="the agent", answered=(MarksForgotten,)):
-    """Checkpoints are not needed any more."""
+    """Discard the undo log of checkpoints that are no longer needed."""
 
     before: int
-    """Those with a lower number; -1: all, and nothing is noted from now on."""
+    """Marks with a lower number are discarded; -1 discards all and stops logging."""
 
 
 @record(frozen=True, kw_only=True)
 class Undone(Message, op="undone", by="the file server"):
-    """Home's files are as they were; or, with conflicts, as the guest has left them."""
+    """Home's files have been rolled back, or left unchanged if there are conflicts."""
 
     conflicts: list[str]
-    """A line for each path that somebody else has changed too, or what else is in the way."""
+    """One line for each path that another process has changed too, and for each other obstacle."""
     files: int
-    """Files and directories that were put back."""
+    """The number of files and directories that were restored."""
     bytes: int
-    """Of contents written back."""
+    """Bytes of file contents that were restored."""
 
 
 @record(frozen=True, kw_only=True)
 class Undo(Message, op="undo", by="the agent", answered=(Undone, Failed)):
-    """The guest's host is dead or cut off: none of its mounts can come back, and all that the guest has changed since a mark is undone."""
+    """Undo the guest's changes since a checkpoint mark, and bar its mounts from reconnecting: its host is dead or unreachable."""
 
     to: int
-    """The number of that mark, which is as if it had just been made."""
+    """The number of the mark to roll back to. The mark then behaves as if it had just been set."""
     directory: str = ""
-    """Where the changes were noted, if not by this file server but by one that was killed."""
+    """The undo log's directory, if an earlier file server that was killed wrote the log."""
 
 
 @record(frozen=True, kw_only=True)
 class Bye(Message, op="bye", by="the file server"):
-    """It ends."""
+    """The file server is exiting."""
 
 
 @record(frozen=True, kw_only=True)
 class Quit(Message, op="quit", by="the agent", answered=(Bye,)):
-    """End."""
+    """Tell the file server to exit."""
 
 
 @record(frozen=True, kw_only=True)
@@ -393,20 +397,20 @@ class Original(Mapped):
     """An unlinked file that the guest shares with a process at home."""
 
     ino: int
-    """As the guest's host shows it."""
+    """The file's inode number as the guest's host shows it."""
     path: str
-    """The name that it had."""
+    """The file's path before it was unlinked."""
     link: str
-    """The file server's descriptor of it, below /proc."""
+    """The path below /proc of the file server's descriptor for the file."""
     writes: bool
     """Whether the guest has it open for writing."""
     holder: str
-    """Name and pid of that process."""
+    """Name and PID of the process at home that has the file open."""
 
 
 @record(frozen=True, kw_only=True)
 class Originals(Message, op="originals", by="the file server"):
-    """These."""
+    """The unlinked files that the guest shares with processes at home."""
 
     files: list[Original]
 

@@ -1,6 +1,6 @@
 """File server to its home agent.
 
-A connection of its own for what it has to ask.  Answers come in any order and repeat the number of the question.
+The file server sends its own queries on a separate connection. Replies come in any order and repeat the query's ID.
 """
 
 from __future__ import annotations
@@ -11,12 +11,17 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Answer(Message, by="the agent"):
-    """The answer.  It has no ``op``."""
+    """The reply to any query. The message has no ``op``."""
 
     id: int
     comes: bool
-    """To ``used``: the guest has the file mapped, so it stands still and comes home.  To ``offer``: its host has done so.  To ``lacks``:
-    look again.  To ``dying`` and ``caller``: it is so."""
+    """The result, whose meaning depends on the query.
+
+    * ``used``: the guest has the file mapped, so it is stalled and moves home.
+    * ``offer``: the host has created the proxy socket.
+    * ``lacks``: retry the lookup.
+    * ``dying`` and ``caller``: the answer is yes.
+    """
 
 
 @record(frozen=True, kw_only=True)
@@ -28,23 +33,23 @@ class Used(Message, op="used", by="the file server", answered=(Answer,)):
     """Device and inode."""
     path: str
     pid: int
-    """Of that process; -1: it is not known."""
+    """The PID of the process at home, or -1 if unknown."""
 
 
 @record(frozen=True, kw_only=True)
 class Offer(Message, op="offer", by="the file server", answered=(Answer,)):
-    """The guest is about to hear of a unix socket of home's: have one in its place."""
+    """Have the host create a proxy for a unix socket at home, which the guest is about to look up."""
 
     id: int
     number: int
-    """Names it."""
+    """The ID of the socket at home."""
     kind: int
-    """The type of the socket; 0: it is gone."""
+    """The socket's type, or 0 if it no longer exists."""
 
 
 @record(frozen=True, kw_only=True)
 class Lacks(Message, op="lacks", by="the file server", answered=(Answer,)):
-    """The guest needs a file of which only the guard of its lost home could have a copy, and has none: the guest waits."""
+    """After a failover, the guest waits for a file of its lost home of which the guard has no replica."""
 
     id: int
     path: str
@@ -59,14 +64,14 @@ class Dying(Message, op="dying", by="the file server", answered=(Answer,)):
 
 @record(frozen=True, kw_only=True)
 class Caller(Message, op="caller", by="the file server", answered=(Answer,)):
-    """A question for the keeper about a thread that waits for a request: see its ``caller?``."""
+    """Forward a ``caller?`` query to the keeper, about a guest thread that waits for a file system request."""
 
     id: int
     what: str
     tid: int
     ino: int
     name: str = ""
-    """Of the file, for people."""
+    """The file's name, for messages."""
 
 
 @record(frozen=True, kw_only=True)
@@ -84,7 +89,7 @@ class Unwritten(Message, op="unwritten", by="the file server"):
     """Dirty pages of the guest could not be written to their file."""
 
     why: str
-    """Which file, and the error; empty: a restart from a checkpoint has undone the loss."""
+    """The file and the error; empty if a restart from a checkpoint has undone the loss."""
 
 
 QUESTIONS = (Used, Offer, Lacks, Dying, Caller, Opened, Unwritten)

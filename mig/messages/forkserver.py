@@ -1,7 +1,7 @@
-"""omdiscd to its nursery.
+"""omdiscd to its fork server.
 
-The process that has imported every helper and forks them (``omdiscd.guests.forkserver``).  Each message is JSON and one packet, without an
-``op``.
+The fork server has imported every helper and forks them on request (``omdiscd.guests.forkserver``). Each message is one JSON packet
+without an ``op``.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from mig.records import record
 
 
 @record(frozen=True, kw_only=True)
-class Forked(Message, by="the nursery"):
-    """There it is.  A pidfd of it comes along."""
+class Forked(Message, by="the fork server"):
+    """The helper has been forked. Its pidfd is attached."""
 
     pid: int
 
 
 @record(frozen=True, kw_only=True)
 class Fork(Message, by="omdiscd", answered=(Forked,)):
-    """Fork a helper.  Its log comes along, then the descriptors that it is to have."""
+    """Fork a helper. The descriptor of its log is attached, followed by the descriptors that it inherits."""
 
     module: str
-    """Whose ``main()`` it runs."""
+    """The module whose ``main()`` the helper runs."""
     args: list[str]
     fds: list[int]
     """The numbers that the descriptors are to have."""
@@ -30,20 +30,20 @@ class Fork(Message, by="omdiscd", answered=(Forked,)):
 
 
 @record(frozen=True, kw_only=True)
-class Ready(Message, by="the nursery"):
-    """Everything is imported: from now on it can fork."""
+class Ready(Message, by="the fork server"):
+    """The fork server has finished its imports and accepts requests."""
 
     ready: bool = True
 
 
 @record(frozen=True, kw_only=True)
-class Ended(Message, by="the nursery"):
-    """A helper has ended."""
+class Ended(Message, by="the fork server"):
+    """A helper has exited."""
 
     ended: int
-    """Its pid."""
+    """The helper's PID."""
     status: int
-    """Its exit status, or the number of the signal that ended it, negative."""
+    """The helper's exit status, or the negated number of the signal that killed it."""
 
 
 NEWS = (Forked, Ready, Ended)

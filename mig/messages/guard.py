@@ -1,7 +1,7 @@
 """A job's home to its guard.
 
-One connection for each checkpoint, which began at the guard's omdiscd with ``guard``.  A process there takes it: first the files that the
-job uses (``mig/guard/files``), then images and memory.
+Each checkpoint is replicated over its own connection, which starts with ``guard`` at the guard's omdiscd. A helper there receives first
+the files that the job uses (``mig/guard/files``), then the images and the memory.
 """
 
 from __future__ import annotations
@@ -16,54 +16,54 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the guard"):
-    """It cannot have this checkpoint; the last one stays."""
+    """The guard rejects this checkpoint and keeps the previous one."""
 
     error: ErrorMap
 
 
 @record(frozen=True, kw_only=True)
 class Given(Message, op="given", by="home's helper"):
-    """To the home agent: the guard has a checkpoint, or not."""
+    """Report to the home agent whether the checkpoint was replicated to the guard."""
 
     bytes: int = 0
-    """That were sent."""
+    """Bytes that were sent."""
     error: ErrorMap | None = None
 
 
 @record(frozen=True, kw_only=True)
 class Ready(Message, op="ready", by="the guard"):
-    """The first message: it takes a checkpoint."""
+    """The guard is ready to receive a checkpoint. This is the first message."""
 
 
 @record(frozen=True, kw_only=True)
 class Counts(Message, op="counts", by="the guard"):
-    """All of the checkpoint is on its disk, and counts from now on."""
+    """The whole checkpoint is on the guard's disk and is valid from now on."""
 
 
 @record(frozen=True, kw_only=True)
 class Output(Message, op="output", by="the guard"):
-    """What the job has said there; so many bytes follow."""
+    """The output that the job produced at the guard; ``size`` bytes follow."""
 
     size: int
 
 
 @record(frozen=True, kw_only=True)
 class Has(Message, op="has", by="the guard"):
-    """What it has of the job's memory: fingerprints follow in so many messages."""
+    """Announce the fingerprints of the job's memory that the guard already has; they follow in ``parts`` messages."""
 
     parts: int
 
 
 @record(frozen=True, kw_only=True)
 class Known(Message, op="known", by="the guard"):
-    """A part of them: process, number of the block, fingerprints."""
+    """A batch of the guard's page fingerprints: process, block number and fingerprints of each block."""
 
     blocks: list[tuple[int, int, bytes]]
 
 
 @record(frozen=True, kw_only=True)
 class Checkpoint(Message, op="checkpoint", by="home", answered=(Has, Refused)):
-    """This comes; the contents of the files follow what the guard has answered."""
+    """Announce a checkpoint. The contents of its image files follow after the guard's reply."""
 
     number: int
     files: list[tuple[str, int]]
@@ -71,9 +71,9 @@ class Checkpoint(Message, op="checkpoint", by="home", answered=(Has, Refused)):
     state: dict[str, Any]
     """As :class:`mig.checkpoints.disk.State`."""
     key: bytes | None = None
-    """Of the fingerprints of its memory; missing: that is in the images."""
+    """The hash key of the memory fingerprints; missing if the memory is in the images."""
     memory: int = 0
-    """Its bytes."""
+    """Bytes of memory in the checkpoint."""
 
 
 @record(frozen=True, kw_only=True)
@@ -94,6 +94,6 @@ class Blocks(Message, op="blocks", by="home"):
 
 @record(frozen=True, kw_only=True)
 class All(Message, op="all", by="home", answered=(Counts, Refused)):
-    """That was all of it.  ``ranges``: the memory of each process."""
+    """The checkpoint has been sent completely. ``ranges`` lists the memory ranges of each process."""
 
     ranges: dict[int, list[tuple[int, int]]] = field(default_factory=dict)

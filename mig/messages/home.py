@@ -1,7 +1,7 @@
 """Keeper to home agent.
 
-A connection for each stay of the guest in a cell, which lasts while networks come and go.  The keeper tells what becomes of the guest and
-asks for what is at home; the agent passes signals and orders on.
+There is one connection for each stay of the guest in a cell, and it survives network outages. The keeper reports the guest's state and
+requests resources at home; the agent forwards signals and commands.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from mig.model import HeldLock, MoveResult, NodeInfo, Rights
 from mig.records import record
 
 TUNNEL = -2
-"""The number of the channel by which packets go."""
+"""The ID of the channel that carries IP packets."""
 IMAGES = -3
-"""The number of the channel by which a checkpoint comes (:class:`mig.messages.migration.Images`)."""
+"""The ID of the channel that carries a checkpoint (:class:`mig.messages.migration.Images`)."""
 
 # -- what becomes of the guest --------------------------------------------------------------------------------------------------------
 
 
 @record(frozen=True, kw_only=True)
 class Reached(Message, op="reached", by="the agent"):
-    """The service has the connection."""
+    """The agent has connected to the requested service at home."""
 
     id: int
-    """By which it is named from now on."""
+    """The ID of the new channel."""
 
 
 @record(frozen=True, kw_only=True)
@@ -38,32 +38,32 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     """The first message of each connection.  It has no ``op``."""
 
     token: bytes
-    """As the home agent has told it in ``prepare``."""
+    """The token that the home agent sent in ``prepare``."""
     epoch: int
-    """The stay that the connection is for."""
+    """The epoch of the stay to which the connection belongs."""
     kind: str
     """``keeper``: for the messages below; ``channel``: for a pipe, a terminal or a socket; ``service``: to a service at home."""
     id: int | None = None
-    """Which pipe, terminal or socket; ``TUNNEL``: packets of home's network."""
+    """The ID of the pipe, terminal or socket, or ``TUNNEL`` for IP packets."""
     number: int | None = None
-    """Which service, as ``offer`` has named it."""
+    """The service's ID, as given in ``offer``."""
     name: bytes | None = None
-    """Or its abstract name."""
+    """The service's abstract socket name, if it has no ``number``."""
     type: int | None = None
-    """The type of its socket."""
+    """The type of the service's socket."""
     uid: int | None = None
-    """Whose process connects."""
+    """The user ID of the connecting process."""
     named: bool | None = None
-    """Whether its datagram socket has a name, as one has that waits for an answer."""
+    """Whether the client's datagram socket is bound to a name, which suggests that it expects a reply."""
     mid: str | None = None
-    """The move that has made the keeper: one that was given up may be late, and its cell has the number of the next one's."""
+    """The ID of the move that created the keeper. The keeper of an aborted move may connect late, with the next move's epoch."""
     boot: str | None = None
-    """Of the keeper's node, which may have been restarted since the move was ordered."""
+    """The boot ID of the keeper's node, which may have rebooted since the move was ordered."""
 
 
 @record(frozen=True, kw_only=True)
 class Accepted(Message, op="accepted", by="the keeper"):
-    """GO was heard, and the guest is about to run here."""
+    """The keeper has received ``go``, and the guest is about to run on its node."""
 
 
 @record(frozen=True, kw_only=True)
@@ -71,27 +71,27 @@ class Running(Message, op="running", by="the keeper"):
     """The guest runs here now."""
 
     host_pid: int = 0
-    """Its pid on this node."""
+    """The guest's PID on the host."""
     proxied: list[int]
     """Pipes, terminals and sockets that go through the agent."""
     answers: bool = False
     """Whether the keeper answers ``mapped?`` and ``stand still``."""
     offers: bool = False
-    """Whether it takes ``offer``."""
+    """Whether the keeper understands ``offer``."""
     saves: bool | None = None
-    """Whether it takes checkpoints (``save``)."""
+    """Whether the keeper takes checkpoints (``save``)."""
     no_network: str | None = None
     """Why the guest has its host's network instead of home's; missing: it has home's, or an older version runs there."""
 
 
 @record(frozen=True, kw_only=True)
 class Stored(Message, op="stored", by="the keeper"):
-    """The guest's images lie on home's disk: it runs nowhere."""
+    """The guest's images are stored on home's disk, and the guest runs nowhere."""
 
     uses: str = ""
-    """What it may use of a CPU."""
+    """The CPU features that the guest may use."""
     connected: bool = False
-    """Whether it needs home's network from its first moment."""
+    """Whether the guest needs home's network as soon as it resumes."""
     bound: list[tuple[str, str, int]] = field(default_factory=list)
     """Protocol, address and port of its TCP listeners and UDP sockets."""
     addresses: list[str] = field(default_factory=list)
@@ -100,26 +100,26 @@ class Stored(Message, op="stored", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Stats(Message, op="stats", by="the keeper"):
-    """Each second: what the guest uses."""
+    """The guest's resource usage, sent each second."""
 
     cpu_s: float = 0.0
     """CPU seconds since it was started."""
     rss: int = 0
     """Bytes of memory."""
     uses: str = ""
-    """What it may use of a CPU."""
+    """The CPU features that the guest may use."""
     arriving: int = 0
-    """Bytes of its memory that have not reached it yet."""
+    """Bytes of the guest's memory that post-copy has not delivered yet."""
     waiting_for: str = ""
-    """The node that should send them and is silent."""
+    """The node that holds the missing memory, if it does not respond."""
     waiting_s: float = 0.0
     stands: str = ""
-    """Why it stands still."""
+    """Why the guest is stalled."""
 
 
 @record(frozen=True, kw_only=True)
 class Pong(Message, op="pong", by="the agent"):
-    """Home is there."""
+    """Home's reply to the keeper's heartbeat."""
 
     cut_off: list[int] | None = None
     """Input pipes whose writer was lost when home restarted, by their ids."""
@@ -127,7 +127,7 @@ class Pong(Message, op="pong", by="the agent"):
 
 @record(frozen=True, kw_only=True)
 class Ping(Message, op="ping", by="the keeper", answered=(Pong,)):
-    """Each second, and before the guest moves on: the clocks on the host, in nanoseconds."""
+    """A heartbeat with the host's clocks in nanoseconds, sent each second and before the guest's next move."""
 
     sent: int
     """The keeper's own CLOCK_BOOTTIME, by which home states the end of the lease."""
@@ -144,26 +144,26 @@ class Stopped(Message, op="stopped", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Continued(Message, op="continued", by="the keeper"):
-    """It goes on."""
+    """The stopped guest has been continued."""
 
 
 @record(frozen=True, kw_only=True)
 class Shelved(Message, op="shelved", by="the keeper"):
-    """The guest stands frozen because its host has left the pool and no node took it; or it goes on."""
+    """The guest was frozen because its host left the pool and no node took it (``on``), or it has been thawed again."""
 
     on: bool
     state: str
-    """As ``mosps`` shows it."""
+    """The guest's state as ``mosps`` shows it."""
 
 
 @record(frozen=True, kw_only=True)
 class Exit(Message, op="exit", by="the keeper"):
-    """The guest has ended."""
+    """The guest has exited."""
 
     status: int
-    """As wait(2) gives it."""
+    """The wait(2) status."""
     positions: dict[int, int] = field(default_factory=dict)
-    """In files that it shared with processes at home, by the number of the file."""
+    """The final offsets of the files that the guest shared with processes at home, by file index."""
 
 
 @record(frozen=True, kw_only=True)
@@ -182,20 +182,20 @@ class Lost(Message, op="lost", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Memory(Message, op="memory", by="the keeper"):
-    """All memory has arrived; from the host that the guest has left: nothing is held there any more."""
+    """Post-copy is complete: the new host has all memory or, if the previous host sends this, that host holds none any more."""
 
     bytes: int = 0
-    """That went after the pause."""
+    """Bytes that were sent after the pause."""
     faults: int | None = None
-    """Pages that the guest waited for; this and what follows come from its present host only."""
+    """Page faults on which the guest waited. Only the current host sends this and the following fields."""
     fault_p50_us: int | None = None
-    """Microseconds that half of them took at the most."""
+    """The median latency of those faults, in microseconds."""
     demanded: int | None = None
-    """Pages that were asked for one by one."""
+    """Pages that were fetched on demand."""
     zeros: int | None = None
-    """Pages of zeros, which were only named."""
+    """Zero pages, which were sent without contents."""
     stored: int | None = None
-    """Bytes that had gone before the pause."""
+    """Bytes that were sent before the pause."""
 
 
 # -- the keeper as the source of the next move ----------------------------------------------------------------------------------------
@@ -232,33 +232,33 @@ class Move(Message, op="move", by="the agent", answered=(Progress, Doubt, Moved)
     request: dict[str, Any]
     """The agent's part of ``prepare``, to be passed on as it is."""
     timeout: float = 0.0
-    """As in omdiscd's order."""
+    """Seconds after which the move is aborted; 0 for no limit."""
     stretch: bool = False
-    """As in omdiscd's order."""
+    """Whether the timeout is a default, against which pre-copy time does not count."""
     memory: tuple[str, int] = ("auto", 0)
-    """How memory travels, and the limit in bits a second."""
+    """The memory transfer mode, and the rate limit in bits per second."""
 
 
 @record(frozen=True, kw_only=True)
 class Marked(Message, op="marked", by="the agent"):
-    """It is noted."""
+    """The agent has set the checkpoint mark."""
 
 
 @record(frozen=True, kw_only=True)
 class Mark(Message, op="mark", by="the keeper", answered=(Marked,)):
-    """The guest stands still, dumped, and all that it has written is at home: what it does from now on comes after this checkpoint."""
+    """Set the checkpoint mark in home's logs: the guest is frozen and dumped, and all its output has reached home."""
 
     number: int
 
 
 @record(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the keeper"):
-    """The guest runs on, and the agent has its checkpoint; or there is none."""
+    """The checkpoint is finished: the agent has received it, or ``error`` is set. The guest continues to run."""
 
     number: int
     pause_ms: float = 0.0
     bytes: int = 0
-    """That were sent."""
+    """Bytes that were sent."""
     error: ErrorMap | None = None
 
 
@@ -268,14 +268,14 @@ class Save(Message, op="save", by="the agent", answered=(Saved,)):
 
     number: int
     request: dict[str, Any]
-    """As in ``move``: how home is reached."""
+    """The agent's part of ``prepare``, which says how to reach home."""
     ahead: bool = False
     """Whether memory may come ahead of the images."""
 
 
 @record(frozen=True, kw_only=True)
 class Held(Message, op="held", by="the agent"):
-    """Nothing is on its way from home any more."""
+    """The agent has stopped sending input, and none is in flight."""
 
     misnamed: list[str] = field(default_factory=list)
     """Open files of the guest that were renamed or replaced at home."""
@@ -286,156 +286,156 @@ class Hold(Message, op="hold", by="the keeper", answered=(Held,)):
     """Send no more input: the guest is about to be frozen."""
 
     ports: list[int] = field(default_factory=list)
-    """At which it takes connections: new ones are to wait."""
+    """The guest's listening ports, at which new connections must wait."""
     quiet: bool = False
-    """Whether it has no network sockets: nothing of home's network need reach its cell any more."""
+    """Whether the guest has no network sockets, so that no packets need to reach its cell any more."""
 
 
 @record(frozen=True, kw_only=True)
 class NetworkHeld(Message, op="network held", by="the agent"):
-    """It is so."""
+    """The agent has applied ``hold network`` or ``let finish``."""
 
 
 @record(frozen=True, kw_only=True)
 class HoldNetwork(Message, op="hold network", by="the keeper", answered=(NetworkHeld,)):
-    """The guest stands still: what is for its sockets is to wait at home."""
+    """Queue the packets for the frozen guest's sockets at home."""
 
     connections: list[tuple[str, tuple[str, int], tuple[str, int]]] = field(default_factory=list)
-    """Protocol, its own address and port, and those of the other end."""
+    """Protocol, local endpoint and remote endpoint of each connection."""
     pids: list[int] | None = None
-    """At home only: its processes, which have the sockets."""
+    """At home only: the guest's processes, which own the sockets."""
 
 
 @record(frozen=True, kw_only=True)
 class LetFinish(Message, op="let finish", by="the keeper", answered=(NetworkHeld,)):
-    """After ``hold network``: connections that the guest has closed, and whose last words this host still sends when it has moved on."""
+    """Keep routing connections that the guest has closed to this host, which still sends their remaining data after the move."""
 
     connections: list[tuple[str, tuple[str, int], tuple[str, int]]]
-    """As in ``hold network``."""
+    """Protocol, local endpoint and remote endpoint of each connection."""
 
 
 @record(frozen=True, kw_only=True)
 class Unhold(Message, op="unhold", by="the keeper"):
-    """Input flows again: the move was given up."""
+    """Resume the guest's input, because the move was aborted."""
 
 
 @record(frozen=True, kw_only=True)
 class Expired(Message, op="expired", by="the agent"):
-    """It is done."""
+    """The cached directory entries have been invalidated."""
 
     keeps: bool = False
     """Whether the agent knows ``keep names``."""
     knows: bool = False
-    """The same of ``replaced``."""
+    """Whether the agent knows ``replaced``."""
     misnamed: list[str] = field(default_factory=list)
-    """As in ``held``."""
+    """Open files of the guest that were renamed or replaced at home."""
     originals: list[Original] = field(default_factory=list)
     """Unlinked files that the guest shares with processes at home."""
 
 
 @record(frozen=True, kw_only=True)
 class Expire(Message, op="expire", by="the keeper", answered=(Expired,)):
-    """Names of files that the destination may know from before the freeze are to be looked up again."""
+    """Invalidate the directory entries that the destination may have cached before the freeze."""
 
     leaves: list[int] | None = None
     """At home only: processes of the guest, which have named pipes open."""
     unread: dict[int, int] | None = None
-    """With it: bytes in its pipes that it has not read, by the pipe's inode."""
+    """With ``leaves``: the unread bytes in each of the guest's pipes, by inode."""
     heard: bool = True
-    """Also those of which it would be told if they changed."""
+    """Whether to include entries for which the host would get an invalidation on a change anyway."""
 
 
 @record(frozen=True, kw_only=True)
 class Replaced(Message, op="replaced", by="the agent"):
-    """These."""
+    """The paths of the guest's open files that refer to other files now."""
 
     names: list[str]
 
 
 @record(frozen=True, kw_only=True)
 class AskReplaced(Message, op="replaced", by="the keeper", answered=(Replaced,)):
-    """The copy has opened its files by their names: which of them are those of other files now?"""
+    """Ask which of the paths that the copy has reopened refer to other files than before."""
 
 
 @record(frozen=True, kw_only=True)
 class NamesKept(Message, op="names kept", by="the agent"):
-    """It is done."""
+    """The socket files named in ``keep names`` have been saved."""
 
     count: int
 
 
 @record(frozen=True, kw_only=True)
 class KeepNames(Message, op="keep names", by="the keeper", answered=(NamesKept,)):
-    """Remember to what these names of the guest's sockets lead, before the copy binds them anew."""
+    """Save the socket files at these paths of the guest, before the copy rebinds the paths."""
 
     names: list[str]
 
 
 @record(frozen=True, kw_only=True)
 class NamesAreBack(Message, op="names are back", by="the agent"):
-    """It is done."""
+    """The saved socket files have been restored."""
 
 
 @record(frozen=True, kw_only=True)
 class NamesBack(Message, op="names back", by="the keeper", answered=(NamesAreBack,)):
-    """The copy is given up: the names lead to the guest's sockets again."""
+    """Restore the saved socket files of the guest, because the move was aborted."""
 
 
 @record(frozen=True, kw_only=True)
 class Locks(Message, op="locks", by="the agent"):
-    """As home's file server tells them."""
+    """The guest's file locks, as home's file server reports them."""
 
     locks: list[HeldLock] = field(default_factory=list)
 
 
 @record(frozen=True, kw_only=True)
 class AskLocks(Message, op="locks", by="the keeper", answered=(Locks,)):
-    """Which file locks has the guest?"""
+    """List the guest's file locks."""
 
 
 @record(frozen=True, kw_only=True)
 class Unlocked(Message, op="unlocked", by="the agent"):
-    """It is done."""
+    """The guest's locks are ready for its copy to take."""
 
 
 @record(frozen=True, kw_only=True)
 class Unlock(Message, op="unlock", by="the keeper", answered=(Unlocked,)):
-    """The copy is about to ask for the guest's locks: it may have them."""
+    """Allow the guest's copy to take the guest's file locks, which it is about to request."""
 
 
 @record(frozen=True, kw_only=True)
 class Relocked(Message, op="relocked", by="the agent"):
-    """It is done."""
+    """The guest holds its locks again."""
 
 
 @record(frozen=True, kw_only=True)
 class Relock(Message, op="relock", by="the keeper", answered=(Relocked,)):
-    """The copy is given up: the locks are the guest's again."""
+    """Return the file locks to the guest, because the move was aborted."""
 
 
 @record(frozen=True, kw_only=True)
 class Inherited(Message, op="inherited", by="the agent"):
-    """It is done."""
+    """The agent has applied ``inherit``."""
 
     whole: bool = False
-    """Whether the copy gets locks of each kind in this way, not only record locks."""
+    """Whether the copy inherits all kinds of locks, not only POSIX record locks."""
 
 
 @record(frozen=True, kw_only=True)
 class Inherit(Message, op="inherit", by="the keeper", answered=(Inherited,)):
-    """At home only: the copy may have the locks of these frozen processes; none: it is given up."""
+    """At home only: let the guest's copy inherit the locks of these frozen processes. An empty list means that the move was aborted."""
 
     pids: list[int]
 
 
 @record(frozen=True, kw_only=True)
 class Leave(Message, op="leave", by="the agent"):
-    """It is done."""
+    """The agent has applied ``leaves``."""
 
 
 @record(frozen=True, kw_only=True)
 class Leaves(Message, op="leaves", by="the keeper", answered=(Leave,)):
-    """At home only: these processes are the guest that leaves, and home's file server is to serve it as who they are by now."""
+    """At home only: name the processes of the departing guest, so that the file server uses their current credentials."""
 
     pids: list[int]
 
@@ -450,7 +450,7 @@ class Clocks(Message, op="clocks", by="the agent"):
     monotonic: int
     boottime: int
     ahead: tuple[int, int] = (0, 0)
-    """By how much these are ahead of home's own."""
+    """The offsets of the two clocks from home's own."""
 
 
 @record(frozen=True, kw_only=True)
@@ -460,28 +460,28 @@ class AskClocks(Message, op="clocks?", by="the keeper", answered=(Clocks,)):
 
 @record(frozen=True, kw_only=True)
 class Ends(Message, op="ends", by="the agent"):
-    """Home's ends of what was proxied, and who the process was when it left."""
+    """Home's ends of the proxied pipes and terminals, and the credentials that the process had when it left."""
 
     pid: int
-    """Of the agent, which has them open."""
+    """The PID of the agent, which has the ends open."""
     fds: dict[int, int]
-    """Its descriptor for each."""
+    """The agent's descriptor for each channel ID."""
     uids: list[int]
     gids: list[int]
     rights: Rights = field(default_factory=Rights)
     cgroups: Cgroups = field(default_factory=Cgroups)
     files: dict[int, int] | None = None
-    """Its descriptor for each open file whose position the guest shares with processes at home."""
+    """The agent's descriptor for each open file whose offset the guest shares with processes at home."""
 
 
 @record(frozen=True, kw_only=True)
 class AskEnds(Message, op="ends?", by="the keeper", answered=(Ends,)):
-    """At home only: which pipes and terminal does the guest get, and what may it be?"""
+    """At home only: request the pipes, terminal and credentials with which the guest is restored."""
 
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the agent"):
-    """Those that it may not."""
+    """The files and sockets that the guest may not have."""
 
     files: list[str]
     sockets: list[str] = field(default_factory=list)
@@ -489,7 +489,7 @@ class Refused(Message, op="refused", by="the agent"):
 
 @record(frozen=True, kw_only=True)
 class Elsewhere(Message, op="elsewhere", by="the agent"):
-    """The copy is about to run: the guest does not go on here, even if the copy's node knows nothing of it later."""
+    """The guest's copy is about to run, so the guest must never resume on this host, even if the copy's node forgets the move."""
 
 
 @record(frozen=True, kw_only=True)
@@ -499,24 +499,24 @@ class AskRefused(Message, op="refused?", by="the keeper", answered=(Refused,)):
     files: list[Any]
     """Path and kind of access of each."""
     sockets: list[tuple[str, tuple[str, int], tuple[str, int]]] = field(default_factory=list)
-    """And have these sockets?  As in ``hold network``; port 0: it is not connected."""
+    """The sockets to check too: protocol, local and remote endpoint. Port 0 means unconnected."""
 
 
 @record(frozen=True, kw_only=True)
 class Busy(Message, op="busy", by="the agent"):
-    """Those of them for which the agent still holds bytes that a reader has not taken."""
+    """The output channels for which the agent still buffers bytes that no reader has taken."""
 
     busy: list[int]
     originals: list[Original] = field(default_factory=list)
-    """As in ``expired``: the guest is to get these, not copies."""
+    """Unlinked files shared with processes at home; the guest must get these originals, not copies."""
 
 
 @record(frozen=True, kw_only=True)
 class AskBusy(Message, op="busy?", by="the keeper", answered=(Busy,)):
-    """At home only: which outputs does the guest not write to itself yet?"""
+    """At home only: ask which outputs the agent must drain before the guest can write to them directly."""
 
     unread: dict[int, int] = field(default_factory=dict)
-    """Bytes in its pipes that it has not read, by the pipe's inode."""
+    """The unread bytes in each of the guest's pipes, by inode."""
 
 
 # -- from home ------------------------------------------------------------------------------------------------------------------------
@@ -524,36 +524,36 @@ class AskBusy(Message, op="busy?", by="the keeper", answered=(Busy,)):
 
 @record(frozen=True, kw_only=True)
 class Signal(Message, op="signal", by="the agent"):
-    """The deputy got this signal, which is the guest's."""
+    """Deliver to the guest a signal that its deputy received."""
 
     sig: int
     group: bool = False
-    """Whether its process group gets it."""
+    """Whether the signal goes to the guest's whole process group."""
     sender: int = 0
-    """The pid at home of who sent it."""
+    """The sender's PID at home."""
 
 
 @record(frozen=True, kw_only=True)
 class Kill(Message, op="kill", by="the agent"):
-    """End the guest."""
+    """Kill the guest."""
 
 
 @record(frozen=True, kw_only=True)
 class MayRun(Message, op="may run", by="the agent"):
-    """Only with checkpoints: the guest may run for so long; afterwards home may have started it again elsewhere."""
+    """Grant a checkpointed guest a lease to run. After the lease expires, home may restart the guest elsewhere."""
 
     until: int
-    """By the monotonic clock of :class:`Clocks`, in nanoseconds; used only where ``expires`` is missing."""
+    """The expiry in nanoseconds on the monotonic clock of :class:`Clocks`; used only if ``expires`` is missing."""
     expires: int | None = None
-    """By the keeper's own clock: ``sent`` of its last :class:`Ping`, plus a duration."""
+    """The expiry on the keeper's clock: ``sent`` of its last :class:`Ping`, plus the lease's duration."""
 
 
 @record(frozen=True, kw_only=True)
 class AskMayRun(Message, op="ask may run", by="the keeper", answered=(MayRun,)):
-    """Only where ``prepare`` said ``leased``: ``go`` has come, may the copy begin?"""
+    """Request the first lease for the restored guest after ``go``. Sent only if ``prepare`` had ``leased``."""
 
     sent: int | None = None
-    """As in :class:`Ping`."""
+    """The keeper's CLOCK_BOOTTIME, as in :class:`Ping`."""
 
 
 @record(frozen=True, kw_only=True)
@@ -573,27 +573,27 @@ class Looked(Message, op="looked", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Look(Message, op="look", by="the agent", answered=(Looked,)):
-    """What speaks against a move of the guest from where it is?"""
+    """Inspect the guest for obstacles to a move from its current host."""
 
 
 @record(frozen=True, kw_only=True)
 class Answer(Message, op="answer", by="the keeper"):
-    """The answer to what has a number."""
+    """The reply to any query that has an ``id``."""
 
     id: int
     on: bool
-    """Yes, or it is done."""
+    """True for yes, or for success."""
 
 
 @record(frozen=True, kw_only=True)
 class Mapped(Message, op="mapped?", by="the agent", answered=(Answer,)):
-    """Has the guest this file mapped, and shares it?"""
+    """Ask whether the guest has a shared mapping of this file."""
 
     id: int
     ino: int
     name: str
     sleeps: bool = False
-    """Only if a thread sleeps on a futex in it."""
+    """Whether to answer yes only if a thread waits on a futex in the mapping."""
 
 
 @record(frozen=True, kw_only=True)
@@ -605,22 +605,28 @@ class Dying(Message, op="dying?", by="the agent", answered=(Answer,)):
 
 @record(frozen=True, kw_only=True)
 class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
-    """About a thread of the guest that waits for the file server."""
+    """Ask a question about a guest thread that waits for the file server."""
 
     id: int
     what: str
-    """``position``: is it in a call that uses the file position?  ``offset``: in one that does not?  ``border``: was its program told to
-    stay on one file system, and not to start at this mount point of home's?  ``pipe``: is it opening a file?  ``locker``: is it flock(1) or
-    a shell?  ``locked``: has any process of the guest locked a directory of home's?"""
+    """The question.
+
+    * ``position``: is the thread in a system call that uses the file offset?
+    * ``offset``: is it in a call with an explicit offset?
+    * ``border``: was its program told to stay on one file system, and not to start at this mount point of home?
+    * ``pipe``: is it opening a file?
+    * ``locker``: is it flock(1) or a shell?
+    * ``locked``: has any process of the guest locked a directory at home?
+    """
     tid: int
-    """As the keeper numbers it."""
+    """The thread's ID in the keeper's PID namespace."""
     ino: int
-    """Of the file or directory, as its host shows it."""
+    """The inode number of the file or directory, as the host shows it."""
 
 
 @record(frozen=True, kw_only=True)
 class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
-    """No thread of the guest gets back to its program, because home uses memory of a file that the guest has mapped; or it goes on."""
+    """Stall (``on``) or resume all threads of the guest, because a process at home uses a file that the guest has mapped."""
 
     id: int
     on: bool
@@ -628,17 +634,17 @@ class StandStill(Message, op="stand still", by="the agent", answered=(Answer,)):
 
 @record(frozen=True, kw_only=True)
 class Joined(Message, op="joined", by="the agent"):
-    """Packets go and come."""
+    """The packet tunnel between home and the cell is up."""
 
 
 @record(frozen=True, kw_only=True)
 class Speaks(Message, op="speaks", by="the keeper", answered=(Joined,)):
-    """The guest uses its network for the first time in this cell.  A channel for packets is there."""
+    """The guest uses the network for the first time in this cell, and the keeper has opened a channel for packets."""
 
 
 @record(frozen=True, kw_only=True)
 class Bound(Message, op="bound", by="the keeper"):
-    """Who has that port: the address to which the guest has bound it; empty: nobody."""
+    """The reply to ``bound?``: the address to which the guest has bound the port, or empty if it has not."""
 
     protocol: str
     local: tuple[str, int]
@@ -647,7 +653,7 @@ class Bound(Message, op="bound", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class AskBound(Message, op="bound?", by="the agent", answered=(Bound,)):
-    """Somebody wants to reach a port that nobody has at home: is the guest there?"""
+    """Ask whether the guest has bound a port that a peer is trying to reach and that is unused at home."""
 
     protocol: str
     """``tcp`` or ``udp``."""
@@ -657,7 +663,7 @@ class AskBound(Message, op="bound?", by="the agent", answered=(Bound,)):
 
 @record(frozen=True, kw_only=True)
 class Network(Message, op="network", by="the agent"):
-    """Home has other addresses or routes, or other ports for the guest."""
+    """Update the cell after a change of home's addresses or routes, or of the guest's ports."""
 
     network: HomesNetwork
 
@@ -667,25 +673,25 @@ class PortsWanted(Message, op="ports wanted", by="the keeper", answered=(Network
     """The guest is running out of ephemeral ports."""
 
     count: int
-    """How many it needs in all."""
+    """The total number of ports that the guest needs."""
 
 
 @record(frozen=True, kw_only=True)
 class PortsUsed(Message, op="ports used", by="the keeper"):
-    """The guest uses other ports than before, or the cell has another pool."""
+    """Report the guest's port usage after a change of that usage or of the cell's port pool."""
 
     pool: list[tuple[int, int]]
     """The pool that the cell had when this was counted."""
     wanted: int
     """How many ephemeral ports the guest needs."""
     bound: list[tuple[str, str, int]]
-    """Protocol, address and port at which it takes connections or datagrams; ``::`` stands for IPv6 only."""
+    """Protocol, address and port of each listening or bound socket; ``::`` means IPv6 only."""
     tcp: list[tuple[int, int]]
-    """The ranges of ports at which it has any TCP socket."""
+    """The port ranges in which the guest has any TCP socket."""
     udp: list[tuple[int, int]]
-    """The same of UDP."""
+    """The port ranges in which the guest has any UDP socket."""
     groups: list[str] = field(default_factory=list)
-    """The multicast groups that it has joined."""
+    """The multicast groups that the guest has joined."""
 
 
 @record(frozen=True, kw_only=True)
@@ -693,7 +699,7 @@ class Datagram(Message, op="datagram", by="the agent"):
     """A datagram for the guest that is too large for a netfilter queue."""
 
     packet: bytes
-    """With its IP header."""
+    """The datagram, including its IP header."""
 
 
 @record(frozen=True, kw_only=True)
@@ -705,13 +711,13 @@ class InUse(Message, op="in use", by="the agent"):
 
 @record(frozen=True, kw_only=True)
 class Offer(Message, op="offer", by="the agent", answered=(Answer,)):
-    """Have a unix socket in the place of one of home's, for the guest to connect to."""
+    """Create a proxy for a unix socket at home, so that the guest can connect to it."""
 
     id: int
     number: int
-    """Names home's socket."""
+    """The ID of the socket at home."""
     kind: int
-    """The type of the socket; 0: it is gone."""
+    """The socket's type, or 0 if it no longer exists."""
 
 
 # -- by what is done with them --------------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Page source to its injector.
 
-The helper that has running processes make a userfaultfd, by which their writes are tracked (``mig.memory.inject``).
+The injector is the helper that makes running processes create a userfaultfd for dirty page tracking (``mig.memory.inject``).
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Tracked(Message, by="the injector"):
-    """One for each process, in their order.  It has no ``op``, and one of these."""
+    """The result for one process, sent in the order of the request. The message has no ``op``, and exactly one of its fields."""
 
     ranges: list[Any] | None = None
-    """What is tracked of its memory.  The userfaultfd comes along."""
+    """The tracked memory ranges. The userfaultfd is attached."""
     error: str | None = None
-    """Why it cannot be tracked."""
+    """Why the process cannot be tracked."""
 
 
 @record(frozen=True, kw_only=True)
 class Process(Mapped):
-    """A process that is to be tracked."""
+    """A process whose dirty pages are to be tracked."""
 
     pid: int
     ranges: list[Any]
-    """What may be tracked; areas that touch it are, as a whole."""
+    """The memory ranges to track. Each mapping that overlaps one is tracked as a whole."""
 
 
 @record(frozen=True, kw_only=True)
 class Track(Message, by="the page source", answered=(Tracked,)):
-    """The only message.  It has no ``op``."""
+    """Set up dirty page tracking in these processes. This is the only request, and it has no ``op``."""
 
     processes: list[Any]
-    """``Process`` for each."""
+    """One ``Process`` for each process."""

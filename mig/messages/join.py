@@ -1,6 +1,7 @@
-"""A machine that wants to join, to a node of the pool.
+"""A joining machine to a node of the pool.
 
-On port 7230, after the node has proved that it made the invitation.  Messages have at most 1,024 bytes: nobody knows yet who speaks.
+The exchange runs on port 7230, after the node has proved that it issued the invitation. Messages are limited to 1,024 bytes, because the
+client is not yet authenticated.
 """
 
 from __future__ import annotations
@@ -11,23 +12,23 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the node"):
-    """The invitation does not hold."""
+    """The invitation is not valid."""
 
     node: str
-    """Its name."""
+    """The name of the refusing node."""
     why: str
-    """What the invitation is or does, as the end of a sentence."""
+    """The reason, worded to complete a sentence about the invitation."""
 
 
 @record(frozen=True, kw_only=True)
 class Welcome(Message, op="welcome", by="the node"):
-    """The invitation holds."""
+    """The invitation is valid."""
 
     node: str
-    """Its name."""
+    """The name of the inviting node."""
     id: int
     port: int
-    """Of the whole pool."""
+    """The port that all nodes of the pool use."""
     keys: list[str]
     """The names of the cluster keys in use, by which a machine sees whether it has them."""
     time: float
@@ -36,21 +37,21 @@ class Welcome(Message, op="welcome", by="the node"):
 
 @record(frozen=True, kw_only=True)
 class Join(Message, op="join", by="the machine", answered=(Welcome, Refused)):
-    """May I join?"""
+    """Present an invitation and ask to join the pool."""
 
     secret: bytes
-    """Of the invitation."""
+    """The invitation's secret."""
     name: str = ""
-    """The machine's."""
+    """The joining machine's name."""
 
 
 @record(frozen=True, kw_only=True)
 class Keys(Message, op="keys", by="the node"):
-    """The machine is in the pool with these."""
+    """The cluster keys, which make the machine a member of the pool."""
 
     keys: list[bytes]
 
 
 @record(frozen=True, kw_only=True)
 class Take(Message, op="take", by="the machine", answered=(Keys, Refused)):
-    """Give me the cluster keys: this uses the invitation up."""
+    """Request the cluster keys. This consumes one use of the invitation."""

@@ -1,6 +1,6 @@
 """omdiscd to a keeper.
 
-This node has left the pool, and nobody takes the guest.
+These commands are used when this node has left the pool and no other node takes the guest.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Shelved(Message, op="shelved", by="the keeper"):
-    """How it is now."""
+    """The guest's state after ``shelve`` or ``unshelve``."""
 
     on: bool
-    """Whether it stands frozen."""
+    """Whether the guest is frozen."""
 
 
 @record(frozen=True, kw_only=True)
@@ -25,15 +25,15 @@ class Shelve(Message, op="shelve", by="omdiscd", answered=(Shelved,)):
 
 @record(frozen=True, kw_only=True)
 class Unshelve(Message, op="unshelve", by="omdiscd", answered=(Shelved,)):
-    """Let it go on."""
+    """Thaw the guest that ``shelve`` froze."""
 
 
 @record(frozen=True, kw_only=True)
 class End(Message, op="end", by="omdiscd"):
-    """End the guest.  No answer."""
+    """Kill the guest. There is no reply."""
 
     why: str | None = None
-    """Why it is lost, which its home is told.  Missing: its home is gone and its guard goes on with it, so nobody wants this copy."""
+    """The reason to report to home. Missing after a failover, when the guard runs the job and this instance is obsolete."""
 
 
 ORDERS = (Shelve, Unshelve, End, Look)

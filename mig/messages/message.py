@@ -1,4 +1,4 @@
-"""What all messages have in common: a frozen dataclass becomes a map to travel, and is made of one on arrival."""
+"""The base class of all messages, and their conversion between frozen dataclasses and the maps that are sent."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class Message:
 
     op: ClassVar[str] = ""
     by: ClassVar[str] = ""
-    """Who says it."""
+    """The sender of the message, for the documentation."""
     answered: ClassVar[tuple[type, ...]] = ()
-    """Messages, or typed maps."""
+    """The possible replies: message classes or TypedDicts."""
 
     def __init_subclass__(cls, *, op: str = "", by: str = "", answered: tuple[type, ...] = ()) -> None:
         for name, value in (("op", op), ("by", by), ("answered", answered)):
@@ -34,7 +34,7 @@ class Message:
                 setattr(cls, name, value)
 
     def to_map(self) -> dict[str, Any]:
-        """The map that travels."""
+        """Return the map that is sent for this message."""
         m: dict[str, Any] = {"op": self.op} if self.op else {}
         for name, key, _ in fields(type(self)):
             value = getattr(self, name)
@@ -46,15 +46,15 @@ class Message:
 
     @classmethod
     def from_map(cls, m: Mapping[str, Any]) -> Self:
-        """The message in a map that has arrived.
+        """Build the message from a received map.
 
-        Raises ``TypeError`` for a value of another type than the field's, and for a missing one that has no default.
+        Raises ``TypeError`` if a value has the wrong type, or a field without a default is missing.
         """
         given = {}
         for name, key, kind in fields(cls):
             if (value := m.get(key)) is not None:
                 try:
-                    given[name] = _taken(kind, value)
+                    given[name] = _convert(kind, value)
                 except (TypeError, ValueError) as e:
                     raise TypeError(f"{key} of {cls.op!r}: {e}") from None
         return cls(**given)
@@ -64,7 +64,7 @@ M = TypeVar("M", bound=Message)
 
 
 def read(m: Mapping[str, Any] | None, *known: type[M]) -> M | None:
-    """The message in a map, if there is one and it is of the ``known`` classes; raises as :meth:`Message.from_map`."""
+    """Parse ``m`` as one of the ``known`` message classes; return None if it is none of them. Raises as :meth:`Message.from_map`."""
     return next((kind.from_map(m) for kind in known if kind.op == m.get("op", "")), None) if m is not None else None
 
 
@@ -76,36 +76,36 @@ def fields(message: type) -> tuple[tuple[str, str, Any], ...]:
     if message not in _FIELDS:
         written = {name: (text, base.__module__) for base in reversed(message.__mro__) for name, text in get_annotations(base).items()}
         found = dataclasses.fields(message)
-        _FIELDS[message] = tuple((f.name, f.metadata.get("key", f.name), _meant(*written[f.name])) for f in found)
+        _FIELDS[message] = tuple((f.name, f.metadata.get("key", f.name), _resolve(*written[f.name])) for f in found)
     return _FIELDS[message]
 
 
 @cache
-def _meant(annotation: str, module: str) -> Any:
-    """The type that an annotation means in a module; few are different, and each takes 0.1 ms."""
+def _resolve(annotation: str, module: str) -> Any:
+    """Resolve an annotation in a module. Cached, because each takes 0.1 ms and few are distinct."""
     return get_type_hints(SimpleNamespace(__annotations__={"": annotation}), vars(sys.modules[module]))[""]
 
 
 def warm_up() -> None:
-    """Find the fields of all messages that are imported, before somebody stands frozen and waits for it."""
+    """Resolve the fields of all imported messages now, so that this does not happen while a guest is frozen."""
     kinds = Message.__subclasses__()
     while kinds:
         fields(kind := kinds.pop())
         kinds += kind.__subclasses__()
 
 
-def _taken(kind: Any, value: Any) -> Any:
-    """``value``, which is not None, as a field of the type ``kind``."""
+def _convert(kind: Any, value: Any) -> Any:
+    """Convert ``value``, which is not None, to the field type ``kind``; raise ``TypeError`` if it does not fit."""
     if kind is Any:
         return value
     of = get_args(kind)
     if NoneType in of:
-        return _taken(next(k for k in of if k is not NoneType), value)
+        return _convert(next(k for k in of if k is not NoneType), value)
     origin: Any = dict if is_typeddict(kind) else get_origin(kind) or kind
     if origin is tuple:
         if not isinstance(value, (list, tuple)):
             raise TypeError(f"{type(value).__name__} instead of a list")
-        return tuple(_taken(k, v) for k, v in zip(of, value, strict=True))
+        return tuple(_convert(k, v) for k, v in zip(of, value, strict=True))
     if issubclass(origin, Mapped) or (issubclass(origin, Message) and isinstance(value, dict)):
         return origin.from_map(value)
     if origin is list and isinstance(value, list) and isinstance(of[0], type) and issubclass(of[0], Mapped):

@@ -1,8 +1,8 @@
 """Source to destination.
 
-One connection for each move.  The source is the home agent at a first move, and later the keeper that the guest leaves.  It connects to the
-destination's omdiscd and says ``prepare``.  omdiscd judges that request and hands connection and request to a keeper, which speaks for the
-destination from then on.  Whatever is not ``go`` ends the copy: ``abort``, any other word, the end of the connection.
+Each move has one connection. The source is the home agent for the first move, and later the keeper that the guest leaves. It connects to
+the destination's omdiscd and sends ``prepare``. omdiscd checks the request and passes it and the connection to a keeper, which acts as
+the destination from then on. Anything but ``go`` kills the restored copy: ``abort``, an unexpected message or a closed connection.
 """
 
 from __future__ import annotations
@@ -19,45 +19,45 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="refused", by="the destination's omdiscd"):
-    """The process may not come; nothing was prepared."""
+    """The destination refuses the process; nothing was prepared."""
 
     reasons: list[str] = field(default_factory=list)
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the destination"):
-    """A step failed there; ``aborted`` follows, or the end of the connection."""
+    """A step failed at the destination; ``aborted`` follows, or the connection closes."""
 
     error: ErrorMap
 
 
 @record(frozen=True, kw_only=True)
 class Aborted(Message, op="aborted", by="the destination"):
-    """The copy is gone."""
+    """The destination has killed the guest's copy."""
 
 
 @record(frozen=True, kw_only=True)
 class Prepared(Message, op="prepared", by="the destination"):
-    """The cell is there."""
+    """The destination has created the cell."""
 
     took_ms: float = 0.0
-    """Milliseconds that making it took."""
+    """Milliseconds that creating the cell took."""
     no_pager: str = "an older version runs there"
-    """Why all memory has to be in the images; empty: it may come before and after them."""
+    """Why all memory must be in the images; empty if pre-copy and post-copy are possible."""
     restores: int = 0
-    """How much this destination can restore (``mig.migration.peer.RESTORES``)."""
+    """The destination's restore capability level (``mig.migration.peer.RESTORES``)."""
     network: str = "an older version runs there"
-    """Why the cell has not home's network; empty: it has."""
+    """Why the cell cannot use home's network; empty if it can."""
     shares: bool = False
     """Whether shared memory may come before the images, which then lack it."""
     rings: list[int] = field(default_factory=list)
-    """Where its kernel has the counters of an io_uring; empty: not everybody may make one, or an older version runs there."""
+    """The offsets of an io_uring's counters in the destination's kernel; empty if io_uring is restricted or the node is older."""
     looks_up: bool = False
-    """Whether it knows ``look up``."""
+    """Whether the destination understands ``look up``."""
     connects: bool = False
-    """Whether it takes ``connections``."""
+    """Whether the destination understands ``connections``."""
     pins: bool = False
-    """Whether it keeps connections with both ends in the tree inside the cell (``mig.network.internal``)."""
+    """Whether connections with both ends in the process tree stay inside the cell (``mig.network.internal``)."""
     device: int = -1
     """The device number that the guest's files have there; 0: home's own."""
     shm: bool = False
@@ -66,46 +66,48 @@ class Prepared(Message, op="prepared", by="the destination"):
 
 @record(frozen=True, kw_only=True)
 class HomesNetwork(Mapped):
-    """What a cell must know to have its home's network."""
+    """The description of home's network that a cell needs in order to reproduce it."""
 
     device: str
-    """The name of the one device."""
+    """The name of the cell's single network interface."""
     mtu: int
-    """Bytes of its largest packet."""
+    """The interface's MTU in bytes."""
     addresses: list[str]
     routes: list[tuple[str, str]]
-    """Prefixes, and the address from which home reaches each; empty: it has no route there."""
+    """Each route's prefix, and the source address that home uses for it; an empty address means unreachable."""
     ports: tuple[int, int]
-    """First and last of those from which the guest connects if there is no ``pool``, or its keeper knows none."""
+    """The first and last ephemeral port of the guest, used if ``pool`` is empty or the keeper does not know that field."""
     kept: list[str] = field(default_factory=list)
-    """Ports that home keeps for it, so that nobody but itself is there: ``tcp 8080`` at each of home's IPv4 addresses, ``tcp
-    127.0.0.1:8080`` or ``tcp ::1:8080`` at one."""
+    """Ports that home reserves exclusively for the guest.
+
+    ``tcp 8080`` covers all of home's IPv4 addresses; ``tcp 127.0.0.1:8080`` or ``tcp ::1:8080`` covers one address.
+    """
     loopback6: bool = False
-    """Whether home has ``::1``, and lends it."""
+    """Whether home has ``::1`` and shares it with the guest."""
     broadcasts: list[str] = field(default_factory=list)
     """The broadcast addresses of home's subnets."""
     pool: list[tuple[int, int]] = field(default_factory=list)
-    """The ranges of ports from which the guest connects, first and last of each; empty: an older home has only ``ports``."""
+    """The guest's ephemeral port ranges, as first and last port; empty from an older home, which sends only ``ports``."""
     lost: list[tuple[str, str, int]] = field(default_factory=list)
-    """Protocol, address and port of what the guest has bound though another program has it at home: its sockets there are aborted."""
+    """Protocol, address and port of the guest's bindings that conflict with a program at home. Those sockets are aborted."""
     required: bool = False
-    """Whether the guest may not have its host's network instead, because home's firewall has rules by user or cgroup."""
+    """Whether the guest must not fall back to its host's network, because home's firewall has rules by user or cgroup."""
     private_ports: list[tuple[str, int]] = field(default_factory=list)
-    """Protocol and port of what another program had at home when the guest resumed: only its own processes reach its socket there."""
+    """Protocol and port of bindings that were in use at home when the guest resumed. Only the guest can reach its sockets there."""
     private_addresses: list[str] = field(default_factory=list)
-    """Addresses that its sockets had when it resumed, and home had not: they exist only in its cell."""
+    """Addresses that the guest's sockets had, and home did not, when the guest resumed. They exist only in the cell."""
 
 
 @record(frozen=True, kw_only=True)
 class Taken(Mapped):
-    """What programs at home have, and a guest therefore finds in use."""
+    """The socket names, ports and IPC objects that programs at home use, and that must appear in use to a guest."""
 
     names: list[tuple[bytes, int, bool, int]] = field(default_factory=list)
-    """Abstract names of unix sockets, each with its socket's type, whether that takes connections or datagrams, and its inode."""
+    """Abstract unix socket names, each with the socket's type, whether it accepts connections or datagrams, and its inode."""
     ports: list[tuple[str, int]] = field(default_factory=list)
-    """Addresses and ports at which TCP connections are taken; ``::`` stands for those of IPv6 only."""
+    """Address and port of each TCP listener; ``::`` means IPv6 only."""
     datagrams: list[tuple[str, int]] = field(default_factory=list)
-    """The same of UDP."""
+    """Address and port of each bound UDP socket."""
     objects: list[tuple[str, int, int]] = field(default_factory=list)
     """System V objects: ``shm``, ``sem`` or ``msg``, key, number."""
     queues: list[str] = field(default_factory=list)
@@ -117,46 +119,45 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """The part of ``prepare`` that says how the cell reaches home.  A keeper that is the source passes it on as it is."""
 
     version: int = field(default=1, metadata={"key": "v"})
-    """Of the protocol (``mig.wire.VERSION``)."""
+    """The protocol version (``mig.wire.VERSION``)."""
     mid: str
-    """The number of the move."""
+    """The ID of the move."""
     epoch: int
-    """The number of the stay that begins."""
+    """The epoch of the stay that this move begins."""
     kind: str = field(default="remote", metadata={"key": "mode"})
-    """Where the cell is: ``remote`` or at ``home``; ``store``: there is none, the images are put on home's disk."""
+    """Where the cell is: ``remote`` or ``home``. With ``store`` there is no cell, and the images are written to home's disk."""
     home: NodeInfo
     """The guest's home node."""
     agent: tuple[str, int]
     """Address and port at which the home agent expects the keeper."""
     files: tuple[str, int]
-    """The same of home's file server."""
+    """Address and port of home's file server."""
     token: bytes
-    """Proves to both that the keeper is the one that was meant."""
+    """The secret with which the keeper authenticates to the agent and the file server."""
     nmigs: int = 1
-    """Moves of the guest, with this one."""
+    """The number of moves of the guest, including this one."""
     deputy: int | None = None
-    """The process that stands for it at home, where that has not its number: it has gone on from a checkpoint, and the number
-    was somebody else's."""
+    """The deputy's PID, if it differs from the guest's because that PID was in use at a restart from a checkpoint."""
     hold_s: float = 0.0
-    """Seconds for which no balancer moves it on."""
+    """Seconds for which no balancer may move the guest again."""
     store: bool = False
     """Whether the kind is ``store``."""
     home_decides: bool = False
     """Whether home's file server decides about all permissions; that of an older version leaves some to the host's kernel."""
     opens_ahead: bool | None = None
-    """Whether the cell may open mapped files before the freeze: home tells it of those that have changed until then."""
+    """Whether the cell may open mapped files before the freeze, because home reports those that change in between."""
     saves: bool | None = None
-    """Whether checkpoints are taken of it: home serves its files then wherever it is, at home too, so that it can undo what it changes."""
+    """Whether the guest is checkpointed. Home then serves its files even when it runs at home, so that its changes can be undone."""
     keeps_sockets: bool | None = None
     """Whether home can store and resume a guest that has sockets of TCP or UDP."""
     taken: Taken | None = None
     """Names and ports that are in use at home; missing: an older home does not tell."""
     leased: bool | None = None
-    """Whether home may start it again elsewhere, so that the copy needs a permission before its first instruction."""
+    """Whether home may restart the guest elsewhere, so that the copy needs a lease before its first instruction."""
     network: HomesNetwork | None = None
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
     limits: Limits | None = None
-    """The hard limits of its cgroups at home."""
+    """The hard limits of the guest's cgroups at home."""
 
 
 @record(frozen=True, kw_only=True)
@@ -164,103 +165,103 @@ class MemorySource(Mapped):
     """Where the destination's pager fetches memory."""
 
     mode: str
-    """How it travels: ``post-copy``, ``pre-copy`` or ``pre-copy-only``."""
+    """The transfer mode: ``post-copy``, ``pre-copy`` or ``pre-copy-only``."""
     node: int
     """The id of the source's node."""
     name: str = ""
-    """Its name."""
+    """The name of the source's node."""
     addr: str
     port: int
     token: bytes
-    """Which the pager tells the page source."""
+    """The secret with which the pager authenticates to the page source."""
 
 
 @record(frozen=True, kw_only=True)
 class PagesAhead(Message, op="pages ahead", by="the source"):
-    """With a checkpoint only: its memory comes ahead of the images, and is to be had there."""
+    """For checkpoints only: the memory is transferred before the images, and can be fetched from ``source``."""
 
     source: MemorySource
     pids: list[int]
-    """The processes as the guest numbers them, each at its index."""
+    """The PID of each process in the guest's namespace, by process index."""
 
 
 @record(frozen=True, kw_only=True)
 class SourcesPart(Message, op="prepare", by="the source"):
-    """The part of ``prepare`` that tells of the process."""
+    """The part of ``prepare`` that describes the process."""
 
     facts: ProcessFacts
-    """What a destination must know of it."""
+    """The facts about the process that a destination needs."""
     used: list[Any] = field(default_factory=list)
-    """Pieces of mapped files that it uses, to be read before it comes (``mig.homefs.client.prefetch.Pieces``)."""
+    """The parts of mapped files that the process uses, to be prefetched (``mig.homefs.client.prefetch.Pieces``)."""
     memory_source: dict[str, Any] = field(default_factory=dict, metadata={"key": "memory"})
-    """``MemorySource``; empty: the images hold all of it."""
+    """A ``MemorySource`` as a map; empty if the images contain all memory."""
 
 
 @record(frozen=True, kw_only=True)
 class Prepare(HomesPart, SourcesPart, op="prepare", by="the source", answered=(Refused, Prepared, Failed)):
-    """May this process come?  If so, a cell is made for it.  Both parts together."""
+    """Ask the destination to accept a process and to create a cell for it. Combines home's part and the source's part."""
 
 
 @record(frozen=True, kw_only=True)
 class KeepersRequest(Prepare, op="prepare", by="the destination's omdiscd"):
-    """``prepare`` as omdiscd hands it to the keeper that it starts, with what this node decides itself, whatever the source wrote there."""
+    """The ``prepare`` request as omdiscd passes it to a new keeper. omdiscd sets the added fields itself, whatever the source sent."""
 
     root_allowed: bool = False
-    """Whether the guest may be root's."""
+    """Whether the guest may run as root."""
     withhold: list[int] = field(default_factory=list)
     """Groups that the guest has at home and does not get here."""
     patience: float = 1.0
-    """The largest factor for limits of time of the nodes that take part."""
+    """The largest timeout factor among the nodes that take part in the move."""
     source: int = 0
     """The id of the node from which the guest comes."""
 
 
 @record(frozen=True, kw_only=True)
 class Ready(Message, op="ready", by="the destination"):
-    """The copy is restored and stands frozen."""
+    """The guest's copy is restored and frozen."""
 
     images_ms: float | None = None
     """Milliseconds that the images took to arrive."""
     restore_ms: float | None = None
-    """Milliseconds from then on."""
+    """Milliseconds from the arrival of the images to the end of the restore."""
 
 
 @record(frozen=True, kw_only=True)
 class Ahead(Message, op="ahead", by="the source"):
-    """Shared memory that the images will lack.  Its bytes follow without frames.  What comes later is newer."""
+    """Send shared memory ahead of the images, which omit it. The raw bytes follow; later messages overwrite earlier ones."""
 
     number: int
-    """Of the area."""
+    """The ID of the shared memory area."""
     name: str = ""
-    """Of its memory file."""
+    """The name of the area's memfd."""
     file: bool = False
-    """Whether it is a file of /dev/shm that has no name any more."""
+    """Whether the area is an unlinked file of /dev/shm."""
     parts: list[tuple[int, int]] = field(default_factory=list)
-    """First byte and end of each that follows."""
+    """Start and end offset of each extent that follows."""
     zeros: list[tuple[int, int]] = field(default_factory=list)
-    """The same of what holds nothing any more."""
+    """Start and end offset of each extent that has become a hole."""
 
 
 @record(frozen=True, kw_only=True)
 class Connections(Message, op="connections", by="the source"):
-    """Some connections of the frozen process that the images will lack."""
+    """A batch of the frozen process's TCP connections, which the images omit."""
 
     each: list[Any]
-    """``mig.network.plain.Saved``"""
+    """One ``mig.network.plain.Saved`` for each connection."""
 
 
 @record(frozen=True, kw_only=True)
 class LookedUp(Message, op="looked up", by="the destination"):
-    """Its kernel knows them."""
+    """The destination's kernel has cached the directory entries named in ``look up``."""
 
 
 @record(frozen=True, kw_only=True)
 class LookUp(Message, op="look up", by="the source", answered=(LookedUp,)):
-    """The process will be frozen next, and the restore will look for these files of home's."""
+    """Look up, ahead of the freeze, the home files that the restore will need."""
 
     names: list[str]
     mapped: list[str] = field(default_factory=list)
-    """Those of them that it has mapped privately, and no descriptor of: they may be opened now."""
+    """The files among ``names`` that are only mapped privately and have no descriptor. They may be opened now."""
 
 
 @record(frozen=True, kw_only=True)
@@ -274,24 +275,24 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     settings: list[Any] | None = None
     """What CRIU does not carry (``mig.criu.process_attrs``)."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
-    """What CRIU forgets of sockets of TCP and UDP (``mig.network.socket_state``)."""
+    """The state of TCP and UDP sockets that CRIU does not save (``mig.network.socket_state``)."""
     connections: int = 0
-    """How many they lack, because ``connections`` has brought them."""
+    """The number of connections that the images omit because ``connections`` messages carried them."""
     uses: dict[int, str] = field(default_factory=dict)
-    """What each process may use of a CPU."""
+    """The CPU features that each process may use."""
     lacking: list[Any] | None = field(default=None, metadata={"key": "memory"})
     """Memory that the images lack, by process; missing: they hold all of it."""
     facts: ProcessFacts | None = None
     """With a checkpoint only: the guest as it was then."""
     shared: list[tuple[str, int, int]] = field(default_factory=list)
-    """Shared memory that they lack, because it has come ahead: the image that would have it, the area's number and bytes."""
+    """Shared memory that was sent ahead of the images: the omitted image's name, the area's ID and its size in bytes."""
     same_mapped: bool = False
-    """Whether what it has mapped by the names of ``look up`` are the same files as then."""
+    """Whether the mapped paths named in ``look up`` still refer to the same files."""
 
 
 @record(frozen=True, kw_only=True)
 class Filled(Message, op="filled", by="the destination"):
-    """All memory is there."""
+    """The destination has received all memory."""
 
 
 @record(frozen=True, kw_only=True)
@@ -301,10 +302,10 @@ class Fill(Message, op="fill", by="the source", answered=(Filled, Failed)):
 
 @record(frozen=True, kw_only=True)
 class Running(Message, op="running", by="the destination"):
-    """The guest is ours, which stands in the journal, and runs."""
+    """The destination has recorded in its journal that it owns the guest, and the guest is running."""
 
     host_pid: int = 0
-    """Its pid on the destination; 0: it is stored."""
+    """The guest's PID on the destination, or 0 if the guest is stored."""
     cpu_ms: float = 0.0
     """Milliseconds of CPU that the move has cost there."""
 
@@ -316,9 +317,9 @@ class Go(Message, op="go", by="the source", answered=(Running,)):
 
 @record(frozen=True, kw_only=True)
 class Known(Message, op="known", by="the source"):
-    """``running`` has arrived: nobody will ask about this move, and its journal may go."""
+    """The source has received ``running`` and will not ask about this move, so the destination may delete its journal."""
 
 
 @record(frozen=True, kw_only=True)
 class Abort(Message, op="abort", by="the source", answered=(Aborted,)):
-    """End the copy: the process stays where it is."""
+    """Abort the move: kill the copy, and leave the process at the source."""

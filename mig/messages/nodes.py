@@ -1,7 +1,7 @@
 """omdiscd to omdiscd.
 
-Port 7230 of a node takes any number of these questions on one connection.  ``prepare`` makes it the connection of a move, ``order`` and
-``steer`` that of one order.  What gossip says goes by UDP (docs/internals/gossip.md).
+A node accepts any number of these requests on one connection to port 7230. ``prepare`` dedicates the connection to a move, ``order`` and
+``steer`` to one command. Gossip uses UDP instead (docs/internals/gossip.md).
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Info(Message, op="info", by="the node that is asked"):
-    """Its state as of now."""
+    """The current state of the replying node."""
 
     node: NodeInfo
     reserved_k: float = 0.0
-    """Running threads that are on their way there, or promised to others."""
+    """Running threads for which the node has reserved capacity, or that are moving to it."""
     reserved_mem: int = 0
-    """The same in bytes of memory."""
+    """Bytes of memory that the node has reserved for the same processes."""
     now: float | None = None
-    """Its clock, in seconds since 1970."""
+    """The node's clock, in Unix time."""
     silent_for: float | None = None
-    """Seconds since it has heard the asking node by UDP."""
+    """Seconds since the node last received a UDP datagram from the requester."""
 
 
 @record(frozen=True, kw_only=True)
 class AskInfo(Message, op="info", by="any node", answered=(Info,)):
-    """How are you?"""
+    """Request a node's current state."""
 
     who: str = ""
-    """The process (``HOME-PID``) for which a place may be reserved already, which does not count then."""
+    """The process (``HOME-PID``) whose own reservation, if any, is left out of the reply."""
 
 
 @record(frozen=True, kw_only=True)
 class Considered(Message, op="considered", by="the node that is asked"):
-    """Everything that speaks against it."""
+    """The node's reasons to refuse the process or job; empty if it would accept."""
 
     reasons: list[str] = field(default_factory=list)
 
@@ -56,32 +56,32 @@ class Consider(Message, op="consider", by="a process's node", answered=(Consider
 
 @record(frozen=True, kw_only=True)
 class Reserved(Message, op="reserved", by="the node that is asked"):
-    """Whether the place is kept, for ten seconds."""
+    """Whether the node has reserved capacity. A reservation lasts ten seconds."""
 
     ok: bool
     reasons: list[str] = field(default_factory=list)
-    """Why not."""
+    """Why the reservation was refused."""
     wait: bool = False
-    """Whether there is a place in a moment."""
+    """Whether capacity will be available shortly."""
 
 
 @record(frozen=True, kw_only=True)
 class Reserve(Message, op="reserve", by="a balancer", answered=(Reserved,)):
-    """Keep a place for a process that is about to come."""
+    """Reserve capacity for a process that is about to move to the node."""
 
     who: str
     """The process, as ``HOME-PID``."""
     k: float
-    """Its running threads."""
+    """The number of running threads of the process."""
     mem: int
-    """Its memory in bytes."""
+    """The memory of the process, in bytes."""
     start: bool = False
-    """Whether it is a job that has not begun, which is hardly anything to send."""
+    """Whether the process is a job that has not started, and so is cheap to transfer."""
 
 
 @record(frozen=True, kw_only=True)
 class Verdict(Message, op="answer", by="the destination's omdiscd"):
-    """What became of the copy."""
+    """The outcome of a move at its destination."""
 
     mid: str
     state: str = ""
@@ -90,14 +90,14 @@ class Verdict(Message, op="answer", by="the destination's omdiscd"):
 
 @record(frozen=True, kw_only=True)
 class AskVerdict(Message, op="ask", by="the source of a move", answered=(Verdict,)):
-    """The answer to ``go`` was lost: does the copy run?"""
+    """Ask whether the guest's copy is running, after the reply to ``go`` was lost."""
 
     mid: str
 
 
 @record(frozen=True, kw_only=True)
 class Forgotten(Message, op="forgotten", by="the destination's omdiscd"):
-    """It is done."""
+    """The destination has discarded the move's verdict."""
 
     mid: str
 
@@ -111,7 +111,7 @@ class Known(Message, op="known", by="the source of a move", answered=(Forgotten,
 
 @record(frozen=True, kw_only=True)
 class Settled(Message, op="settled", by="the source's omdiscd"):
-    """Those of them about which nobody there will ask any more."""
+    """The moves among those requested whose verdict the source will never ask for again."""
 
     mids: list[str]
 
@@ -125,21 +125,21 @@ class AskSettled(Message, op="settled", by="the destination's omdiscd", answered
 
 @record(frozen=True, kw_only=True)
 class Events(Message, op="events", by="the node that is asked"):
-    """All that is asked for, at most 500."""
+    """The requested events, at most 500."""
 
     events: list[EventMap]
     now: float
-    """Its clock, in which their times are."""
+    """The current time on the replying node's clock, which the events' timestamps use."""
 
 
 @record(frozen=True, kw_only=True)
 class AskEvents(Message, op="events", by="a node on which somebody looks", answered=(Events,)):
-    """What happened there?"""
+    """Request another node's event log."""
 
     after: float | None = None
-    """The time of the last event that was told, by the clock of the node that is asked."""
+    """The time of the last event already received, by the clock of the node that is asked."""
     age: float | None = None
-    """Where there was none: seconds back from now."""
+    """If no event was received yet: the maximum age of the events, in seconds."""
 
 
 @record(frozen=True, kw_only=True)
@@ -160,10 +160,10 @@ class AskProcesses(Message, op="processes", by="any node", answered=(Processes,)
 
 @record(frozen=True, kw_only=True)
 class Order(Message, op="order", by="a guest's host", answered=(Progress, Moved)):
-    """An order for a guest of yours that runs here, for its home agent."""
+    """Forward a command from a guest's host to the guest's home agent."""
 
     pid: int
-    """At home."""
+    """The guest's PID at home."""
     where: str
     """The name of the host."""
     order: dict[str, Any]
@@ -172,14 +172,14 @@ class Order(Message, op="order", by="a guest's host", answered=(Progress, Moved)
 
 @record(frozen=True, kw_only=True)
 class Item(Message, op="item", by="the node that is steered"):
-    """News of what is being done, as ``mosctl`` shows it."""
+    """A progress item of a ``steer`` command, as ``mosctl`` shows it."""
 
     item: dict[str, Any]
 
 
 @record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the node that is steered"):
-    """The end of it."""
+    """The final result of a ``steer`` command."""
 
     ok: bool
     result: dict[str, Any] | None = None
@@ -188,12 +188,12 @@ class Done(Message, op="done", by="the node that is steered"):
 
 @record(frozen=True, kw_only=True)
 class Steer(Message, op="steer", by="a node whose root orders it", answered=(Item, Done)):
-    """Leave the pool to your own processes, or open yourself to it."""
+    """Run an administrator's ``block``, ``noblock`` or ``expel`` on another node."""
 
     do: str
     """``block``, ``noblock`` or ``expel``."""
     fast: bool | None = None
-    """With ``expel``: as its option."""
+    """With ``expel``: whether to send all guests home at once."""
 
 
 @record(frozen=True, kw_only=True)
@@ -207,7 +207,7 @@ class WouldGuard(Message, op="would guard", by="a job's home", answered=(Conside
 
 @record(frozen=True, kw_only=True)
 class Guard(Message, op="guard", by="a home agent"):
-    """A checkpoint for the guard comes, see :mod:`mig.messages.guard`."""
+    """Start replicating a checkpoint to the guard; see :mod:`mig.messages.guard`."""
 
     about: dict[str, Any]
     """As :class:`mig.checkpoints.disk.About`."""
@@ -215,77 +215,77 @@ class Guard(Message, op="guard", by="a home agent"):
 
 @record(frozen=True, kw_only=True)
 class Fetch(Message, op="fetch", by="a job's home"):
-    """The job that you have taken over has ended: give me its results, see :mod:`mig.messages.guard`."""
+    """Fetch from the guard the results of a job that exited there after a failover; see :mod:`mig.messages.guard`."""
 
     job: str
     lacks: bool = False
-    """It has not, but waits for files: get them."""
+    """Whether the job is instead still running and waits for files, which the guard should request."""
     checkpoint: bool = False
-    """You have not taken it over, and my own checkpoints are lost: give me yours."""
+    """Whether home instead wants the guard's checkpoint, because there was no failover and its own are lost."""
 
 
 @record(frozen=True, kw_only=True)
 class Permit(Message, op="permit", by="the guard or a witness"):
-    """Whether home may have the job run, for as long as :data:`mig.guard.quorum.PERMIT_S`."""
+    """Grant or deny home a lease of :data:`mig.guard.quorum.PERMIT_S` seconds to run the job."""
 
     ok: bool
     taken: bool = False
     """Whether the guard has taken over."""
     ended: int | None = None
-    """Where it has, and the job has ended there: its status, as ``waitpid`` gives it."""
+    """After a failover: the job's wait(2) status, if it has exited at the guard."""
     free: bool = False
-    """I leave the pool: until you have asked me again you need no permission.  That is said without a question."""
+    """Whether the sender is leaving the pool, so that home needs no lease until it asks again. Sent unsolicited."""
     lacks: bool = False
-    """Where it has: whether the job waits for a file that only home has."""
+    """After a failover: whether the job waits for a file that only home has."""
     mark: int | None = None
-    """Where it has: the checkpoint from which the job went on."""
+    """After a failover: the checkpoint from which the job was restarted."""
 
 
 @record(frozen=True, kw_only=True)
 class AskPermit(Message, op="permit", by="a job's home", answered=(Permit,)):
-    """May I have the job run?"""
+    """Request a lease to run the job from its guard or a witness."""
 
     job: str
     back: int = 0
-    """With a number: I was away, and am back."""
+    """If not 0, the number with which home announces its return after an absence."""
 
 
 @record(frozen=True, kw_only=True)
 class Word(Message, op="word", by="a witness"):
-    """Whether it does not permit home any more."""
+    """A witness's vote on a guard's claim: whether it promises to grant home no more leases."""
 
     given: bool
     wait: float | None = None
-    """Seconds after which it can be asked again."""
+    """Seconds after which the guard may ask again."""
 
 
 @record(frozen=True, kw_only=True)
 class Claim(Message, op="claim", by="a guard", answered=(Word,)):
-    """Home is silent: give me your word that you do not permit it any more."""
+    """Ask a witness to promise that it grants the unreachable home no more leases, so that the guard can reach a quorum."""
 
     job: str
     number: int
     over: bool = False
-    """I have given up this claim instead."""
+    """Whether the guard instead withdraws this claim."""
 
 
 @record(frozen=True, kw_only=True)
 class Heard(Message, op="heard", by="the node that is told"):
-    """It is noted."""
+    """The acknowledgment of ``end copy``, ``leaves`` or ``over``."""
 
 
 @record(frozen=True, kw_only=True)
 class EndCopy(Message, op="end copy", by="a guard", answered=(Heard,)):
-    """I go on with a job of a home that is gone: end the copy that stands still where you are, if there is one."""
+    """After a failover, tell a node to kill its stalled instance of the job, if it has one."""
 
     home: int
     pid: int
-    """At home."""
+    """The job's PID at home."""
 
 
 @record(frozen=True, kw_only=True)
 class Leaves(Message, op="leaves", by="a home agent", answered=(Heard,)):
-    """This machine is shut down, and the job does not run any more until you say so."""
+    """Tell the guard that home is shutting down, and will not run the job again without a new lease."""
 
     job: str
     number: int
@@ -293,44 +293,43 @@ class Leaves(Message, op="leaves", by="a home agent", answered=(Heard,)):
 
 @record(frozen=True, kw_only=True)
 class Over(Message, op="over", by="a job's home", answered=(Heard,)):
-    """The job has ended: nobody has to guard it any more."""
+    """The job has exited and no longer needs a guard."""
 
     job: str
 
 
 @record(frozen=True, kw_only=True)
 class Yielded(Message, op="yielded", by="the guard"):
-    """Whether its copy has ended, wherever that was."""
+    """Whether the guard's instance of the job has been killed, on whichever node it ran."""
 
     done: bool
 
 
 @record(frozen=True, kw_only=True)
 class Yield(Message, op="yield", by="a job's home", answered=(Yielded,)):
-    """Somebody wants the job to go on here: end your copy, but keep what you have of it until you hear ``over``.  To be asked until it is
-    done."""
+    """Ask the guard to kill its instance of the job for a failback, but to keep the job's data until ``over``. Repeated until done."""
 
     job: str
     back: bool = False
-    """It could not be started here: it is yours again."""
+    """Whether the restart at home failed, so that the guard owns the job again."""
 
 
 @record(frozen=True, kw_only=True)
 class Wanted(Message, op="wanted", by="a job's home"):
-    """Whether the guard is to go on with it."""
+    """Whether the guard should continue to run the job."""
 
     yes: bool
 
 
 @record(frozen=True, kw_only=True)
 class AskWanted(Message, op="wanted", by="a guard", answered=(Wanted,)):
-    """I was away, and had taken over this job of yours: is it still mine?"""
+    """Ask home whether a guard that returns from an absence still owns a job that it had taken over."""
 
     job: str
 
 
 @record(frozen=True, kw_only=True)
 class Unknown(Message, op="unknown", by="the node that is asked"):
-    """The answer of an older version to what it does not know."""
+    """An older version's reply to a request that it does not know."""
 
     asked: str

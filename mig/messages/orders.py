@@ -22,7 +22,7 @@ class Progress(Message, op="progress", by="the agent"):
     step: str
     """A step of ``mig.migration.machine.Step``, or ``go``."""
     text: str = ""
-    """The same for people."""
+    """The step in human-readable form."""
 
 
 @record(frozen=True, kw_only=True)
@@ -42,32 +42,32 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     kind: str = field(default="remote", metadata={"key": "mode"})
     """``remote``: to another node than home; ``home``; ``store``: its images onto home's disk."""
     timeout: float = 0.0
-    """Seconds after which the move is given up; 0: none."""
+    """Seconds after which the move is aborted; 0 for no limit."""
     reason: str = ""
-    """For the log and the events."""
+    """The reason for the move, for the log and the events."""
     auto: bool = False
     """Whether a balancer asks, not a person."""
     by_hand: bool | None = None
-    """Whether its user has ordered this very move: only then a program of the desktop leaves home."""
+    """Whether the guest's user ordered this particular move. A desktop program leaves home only then."""
     memory_mode: str = field(default="auto", metadata={"key": "memory"})
-    """How memory travels (``migrate --mode``, or ``leaving``)."""
+    """The memory transfer mode (``migrate --mode``, or ``leaving``)."""
     limit_bps: int = 0
-    """Bits a second for memory that goes before the pause; 0: no limit."""
+    """The rate limit for pre-copy, in bits per second; 0 for none."""
     hold_s: float = 0.0
-    """Seconds for which no balancer moves it on."""
+    """Seconds for which no balancer may move the guest again."""
     stretch: bool = False
-    """Whether nobody has said how long it may take: pre-copy does not count then."""
+    """Whether the timeout is a default, against which pre-copy time does not count."""
     frozen: bool | None = None
-    """Whether the process stands frozen before its first instruction, in ``cgroup``."""
+    """Whether the process is frozen in ``cgroup`` before its first instruction."""
     cgroup: str | None = None
     saves: bool | None = None
-    """Whether checkpoints may be taken of it from now on; it can then go into a cell at home, too."""
+    """Whether the guest may be checkpointed from now on. It can then run in a cell at home, too."""
     save_s: float | None = None
     """Seconds from one checkpoint to the next, from now on; missing: as before."""
     strict: bool | None = None
-    """With it: whether the guest ends if it does something else when it is started again."""
+    """With ``save_s``: whether the guest is killed if it behaves differently after a restart."""
     keep: int | None = None
-    """With it: as ``mosrun --keep``."""
+    """With ``save_s``: the number of checkpoints to keep, as in ``mosrun --keep``."""
     flags: dict[str, Any] | None = None
     """Where the job may run, to be kept with its checkpoints: as :attr:`mig.checkpoints.disk.About.flags`."""
     guarded: dict[str, Any] | None = None
@@ -76,7 +76,7 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
 
 @record(frozen=True, kw_only=True)
 class Saved(Message, op="saved", by="the agent"):
-    """It is on home's disk, or could not be taken."""
+    """The checkpoint is on home's disk, or could not be taken."""
 
     ok: bool
     result: SaveResult | None = None
@@ -88,31 +88,31 @@ class Save(Message, op="save", by="omdiscd", answered=(Saved,)):
     """Take a checkpoint of the guest now."""
 
     reason: str = ""
-    """For the events."""
+    """The reason for the checkpoint, for the events."""
 
 
 @record(frozen=True, kw_only=True)
 class Revive(Message, op="revive", by="omdiscd", answered=(Moved,)):
-    """Make the process stand for a guest that is a checkpoint, whose own process here is gone."""
+    """Make the agent's process the deputy of a checkpointed guest whose original deputy no longer exists."""
 
     checkpoint: str
-    """Its name."""
+    """The checkpoint's name."""
     ends: dict[int, int]
     """A descriptor of the process for each pipe and terminal of the guest."""
     trust: bool = False
-    """Even if home has lost power since."""
+    """Whether to restart even if home has lost power since the checkpoint."""
 
 
 @record(frozen=True, kw_only=True)
 class Locked(Message, op="locked", by="the agent"):
-    """It is done."""
+    """The acknowledgment of ``lock`` or ``alone``."""
 
     ok: bool = True
 
 
 @record(frozen=True, kw_only=True)
 class Lock(Message, op="lock", by="omdiscd", answered=(Locked,)):
-    """Balancers leave the guest alone, or may move it again."""
+    """Forbid (``on``) or allow balancers to move the guest."""
 
     on: bool
 

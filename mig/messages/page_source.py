@@ -1,7 +1,7 @@
 """Source of a move to its page source.
 
-The home agent or keeper that a process leaves has a helper that reads and sends the process's memory (``mig.memory.source_main``).  Should
-it die, another one is told the same again.
+The source (the home agent or keeper that a process leaves) runs a helper that reads and sends the process's memory
+(``mig.memory.source_main``). If the helper dies, its replacement receives the same messages again.
 """
 
 from __future__ import annotations
@@ -18,71 +18,71 @@ class Begin(Message, by="the source"):
     """The first message.  It has no ``op``."""
 
     token: bytes
-    """Which the destination's pager must know."""
+    """The secret that the destination's pager must present."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the page source"):
-    """It is not done."""
+    """The request to the page source failed."""
 
     error: str
 
 
 @record(frozen=True, kw_only=True)
 class Done(Message, op="done", by="the page source"):
-    """It is done.  The fields tell what ``rounds`` has come to."""
+    """The request succeeded. After ``rounds``, the fields hold the pre-copy statistics."""
 
     rounds: int = 0
-    """How many there were."""
+    """The number of pre-copy rounds."""
     wire: int = 0
-    """Bytes that went."""
+    """Bytes that were sent over the network."""
     bytes: int = 0
-    """Bytes of memory in them, or that were copied."""
+    """Bytes of memory that were sent or copied, before compression."""
     why: str = ""
-    """Why some was left out."""
+    """Why some memory was left out of pre-copy."""
 
 
 @record(frozen=True, kw_only=True)
 class Rounds(Message, op="rounds", by="the source", answered=(Done, Failed)):
-    """Send memory while the processes run."""
+    """Pre-copy memory in rounds while the processes run."""
 
     processes: list[Any]
-    """Number, pid and ranges of each."""
+    """Index, PID and ranges of each process."""
     limit_bps: int
-    """Bits a second; 0: no limit."""
+    """The rate limit in bits per second; 0 for none."""
     max_rounds: int
     to_the_end: bool
-    """Whether all of the memory has to go before the guest runs."""
+    """Whether all memory must be sent before the guest resumes."""
     wait_s: float = 0.0
     """Seconds that the other end may take to connect; 0: as long as a pager needs."""
 
 
 @record(frozen=True, kw_only=True)
 class Layout(Message, op="layout", by="the source", answered=(Done, Failed)):
-    """The processes stand frozen, and this memory is not in CRIU's images.  Descriptors of each one's ``mem`` and ``pagemap`` follow."""
+    """Describe the frozen processes' memory that CRIU's images omit. Descriptors of each process's ``mem`` and ``pagemap`` follow."""
 
     processes: list[Any]
-    """Number and ranges of each."""
+    """Index and ranges of each process."""
     pids: list[Any]
-    """Number and pid of each."""
+    """Index and PID of each process."""
     saved: dict[int, list[Any]] = field(default_factory=dict)
-    """What ``saved`` has told, by the number of the process."""
+    """The pages from earlier ``saved`` messages, by process index."""
     runs_on: bool = False
-    """Whether the processes go on as soon as this is done: what the other end lacks is copied."""
+    """Whether the processes resume right after the reply, so that the pages that the receiver lacks must be copied first."""
 
 
 @record(frozen=True, kw_only=True)
 class Standing(Message, op="standing", by="the source"):
-    """The processes stand frozen for a checkpoint: what they have written may be copied while CRIU dumps them."""
+    """The processes are frozen for a checkpoint, so their dirty pages may be copied while CRIU dumps them."""
 
 
 @record(frozen=True, kw_only=True)
 class FromDisk(Message, op="from_disk", by="the source", answered=(Done, Failed)):
-    """In place of ``layout``: there are no processes, and their memory is that of a checkpoint."""
+    """Serve the memory of a checkpoint on disk, instead of that of live processes. Replaces ``layout``."""
 
     directory: str
     processes: list[Any]
-    """Number, pid in the images, and ranges of each."""
+    """Index, PID in the images, and ranges of each process."""
 
 
 @record(frozen=True, kw_only=True)
@@ -90,17 +90,17 @@ class Saved(Message, op="saved", by="the source", answered=(Done,)):
     """These pages are served with these contents, whatever the memory holds by then."""
 
     pages: list[Any]
-    """Number of the process, address and contents of each."""
+    """Process index, address and contents of each page."""
 
 
 @record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the page source"):
-    """The pager has everything."""
+    """The pager has received all memory."""
 
     bytes: int = 0
-    """Of memory that went after the freeze."""
+    """Bytes of memory that were sent after the freeze."""
     zeros: int = 0
-    """Bytes of zeros, which were only named."""
+    """Bytes of zero pages, which were sent without contents."""
     faults: int = 0
     """Pages that the guest has waited for."""
 

@@ -1,6 +1,7 @@
 """Keeper to its pager.
 
-The helper that gets the guest's memory and puts it in its place (``mig.memory.pager_main``).  Should it die, another one takes over.
+The pager is the helper that receives the guest's memory and installs its pages (``mig.memory.pager_main``). If it dies, a new pager
+takes over.
 """
 
 from __future__ import annotations
@@ -17,30 +18,30 @@ class Adopt(Mapped):
     """What a pager takes over from one that died."""
 
     guardian: int
-    """The pid of a process that holds all that the pager had."""
+    """The PID of an fd holder, a process that shares the dead pager's descriptors."""
     log: int
-    """The number there of the descriptor of its log of events."""
+    """The descriptor of the event log in the fd holder."""
     processes: list[Any]
-    """As in ``layout``."""
+    """Index, PID and ranges of each process, as in ``layout``."""
     pushing: bool
     """Whether the guest runs."""
     whole: bool
-    """Whether everything has arrived."""
+    """Whether all memory has arrived."""
 
 
 @record(frozen=True, kw_only=True)
 class Connected(Message, op="connected", by="the pager"):
-    """It is connected to the page source and guarded."""
+    """The pager has connected to the page source and started its fd holders."""
 
     guardians: list[int]
-    """Pids of the processes that hold what it has."""
+    """The PIDs of the fd holders, which keep the pager's descriptors open if it dies."""
     log: int
-    """The number there of the descriptor of its log of events."""
+    """The descriptor of the event log in the fd holders."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the pager"):
-    """It could not begin, and ends."""
+    """The pager could not start, and exits."""
 
     error: str
 
@@ -65,10 +66,10 @@ class Begin(Message, by="the keeper", answered=(Connected, Failed)):
 
 @record(frozen=True, kw_only=True)
 class Layout(Message, op="layout", by="the keeper"):
-    """This is what the images lack."""
+    """Describe the memory that CRIU's images omit."""
 
     processes: list[Any]
-    """Number, pid and ranges of each."""
+    """Index, PID and ranges of each process."""
 
 
 @record(frozen=True, kw_only=True)
@@ -76,7 +77,7 @@ class Restored(Message, op="restored", by="the pager"):
     """CRIU has handed over the userfaultfd of each process."""
 
     processes: int = 0
-    """How many there are."""
+    """The number of processes."""
 
 
 @record(frozen=True, kw_only=True)
@@ -86,7 +87,7 @@ class Forked(Message, op="forked", by="the pager"):
 
 @record(frozen=True, kw_only=True)
 class Guardians(Message, op="guardians", by="the pager"):
-    """A guardian died, and there is another."""
+    """An fd holder died and was replaced; ``pids`` lists the current ones."""
 
     pids: list[int]
 
@@ -98,39 +99,39 @@ class Push(Message, op="push", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Missing(Message, op="missing", by="the pager"):
-    """Each second: what is on its way."""
+    """The progress of post-copy, sent each second: how many bytes are still missing."""
 
     bytes: int
     silent: float
-    """Seconds for which the source has said nothing."""
+    """Seconds since the last data from the page source."""
 
 
 @record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the pager"):
-    """All memory is in its place, and the pager ends."""
+    """All pages are installed, and the pager exits."""
 
     faults: int = 0
     """Pages that the guest has waited for."""
     fault_p50_us: int = 0
-    """Microseconds that half of them took at the most."""
+    """The median latency of the faults, in microseconds."""
     demanded: int = 0
-    """Pages that were asked for one by one."""
+    """Pages that were fetched on demand."""
     zeros: int = 0
-    """Pages of zeros, which were only named."""
+    """Zero pages, which were sent without contents."""
     bytes: int = 0
-    """That came after the freeze."""
+    """Bytes that arrived after the freeze."""
     stored: int = 0
-    """Bytes that had come before it."""
+    """Bytes that arrived before the freeze."""
 
 
 @record(frozen=True, kw_only=True)
 class KnownWhole(Message, op="whole", by="the keeper"):
-    """The keeper knows it: the page source may be told."""
+    """The keeper acknowledges ``whole``, so the pager may release the page source."""
 
 
 @record(frozen=True, kw_only=True)
 class Whole(All, op="whole", by="the pager", answered=(KnownWhole,)):
-    """All memory is on this node, if not in its place.  With the figures of ``all``."""
+    """All memory has reached this node, though not all pages may be installed yet. The fields are those of ``all``."""
 
 
 @record(frozen=True, kw_only=True)
@@ -140,19 +141,19 @@ class LetGo(Message, op="placed", by="the keeper"):
 
 @record(frozen=True, kw_only=True)
 class Placed(Message, op="placed", by="the pager", answered=(LetGo,)):
-    """Nothing is missing."""
+    """The pager has installed every page of the guest."""
 
 
 @record(frozen=True, kw_only=True)
 class Lost(Message, op="lost", by="the pager"):
-    """Memory can never arrive."""
+    """The guest's missing memory can never arrive."""
 
     why: str
 
 
 @record(frozen=True, kw_only=True)
 class End(Message, op="end", by="the keeper"):
-    """The guest has ended, or will never run."""
+    """Stop the pager, because the guest has exited or will never run."""
 
 
 NEWS = (Restored, Forked, Missing, Whole, Guardians, Lost, Placed, All)

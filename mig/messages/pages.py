@@ -1,7 +1,8 @@
 """Pager to page source.
 
-Memory that comes before and after the guest.  The destination's pager makes two connections: on ``demand`` it asks for single pages that
-somebody waits for, on ``push`` it gets all the others.  After the greeting pages travel in frames of their own (``mig.memory.frames``).
+This protocol carries pre-copy and post-copy memory. The destination's pager opens two connections: on ``demand`` it requests pages on
+which the guest has faulted, and on ``push`` it receives all others. After the greeting, pages are sent in binary frames
+(``mig.memory.frames``).
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ class Greeting(Message, by="the pager"):
     """The first message of each connection.  It has no ``op``."""
 
     token: bytes
-    """As the source has told it in ``prepare``, under ``memory``."""
+    """The token that the source sent in ``prepare``, under ``memory``."""
     role: str = "demand"
     """``demand`` or ``push``."""
     marks: bool = False
-    """Whether this node's kernel can mark a page as damaged."""
+    """Whether this node's kernel can mark a page as poisoned."""
     key: bytes = b""
-    """With a checkpoint only: of the fingerprints of all that home has."""
+    """For checkpoints only: the hash key of the fingerprints of the pages that home has."""
     known: int = 0
-    """Messages ``known`` that follow at once."""
+    """The number of ``known`` messages that follow immediately."""
 
 
 @record(frozen=True, kw_only=True)
@@ -41,12 +42,12 @@ class Push(Message, op="push", by="the pager"):
     """The guest runs: send all that it lacks."""
 
     missing: list[Any] | None = None
-    """Number of the process, start and end of each range; missing: all that was hidden."""
+    """Process index, start and end of each missing range; if absent, all memory that was hidden from CRIU."""
 
 
 @record(frozen=True, kw_only=True)
 class All(Message, op="all", by="the pager"):
-    """The memory is not needed any more."""
+    """The pager no longer needs the source's memory."""
 
     faults: int = 0
     """Pages that the guest has waited for."""

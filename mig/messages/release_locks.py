@@ -1,7 +1,7 @@
 """Home agent to the helper that hands over record locks.
 
-Once a guest runs elsewhere, its frozen original lets go of its record locks, for which the helper (``mig.deputy.release_locks``) makes
-its calls.
+Once a guest runs elsewhere, the helper (``mig.deputy.release_locks``) injects system calls into the frozen original process to release
+its POSIX record locks.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Table(Message, op="table", by="the agent"):
-    """Those that home's file server has for the guest by now."""
+    """The locks that home's file server currently holds for the guest."""
 
     locks: list[HeldLock]
 

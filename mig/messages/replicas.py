@@ -1,6 +1,6 @@
-"""Home to a job's guard, and back: the files that the job uses.
+"""Home to a job's guard, and back: replicas of the job's files.
 
-A connection of its own for the tree of one checkpoint.  What a message announces follows it as it is.
+The file tree of each checkpoint has its own connection. The data that a message announces follows it as raw bytes.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class Refused(Message, op="error", by="the guard"):
-    """The guard cannot take it, and keeps what it has."""
+    """The guard rejects the file tree and keeps its current replica."""
 
     error: ErrorMap
 
 
 @record(frozen=True, kw_only=True)
 class Wanted(Message, op="wanted", by="the guard"):
-    """The job has gone on at the guard and waits for these files.  ``have`` follows, and all goes on as for a checkpoint."""
+    """After a failover, the job waits at the guard for these files. ``have`` follows, and the exchange continues as for a checkpoint."""
 
     paths: list[str]
 
@@ -29,7 +29,7 @@ class Have(Message, op="have", by="the guard"):
     """The first message: the tree that the guard has."""
 
     size: int
-    """Bytes of its table, which follow; 0: it has none."""
+    """Bytes of the tree's table, which follow; 0 if the guard has no tree."""
 
 
 @record(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ class Arrived(Message, op="arrived", by="who gets files"):
 
 @record(frozen=True, kw_only=True)
 class Own(Message, op="own", by="who gets files"):
-    """What the guard has of the new files on its own disk.  It gets the contents that it lacks, and says ``arrived``."""
+    """The digests of the new files that the receiver already has on its own disk. It then gets the rest and replies ``arrived``."""
 
     size: int
     """Bytes of the digests that follow."""
@@ -49,8 +49,7 @@ class Own(Message, op="own", by="who gets files"):
 
 @record(frozen=True, kw_only=True)
 class Results(Message, op="results", by="the guard"):
-    """What the job has changed at its guard.  Home tells what it has of that (``own``), gets the contents that it lacks, and says
-    ``arrived``."""
+    """The changes that the job made at its guard. Home replies ``own``, gets the contents that it lacks, and replies ``arrived``."""
 
     size: int
     """Bytes of the changes, which follow."""
@@ -60,7 +59,7 @@ class Results(Message, op="results", by="the guard"):
 
 @record(frozen=True, kw_only=True)
 class Tree(Message, op="tree", by="home", answered=(Own, Arrived, Refused)):
-    """The tree at the mark of a checkpoint."""
+    """The job's file tree at the time of a checkpoint."""
 
     size: int
-    """Bytes of its table, which follow."""
+    """Bytes of the tree's table, which follow."""

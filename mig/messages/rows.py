@@ -1,4 +1,4 @@
-"""Rows of what omdiscd answers to tools, which print them as JSON: see :mod:`mig.messages.control`."""
+"""The rows in omdiscd's replies to tools, which print them as JSON; see :mod:`mig.messages.control`."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from typing import TypedDict
 
 
 class Price(TypedDict):
-    """What a node would cost a process, by gossip."""
+    """The cost of running a process on a node, estimated from gossip."""
 
     node: str
     here: bool
-    """Whether it runs there."""
+    """Whether the process runs on this node."""
     price: float
-    """Of the node, as it is."""
+    """The node's current price."""
     marginal: float
-    """What the process adds to it, or saves by leaving."""
+    """The amount that the process adds to the price, or saves by leaving."""
     rate: float
-    """Standard CPU seconds a second that each of its threads would get."""
+    """Standard CPU seconds per second that each thread of the process would get."""
 
 
 class Figures(TypedDict, total=False):
-    """Of a move that was judged, as docs/economy.md explains them; times in seconds."""
+    """The balancer's estimates for a candidate move, as docs/economy.md explains them. Times are in seconds."""
 
     pays: bool
     gain_s: float
@@ -35,11 +35,11 @@ class Figures(TypedDict, total=False):
 
 
 class Asked(Figures):
-    """What came of asking a node whether it would take a process; only ``pays`` of the figures where it did not come to a price."""
+    """The outcome of asking a node to take a process. If no price was computed, ``pays`` is the only figure present."""
 
     node: str
     short: str
-    """Why, in two or three words."""
+    """The reason, in two or three words."""
     why: str
 
 
@@ -48,13 +48,13 @@ class Check(TypedDict):
 
     name: str
     ok: bool | None
-    """None: it works, with less."""
+    """Whether the check passed; None if the node works with reduced function."""
     text: str
     remedy: str
 
 
 class Frozen(TypedDict):
-    """A guest that stands frozen, as nobody takes it."""
+    """A guest that is frozen because no node takes it."""
 
     pid: int
     home: str
@@ -63,21 +63,21 @@ class Frozen(TypedDict):
 
 
 class Login(TypedDict):
-    """A session of somebody's on this machine."""
+    """A user's login session on this machine."""
 
     user: str
     service: str
-    """By which it came, as PAM names it."""
+    """The PAM service that opened the session."""
     tty: str
     host: str
-    """From where."""
+    """The remote host of the login."""
     pid: int
     console: bool
     """Whether somebody sits at the machine."""
     source: str
-    """Who told of it."""
+    """The source that reported the session."""
     counts: bool
-    """Whether it keeps the node out of the pool."""
+    """Whether the session keeps the node out of the pool."""
 
 
 class InvitationRow(TypedDict):
@@ -85,7 +85,7 @@ class InvitationRow(TypedDict):
 
     name: str
     open: bool
-    """Whether somebody can join with it."""
+    """Whether the invitation can still be used."""
     why_not: str
     left_s: int
     uses: int

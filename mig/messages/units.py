@@ -1,6 +1,6 @@
 """Home agent to keeper, about the cgroups of the guest's deputy.
 
-They travel on the connection of :mod:`mig.messages.home`.
+These messages use the connection of :mod:`mig.messages.home`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ class Cgroups(Message):
     """The directories of the deputy's cgroups."""
 
     v2: str = ""
-    """Empty for the root."""
+    """The cgroup v2 directory; empty for the root."""
     v1: list[str] = field(default_factory=list)
-    """One for each hierarchy but that of the cpu controller."""
+    """One directory for each cgroup v1 hierarchy except that of the cpu controller."""
     v1_cpu: str = ""
 
 

@@ -1,7 +1,7 @@
-"""omdiscd to whoever looks after a guest.
+"""omdiscd to a guest's home agent or keeper.
 
-The home agent of each guest whose home is here has a socket in ``/run/mig/agents``, the keeper of each that runs here one in
-``/run/mig/keepers``.  Both understand this; what follows is for one of them.  An order has a number under ``id``, which its answers repeat.
+Each home agent has a socket in ``/run/mig/agents``, and each keeper one in ``/run/mig/keepers``. Both understand these messages; the
+next two modules are for one of them each. A request has a number under ``id``, which its replies repeat.
 """
 
 from __future__ import annotations
@@ -16,54 +16,54 @@ from mig.records import record
 
 @record(frozen=True, kw_only=True)
 class State(Message, op="state", by="the agent or keeper"):
-    """The guest as it is now: at once, each second, and when something changes."""
+    """The guest's current state, sent on subscription, each second, and on each change."""
 
     state: GuestState
 
 
 @record(frozen=True, kw_only=True)
 class Watch(Message, op="watch", by="omdiscd", answered=(State,)):
-    """The first message: tell what becomes of the guest from now on."""
+    """Subscribe to the guest's state and events. This is the first message."""
 
 
 @record(frozen=True, kw_only=True)
 class Event(Message, op="event", by="the agent or keeper"):
-    """Something has happened to it."""
+    """An event in the guest's life, for the event log."""
 
     event: EventMap
 
 
 @record(frozen=True, kw_only=True)
 class Costs(Message, op="costs", by="the keeper"):
-    """It has moved on: what that has cost this node."""
+    """The measured costs of the move by which the guest left this node."""
 
     total_ms: float = 0.0
     pause_ms: float = 0.0
     cpu_ms: int = 0
     """CPU time of the helpers at both ends."""
     rss: int = 0
-    """Bytes of its memory."""
+    """Bytes of the guest's resident memory."""
     bytes: int = 0
-    """That were sent."""
+    """Bytes that were sent."""
     rounds: int = 0
-    """In which memory was sent before the pause."""
+    """The number of pre-copy rounds."""
     mode: str = ""
-    """How memory travelled."""
+    """The memory transfer mode."""
     mode_why: str | None = None
-    """Why not in a better way."""
+    """Why no better mode was used."""
 
 
 @record(frozen=True, kw_only=True)
 class Failed(Message, op="failed", by="the agent or keeper"):
-    """The answer to an order that it does not know, or that went wrong."""
+    """The reply to a request that failed or is unknown."""
 
     error: ErrorMap | None = None
-    """Missing: see its log."""
+    """The error; if missing, see the log of the agent or keeper."""
 
 
 @record(frozen=True, kw_only=True)
 class Looked(Message, op="looked", by="the agent or keeper"):
-    """The answer."""
+    """The result of inspecting the guest."""
 
     facts: dict[str, Any]
     """``mig.model.ProcessFacts`` with the reasons; empty where its host does not tell."""
@@ -71,7 +71,7 @@ class Looked(Message, op="looked", by="the agent or keeper"):
 
 @record(frozen=True, kw_only=True)
 class Look(Message, op="look", by="omdiscd", answered=(Looked, Failed)):
-    """What speaks against a move of the guest from where it is?"""
+    """Inspect the guest for obstacles to a move from its current node."""
 
 
 NEWS = (State, Event, Costs)
