@@ -7,6 +7,7 @@ import signal
 from typing import Any
 
 from tests.support.lab.helpers import migrate
+from tests.support.lab.logins import seen_from
 
 
 def test_a_third_node_lists_a_guest_once_and_names_a_silent_node(lab: Any) -> None:
@@ -24,6 +25,6 @@ def test_a_third_node_lists_a_guest_once_and_names_a_silent_node(lab: Any) -> No
     lab.signal("n1", lab.daemon_pid("n1"), signal.SIGKILL)
     lab.wait_for(lambda: not lab.daemon_pid("n1"), "the omdiscd of its home has exited")
     warning = listed(1000)[1]
-    dead = lab.ask("n3", "whois", node="n1")["node"]["state"] == "dead"  # a dead node is not asked
+    dead = seen_from(lab, "n3", "n1")["state"] == "dead"  # a dead node is not asked
     assert "mosps: n1 does not answer; the list may be incomplete\n" in warning or dead
     lab.wait_for(lambda: listed(1000)[0] == ["n2"], "its host reports it while its home is silent")

@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 
 Order = Callable[[socket.socket, nodes.Order], Awaitable[None]]
 Steer = Callable[[socket.socket, nodes.Steer, Peer], Awaitable[None]]
+ListProcesses = Callable[[nodes.AskProcesses], Awaitable[nodes.Processes]]
 
 _QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskSettled, nodes.AskEvents)
 """Those with one answer, after which the next may come."""
@@ -67,7 +68,7 @@ class PeerServer:
         """Who serves the orders of nodes on which guests of ours run."""
         self.steer: Steer | None = None
         """Who serves what root of another node wants of this one."""
-        self.processes: Callable[[nodes.AskProcesses], Awaitable[nodes.Processes]] | None = None
+        self.processes: ListProcesses | None = None
         """Lists this node's processes for another node."""
         self.guards: Guards | None = None
         """Who knows of jobs that have guards."""
