@@ -1,7 +1,7 @@
-"""Which of home's files and directories a guest uses, noted for who makes copies of them (:mod:`mig.guard.files`).
+"""The access log: which of home's files and directories a guest uses.  Replication to a guard reads it (:mod:`mig.guard.files`).
 
-The notes are a file of msgpack records that only grows, so it outlasts the file server.  It is of use after a restart of home too, when
-file systems may have other numbers: each record has the path by which the file was known.
+The log is an append-only file of msgpack records, so it outlives the file server.  Each record includes the file's path, because device
+and inode numbers may change when home reboots.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Table = dict[int, Do]
 
 
 class Using:
-    """What is noted of one guest: directories in which it has looked for names, and files that it has opened."""
+    """The access log of one guest: the directories that it has searched and the files that it has opened."""
 
     def __init__(self) -> None:
         self.on = False
@@ -36,7 +36,7 @@ class Using:
         self._lock = threading.Lock()
 
     def begin(self, file: str) -> None:
-        """Note it in ``file`` from now on, with what is known already, here or in the file.  Raises ``OSError``."""
+        """Start logging to ``file``, keeping the records in memory and those already in the file.  Raises ``OSError``."""
         fresh, earlier = f"{file}.new", [_record(key, path) for key, path in _read(file)]
         with self._lock:
             fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -51,7 +51,7 @@ class Using:
             self._fd, self._file, self.on = fd, file, True
 
     def is_copied_by(self, pid: int) -> bool:
-        """Whether this process is the one that copies the files (:func:`copying`)."""
+        """Return whether ``pid`` is the process that replicates the logged files (:func:`copying`)."""
         if not self.on:
             return False
         try:
@@ -60,7 +60,7 @@ class Using:
             return False
 
     def note(self, fd: int) -> None:
-        """The guest uses this file or directory (any descriptor of it)."""
+        """Record that the guest uses the file or directory that ``fd`` refers to."""
         st = os.stat(fd)
         key = st.st_dev, st.st_ino
         if key in self._known:
@@ -84,15 +84,15 @@ class Using:
 
 
 class Noticed:
-    """The requests of one mount by which a guest begins to use something."""
+    """The layer of a mount's dispatch table that records lookups, opens and creations in the access log."""
 
     def __init__(self, nodes: NodeTable, using: Using) -> None:
         self._nodes, self._using = nodes, using
         self._seen: set[int] = set()
-        """Nodes that are noted: a mount gives no number twice."""
+        """Nodes that are already logged.  A mount never reuses a node id."""
 
     def over(self, table: Table) -> Table:
-        """The table of requests, which also notes what they use."""
+        """Return ``table`` with handlers that also log the files that they access."""
         looks = {op: self._at(table[op]) for op in (p.LOOKUP, p.OPEN, p.OPENDIR)}
         return table | looks | {op: self._made(table[op]) for op in (p.CREATE, p.MKDIR)}
 
@@ -106,7 +106,7 @@ class Noticed:
             except FileNotFoundError:
                 self.note(node)
                 raise
-            self.note(node)  # only what it may use
+            self.note(node)  # log only accesses that were permitted
             return reply
 
         return noted
@@ -121,12 +121,12 @@ class Noticed:
         return noted
 
     def note(self, node: int) -> None:
-        """The guest uses it."""
+        """Record that the guest uses ``node``."""
         self._using.note(self._nodes.get(node).fd)
         self._seen.add(node)
 
     def note_known(self) -> None:
-        """What the guest has used before anybody wanted to know."""
+        """Record the directories and open files that the guest accessed before logging started."""
         for node in list(self._nodes.by_id.values()):
             if node.handles or not node.regular:
                 self.note(node.id)
@@ -137,7 +137,7 @@ _COPYING = ".copying"
 
 @contextlib.contextmanager
 def copying(file: str) -> Iterator[None]:
-    """This process copies what such a file tells of: hosts need not drop what they have of it, as they do for others that open it."""
+    """Register this process as the replicator of the files in the access log ``file``, so that its opens invalidate no host's cache."""
     with open(file + _COPYING, "w") as f:
         f.write(_who(os.getpid()))
     try:
@@ -152,7 +152,7 @@ def _who(pid: int) -> str:
 
 
 def used(file: str) -> set[Key]:
-    """What such a file tells."""
+    """Return the keys of all files in the access log ``file``."""
     return {key for key, _ in _read(file)}
 
 
@@ -161,14 +161,14 @@ def _record(key: Key, path: bytes) -> bytes:
 
 
 def _read(file: str) -> Iterator[tuple[Key, bytes]]:
-    """Files and their paths; those that have these names now, if it was written before this machine was started."""
+    """Yield the key and path of each record.  If the log predates this boot, the keys are looked up again by path."""
     try:
         written = Path(file).read_bytes()
     except FileNotFoundError:
         return
     records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
     records.feed(written)
-    with contextlib.suppress(msgpack.OutOfData, ValueError):  # its end is torn
+    with contextlib.suppress(msgpack.OutOfData, ValueError):  # the last record is incomplete
         same = records.unpack() == pidfd.boot_id()
         while True:
             device, inode, path = records.unpack()
@@ -182,8 +182,10 @@ def _read(file: str) -> Iterator[tuple[Key, bytes]]:
 
 
 def used_by_name(paths: Iterable[str], *, ways: bool = True, may: int = os.F_OK) -> set[Key]:
-    """The files that these paths lead to, and, with ``ways``, all directories on the way there, through symbolic links too.  ``may``: only
-    files with which the calling thread may do this (``R_OK`` …)."""
+    """Return the keys of the files at ``paths`` and, with ``ways``, of their ancestor directories, following symbolic links too.
+
+    Only files to which the calling thread has the access ``may`` (``R_OK`` …) are included.
+    """
     found = set[Key]()
     for path in paths:
         for way in {path, os.path.realpath(path)}:

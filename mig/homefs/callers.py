@@ -1,7 +1,7 @@
-"""Requests that mean different things depending on the thread that makes them, which only the guest's keeper can see.
+"""Requests whose meaning depends on the calling thread, which only the guest's keeper can inspect.
 
-A guest's root is one file system, so it cannot tell home's mount points by ``st_dev``.  A program that was told to stay on one file system
-would cross them; :class:`Borders` fails that with EXDEV.
+A guest's root is one file system, so it cannot tell home's mount points by ``st_dev``.  A program that was told to stay on one file
+system would cross them; :class:`Borders` fails that with EXDEV.
 """
 
 from __future__ import annotations
@@ -20,38 +20,43 @@ from mig.homefs.operations import Later, Operations, Request
 log = logging.getLogger(__name__)
 
 AT_POSITION, AT_OFFSET, MUST_NOT_ENTER = "position", "offset", "border"
-"""What can be asked of a thread: it is in a call that uses the file position; in one that does not; it must not enter this directory."""
+"""Queries about a thread: is it in a call that uses the file position; in one with an explicit offset; must it stay out of this
+directory?
+"""
 OPENS_PIPE, WILL_LOCK, LOCKED_DIRECTORY = "pipe", "locker", "locked"
-"""It opens this named pipe; it is flock(1) or a shell, which open a directory only to lock it; any process has locked a directory."""
+"""More queries: is the thread opening this named pipe; is it flock(1) or a shell, which open a directory only to lock it; has any
+process of the guest locked a directory?
+"""
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",
     LOCKED_DIRECTORY: "it has locked a directory, and the lock has not excluded processes on other nodes until now",
 }
-"""After a yes to these the guest is frozen and brought home (:mod:`mig.homefs.special.home_only`), with this reason."""
+"""The reason for bringing the guest home, by the query that was answered with yes (:mod:`mig.homefs.special.home_only`)."""
 
 
 class AskCaller(Protocol):
-    """Ask the keeper about thread ``tid``; ``ino``, ``name``: the file that is meant.  ``then`` is called in any thread, with False also
-    when nobody could tell."""
+    """A callback that sends the query ``what`` about thread ``tid`` and the file ``ino``, ``name`` to the keeper.  ``then`` receives the
+    answer in any thread; it is False if nobody could tell.
+    """
 
     def __call__(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None: ...
 
 
 def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
-    """For a server without a home agent."""
+    """Answer a query with its default, for a server without a home agent."""
     then(what == AT_POSITION)
 
 
 class Borders:
-    """OPENDIR of home's mount points, on one mount."""
+    """The layer of a mount's dispatch table that keeps one-file-system programs (``find -xdev``) out of home's mount points."""
 
     def __init__(self, operations: Operations, ask: AskCaller, is_guest: Callable[[int], bool]) -> None:
         """``is_guest``: whether a request with this uid may be the guest's own, not CRIU's."""
         self._o, self._ask, self._is_guest = operations, ask, is_guest
 
     def over(self, table: Table) -> Table:
-        """``table`` with the check."""
+        """Return ``table`` with an OPENDIR handler that checks for mount points."""
         inner = table[p.OPENDIR]
 
         def opendir(r: Request) -> bytes | int | Later:

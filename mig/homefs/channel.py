@@ -1,4 +1,4 @@
-"""One request connection of a mount: its thread reads whole messages, has them done and answers each."""
+"""One request connection of a mount.  Its thread reads FUSE requests, dispatches them and sends the replies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class Rights(Protocol):
-    """What the server knows of the guest beyond its ids."""
+    """The guest's identity, and the access that it has to files because it already holds them."""
 
     @property
     def guest(self) -> Guest: ...
@@ -32,7 +32,7 @@ class Rights(Protocol):
 
 
 class Home(Protocol):
-    """What home does by itself, of which the host is told."""
+    """The mount's interface for ordering replies after the invalidations that changes at home have caused."""
 
     over: bool
 
@@ -51,7 +51,7 @@ class Channel:
         self._sending = threading.Lock()
 
     def run(self) -> None:
-        """Serve until the peer closes; raises ``OSError`` when the connection breaks, ``EOFError`` when it ends within a message."""
+        """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message."""
         libc.unshare(libc.CLONE_FS)  # an umask of our own
         credentials, request = Credentials(self._groups, self._guest), Request()
         buffer = memoryview(bytearray(2 * p.MAX_MESSAGE))
@@ -71,7 +71,7 @@ class Channel:
                 else:
                     self._one(buffer[pos : pos + length], request, credentials)
                 pos += length
-            for message in closed:  # nobody waits for them
+            for message in closed:  # RELEASE comes last, because no process waits for its reply
                 self._one(message, request, credentials)
             if pos == have:
                 have = 0
@@ -93,7 +93,7 @@ class Channel:
                 self._special(op, r, credentials)
                 return
             if op in IN_ORDER:
-                self._home.hear()  # the host may have come here by a name that home has just given away
+                self._home.hear()  # the host may have used a directory entry that home has just changed
             if op in AS_GUEST:
                 who = self._guest.act_as(uid, gid)
                 if who is None:
@@ -116,7 +116,7 @@ class Channel:
                 self._home.in_order(partial(self._fail_late, r.unique, e.errno or errno.EIO), locked=op not in UNLOCKED)
             else:
                 self._fail(r.unique, e.errno or errno.EIO)
-        except Exception:  # a message that makes no sense, or a mistake of ours: this request fails, the guest goes on
+        except Exception:  # a malformed message or a bug: only this request fails
             log.exception("request %d failed", op)
             self._fail(r.unique, errno.EIO)
         else:
@@ -128,7 +128,7 @@ class Channel:
                 self._answer(r, reply)
 
     def _answer_late(self, unique: int, reply: bytes | Callable[[], bytes]) -> None:
-        """In any thread."""
+        """Send a deferred reply; callable from any thread."""
         try:
             reply = reply if isinstance(reply, bytes) else reply()
         except OSError as e:
@@ -140,14 +140,14 @@ class Channel:
             pass  # the connection is gone, and the mount with it
 
     def _fail_late(self, unique: int, error: int) -> None:
-        """In any thread."""
+        """Send a deferred errno; callable from any thread."""
         try:
             self._fail(unique, error)
         except OSError:
             pass  # the connection is gone, and the mount with it
 
     def _beyond(self, op: int, r: Request, uid: int, credentials: Credentials) -> bytes | Later | None:
-        """What the guest may not do by itself: a program to be executed, and what its host opens again because the guest holds it."""
+        """Retry a denied request as root if it executes an unreadable program or reopens a file that the guest holds; else return None."""
         out: bytes | Later | None
         o, rights = self._operations, self._rights
         own = r.node in o.nodes.by_id and not o.nodes.by_id[r.node].lent
@@ -168,7 +168,7 @@ class Channel:
         elif op == p.OPENDIR:
             out = o.open_held_directory(r, rights.access)
         elif op == p.ACCESS and rights.access(o.nodes.get(r.node).key) is not None:
-            out = b""  # CRIU goes to its working directory
+            out = b""  # CRIU changes to the guest's working directory
         if out is None and op not in (p.GETXATTR, p.LISTXATTR, p.ACCESS):
             rights.refuse("asks as root for more of home's files than the guest may")
         elif op == p.OPEN:
@@ -176,7 +176,7 @@ class Channel:
         return out
 
     def _special(self, op: int, r: Request, credentials: Credentials) -> None:
-        """What gets no answer, or a later one, or is not supported (the kernel then does without: ENOSYS)."""
+        """Handle an opcode outside the dispatch table: one without a reply, a lock request, or an unsupported one (ENOSYS)."""
         nodes, locks = self._operations.nodes, self._operations.locks
         if op == p.FORGET:
             nodes.forget(r.node, p.U64.unpack_from(r.body)[0])
@@ -197,7 +197,7 @@ class Channel:
             self._fail(r.unique, errno.ENOSYS)
 
     def _fail(self, unique: int, error: int) -> None:
-        """An answer without a body: an errno, or 0."""
+        """Send a reply without a body: an errno, or 0."""
         with self._sending:
             self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size, -error, unique))
 

@@ -1,4 +1,4 @@
-"""Acting as the guest: file system uid, gid and supplementary groups of one thread, so that home decides and owns as it would locally."""
+"""Per-thread file system uid, gid and groups, so that home's kernel checks permissions and assigns owners as for a local process."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ Groups = dict[int, list[int]]
 
 
 class Credentials:
-    """What the thread that made this object acts as.  Each serving thread makes its own; a new thread begins as root, and keeps of root's
-    privileges what switching and files need, unless the guest is root's."""
+    """The file system credentials of the thread that created this object.
+
+    Each serving thread creates its own.  The thread starts as root and, unless the guest is privileged, keeps only the capabilities for
+    switching ids and for file access.
+    """
 
     def __init__(self, groups: Groups, guest: Guest) -> None:
         self._groups, self._guest = groups, guest
@@ -27,7 +30,7 @@ class Credentials:
         self.become(0, 0)
 
     def become(self, uid: int, gid: int) -> None:
-        """Act as ``uid`` and ``gid`` from here on; costs nothing when the thread does already."""
+        """Switch the thread to ``uid`` and ``gid``; does nothing if it has them already."""
         if self._now == (uid, gid) and self._groups.get(uid) is self._given:
             return
         # CAP_SETGID is not among the capabilities that setfsuid takes away, so no way through root is needed
@@ -49,7 +52,7 @@ class Credentials:
 
 
 def login_groups(uid: int, gid: int) -> list[int]:
-    """The groups that a login would give to a uid that the guest took only after it had left home."""
+    """Return the groups that a login would give ``uid``.  Used for a uid that the guest assumed after leaving home."""
     try:
         name = pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -1,7 +1,6 @@
 """Directory listings: READDIR, and READDIRPLUS with an entry per name.
 
-Positions are home's own, so that a guest that moves while it reads a directory goes on at the same name: here, on its next host, and at
-home.
+Directory offsets are those of home's kernel, so a guest that moves while it reads a directory continues at the same name.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _BUFFER = 1 << 16
 
 
 def seek(directory: OpenDirectory, position: int, hidden: Collection[bytes]) -> None:
-    """The next names are those from ``position`` on, as they are now; while they are read in order, as they were at the first of them."""
+    """Position ``directory`` at the offset ``position``.  Sequential reads continue in the buffered listing; other offsets reread it."""
     if position and position == directory.position:
         return
     if position and (known := [i for i, n in enumerate(directory.names, 1) if n.next == position]):
@@ -47,7 +46,7 @@ def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[Name]:
 
 
 def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> bytes:
-    """As many of the next names as fit into ``size`` bytes; with ``nodes`` each is preceded by its looked-up entry."""
+    """Pack as many of the next names as fit into ``size`` bytes.  With ``nodes``, each is preceded by its entry (READDIRPLUS)."""
     out = bytearray()
     plus = p.ENTRY_SIZE if nodes is not None else 0
     while directory.given < len(directory.names):
@@ -66,4 +65,4 @@ def _entry(nodes: NodeTable, parent: int, name: bytes) -> bytes:
     try:
         return nodes.lookup(parent, name)
     except OSError:
-        return bytes(p.ENTRY_SIZE)  # node 0: the name without an entry; whoever looks closer gets the true error
+        return bytes(p.ENTRY_SIZE)  # node 0 lists the name without an entry; a later LOOKUP gets the real error

@@ -1,7 +1,7 @@
-"""Who the guest is to home: as whom a request of its host is done, and which files it holds though it could not open them by itself.
+"""The guest's identity at home: the ids with which its host's requests run, and the files that it holds but could not open itself.
 
-The host's kernel says under which user id something is asked.  The guest's own ids are believed; user 0 is the host's own work for it (its
-mounts, CRIU which opens the guest's files again as root) and is done as the guest; any other id is none of the guest's.
+Each request carries a uid.  The guest's own ids are accepted.  Uid 0 is the host working for the guest (mounting, or CRIU reopening its
+files) and is mapped to the guest.  Any other id is refused.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from mig.model import ProcessFacts, ProcessId
 log = logging.getLogger(__name__)
 
 READS, WRITES, RUNS, CHANGES = 1, 2, 4, 8
-"""What is done with a file.  RUNS: it is the program; CHANGES: something of this name is made in its directory, and removed."""
+"""Access bits.  RUNS: the file is executed.  CHANGES: a file of this name is created in its directory and removed again."""
 Key = tuple[int, int]
-"""st_dev, st_ino"""
+"""A file's identity at home: ``st_dev`` and ``st_ino``."""
 NOBODY = 65534
 
 
 @dataclass(frozen=True)
 class Guest:
-    """The ids that the guest's processes have, saved and supplementary ones too: an unprivileged process gets no others.
+    """The user and group ids of the guest's processes, including saved and supplementary ones.
 
-    ``privileged``: it has root's id or a capability, so it may become anybody.
+    ``privileged``: the guest has root's id or a capability, so it may assume any id.
     """
 
     uid: int = NOBODY
@@ -43,7 +43,7 @@ class Guest:
 
     @classmethod
     def of(cls, root: int, pids: Iterable[int]) -> Guest:
-        """Of the processes ``pids`` as the kernel tells; those that have ended do not count.  ``root`` is the first of them."""
+        """Read the ids of the processes ``pids`` from /proc, skipping those that have exited.  ``root`` is the root of their tree."""
         me, uids, gids, privileged = procfs.status(root), set[int](), set[int](), False
         for p in pids:
             try:
@@ -57,21 +57,21 @@ class Guest:
 
     @classmethod
     def told(cls, facts: ProcessFacts) -> Guest:
-        """Of a process as its home knew it."""
+        """Return the ids that home recorded in ``facts``."""
         uids, gids = {facts.uid, *facts.uids}, {facts.gid, *facts.gids, *(facts.groups or ())}
         return cls(facts.uid, facts.gid, frozenset(uids), frozenset(gids), bool(facts.privileges) or 0 in uids)
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> Guest:
-        """As :meth:`to_map` made it."""
+        """Decode the result of :meth:`to_map`."""
         return cls(int(m["uid"]), int(m["gid"]), frozenset(m["uids"]), frozenset(m["gids"]), bool(m["privileged"]))
 
     def to_map(self) -> dict[str, Any]:
-        """For a message."""
+        """Encode the ids for a message."""
         return {"uid": self.uid, "gid": self.gid, "uids": sorted(self.uids), "gids": sorted(self.gids), "privileged": self.privileged}
 
     def act_as(self, uid: int, gid: int) -> tuple[int, int] | None:
-        """As whom a request in the name of these ids is done; None when it is refused."""
+        """Return the uid and gid with which to execute a request that carries these ids, or None to refuse it."""
         if self.privileged or (uid in self.uids and gid in self.gids):
             return uid, gid
         return (self.uid, self.gid) if uid == 0 else None
@@ -79,19 +79,24 @@ class Guest:
 
 @dataclass
 class Holdings:
-    """Files that somebody holds: how they are open (0: only as a working directory), and the directories on the way to them."""
+    """The files that processes hold, with their access bits (0: only as a working directory), and in ``ways`` their ancestor
+    directories.
+    """
 
     open: dict[Key, int] = field(default_factory=dict)
     ways: set[Key] = field(default_factory=set)
 
     def hold(self, key: Key, access: int) -> None:
-        """One more."""
+        """Record that the file ``key`` is held with ``access``."""
         self.open[key] = self.open.get(key, 0) | access
 
 
 class Held:
-    """What the frozen original holds (descriptors, mappings, program, working directory): CRIU opens it again on the host by name, which
-    the guest itself may not be able to any more.  Looked up when it is first needed, by a thread that keeps root's privileges."""
+    """The files that the guest's frozen original holds as descriptors, mappings, program or working directory.
+
+    CRIU reopens them by name on the host, which the guest itself may no longer be allowed to do.  A thread that keeps root's privileges
+    scans for them on first use.
+    """
 
     def __init__(self) -> None:
         self._originals: list[ProcessId] = []
@@ -100,7 +105,7 @@ class Held:
         threading.Thread(target=self._work, name="held", daemon=True).start()
 
     def of(self, pids: Iterable[int]) -> None:
-        """From now on it is about these frozen processes; of none: what is known stays."""
+        """Make the frozen processes ``pids`` the ones to scan.  If none of them exists, the previous result stays."""
         originals = []
         for p in pids:
             try:
@@ -111,7 +116,7 @@ class Held:
             self._originals, self._holdings = originals, None
 
     def holdings(self) -> Holdings:
-        """What they hold."""
+        """Return the files that the frozen processes hold, scanning /proc on the first call."""
         if self._holdings is None and self._originals:
             done = threading.Event()
 
@@ -134,7 +139,7 @@ class Held:
 
 
 def scan(pids: Iterable[int]) -> Holdings:
-    """Everything that these processes hold, by /proc; needs root's privileges."""
+    """Return the files that these processes hold according to /proc.  Needs root's privileges."""
     out = Holdings()
     seen: set[str] = set()
     for p in pids:

@@ -12,7 +12,7 @@ from mig.homefs.guest import READS, WRITES, Key
 
 
 def close(fd: int, duplicated: bool) -> None:
-    """For files that nobody else has to be told of."""
+    """Close ``fd``; the default for files that the coherence code does not track."""
     os.close(fd)
 
 
@@ -31,12 +31,14 @@ class OpenFile:
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
 
     def duplicate(self) -> int:
-        """Another descriptor of it, ours to close, which may outlast this one."""
+        """Return a duplicate of the descriptor, which the caller must close and which may outlive this handle."""
         self.duplicated = True
         return os.dup(self.fd)
 
     def read_into(self, buffer: memoryview, offset: int) -> int:
-        """Fill ``buffer``, up to the end of the file: the host's page cache takes a short count for that end."""
+        """Fill ``buffer`` from ``offset``, stopping only at end of file, because the host's page cache takes a short read for end of
+        file.
+        """
         done = 0
         while done < len(buffer) and (n := os.preadv(self.fd, [buffer[done:]], offset + done)):
             done += n
@@ -47,7 +49,7 @@ class OpenFile:
 
 @dataclass(frozen=True, slots=True)
 class Name:
-    """An entry of a directory; ``next``: home's position behind it."""
+    """A directory entry; ``next`` is the directory offset of the following one."""
 
     name: bytes
     kind: int  # DT_ type
@@ -57,7 +59,7 @@ class Name:
 
 @dataclass(slots=True, eq=False)
 class OpenDirectory:
-    """An open directory.  ``names``: what was read last at home; the ``given`` first of them, up to home's ``position``, were answers."""
+    """An open directory.  ``names`` is the buffered listing; its first ``given`` entries, up to the offset ``position``, have been sent."""
 
     fd: int
     node: int
@@ -68,7 +70,7 @@ class OpenDirectory:
 
 
 class HandleTable:
-    """File handle number -> open file or directory; numbers are never used twice."""
+    """The open files and directories of one mount, by FUSE file handle.  Handles are never reused."""
 
     def __init__(self) -> None:
         self.files: dict[int, OpenFile] = {}
@@ -77,7 +79,7 @@ class HandleTable:
         self._lock = threading.Lock()
 
     def add(self, opened: OpenFile | OpenDirectory) -> int:
-        """A number for ``opened``, which is closed by :meth:`release`."""
+        """Return a new handle for ``opened``, which :meth:`release` closes."""
         with self._lock:
             number = self._next
             self._next += 1
@@ -88,37 +90,37 @@ class HandleTable:
         return number
 
     def file(self, number: int) -> OpenFile:
-        """Raises ``OSError`` (``EBADF``) when there is no such open file."""
+        """Return the open file with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
         f = self.files.get(number)
         if f is None:
             raise OSError(errno.EBADF, "no such file handle")
         return f
 
     def owner(self, number: int, owner: int) -> int:
-        """The owner of record locks for which the host's ``owner`` stands when it uses this open file."""
+        """Translate the host's lock ``owner`` into the one used at home for the file handle ``number``."""
         f = self.files.get(number)
         return owner if f is None else owner ^ f.salt
 
     def directory(self, number: int) -> OpenDirectory:
-        """Raises ``OSError`` (``EBADF``) when there is no such open directory."""
+        """Return the open directory with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
         d = self.directories.get(number)
         if d is None:
             raise OSError(errno.EBADF, "no such directory handle")
         return d
 
     def modes(self, key: Key) -> list[int]:
-        """How this file or directory is open here, once for each handle."""
+        """Return the access bits of each handle that is open on the file or directory ``key``."""
         with self._lock:
             files, directories = list(self.files.values()), list(self.directories.values())
         out = [(READS, WRITES, READS | WRITES)[f.flags & os.O_ACCMODE] for f in files if f.key == key]
         return out + [READS for d in directories if d.key == key]
 
     def write(self, number: int, data: memoryview, offset: int) -> int:
-        """pwrite(2) at home; with O_APPEND home's end of file counts, whatever the offset.  The guest gets a short count as it is."""
+        """Write ``data`` with pwrite(2), which appends under O_APPEND whatever the offset.  A short count is passed on to the guest."""
         return os.pwrite(self.file(number).fd, data, offset)
 
     def release(self, number: int) -> OpenFile | OpenDirectory | None:
-        """RELEASE: the last descriptor of the open file is closed; flocks go with it."""
+        """Close the handle ``number``, which drops its flock(2) lock, and return what it referred to."""
         opened = self.files.pop(number, None)
         if opened is None:
             directory = self.directories.pop(number, None)

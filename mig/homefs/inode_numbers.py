@@ -1,7 +1,7 @@
 """Inode numbers as a guest's host shows them.
 
-A guest's root is one file system, home's files may lie on several, which use the same numbers.  By device and number programs know whether
-two files are one, and so does CRIU: of two with the same it writes down one, which a restore then opens or maps in the place of both.
+A guest's root is one file system, but home's files may lie on several with overlapping inode numbers.  Programs and CRIU identify a file
+by device and inode: given two files with the same pair, CRIU would dump one and restore it in place of both.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ import os
 from collections.abc import Mapping
 
 _ABOVE = 32
-"""Bits that stay home's: file systems seldom number more inodes."""
+"""Number of low bits that are taken unchanged from home's inode number; file systems seldom use more."""
 
 _NEW = 1 << 60
-"""Added to what was made in a copy of home's tree, where a file of home may have had the same number."""
+"""Offset for the inode numbers of files created in a replica of home's tree, which could otherwise collide with home's."""
 
 
 class Numbers:
-    """Of the files that one host knows now."""
+    """The allocator of unique inode numbers for the files that one host has looked up."""
 
     def __init__(self) -> None:
         self._taken: set[int] = set()
         self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
-        """By file of a copy of home's tree: what it was at home.  A program that has it open may remember that (SQLite does)."""
+        """Maps each file in a replica of home's tree to its key at home, which a program that has it open may remember (SQLite does)."""
 
     def take(self, key: tuple[int, int]) -> int:
-        """The number for the file with these ``st_dev`` and ``st_ino``: home's, unless another file is shown with it."""
+        """Allocate the inode number to show for the file ``key``: home's own, unless that is already in use."""
         device, number = self.origins.get(key, key)
         if self.origins and key not in self.origins:
             number += _NEW
@@ -35,7 +35,7 @@ class Numbers:
         return number
 
     def free(self, number: int) -> None:
-        """The host has forgotten the file."""
+        """Release the inode number of a file that the host has forgotten."""
         self._taken.discard(number)
 
 

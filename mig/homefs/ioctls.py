@@ -1,4 +1,4 @@
-"""What a keeper tells home's file server by ioctl(2) on the mount, where the server knows which open file is meant.
+"""The ioctl(2) calls on the mount by which a keeper tells home's file server about one particular open file.
 
 Only root may use them.  Servers of older versions answer ENOTTY.
 """
@@ -19,9 +19,9 @@ TO_BE_BOUND = os.O_NOATIME | os.O_NONBLOCK
 
 
 def hello(mountpoint: str, *, renumbered: bool) -> int:
-    """Say that we answer questions about callers, and whether the guest has known its files by another device number.
+    """Announce that this keeper answers queries about callers, and whether the device number of the guest's files has changed.
 
-    Returns how many open file descriptions the server shares with processes at home; -1: it is too old.
+    Returns how many open file descriptions the server shares with processes at home, or -1 if the server is too old.
     """
     try:
         fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -36,12 +36,12 @@ def hello(mountpoint: str, *, renumbered: bool) -> int:
 
 
 def bind(fd: int, index: int) -> None:
-    """This open file stands for the shared description with that index.  Raises ``FileNotFoundError`` if it is another file."""
+    """Bind the open file ``fd`` to the shared description ``index``.  Raises ``FileNotFoundError`` if they are different files."""
     _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
 
 
 def settle(fd: int) -> tuple[int, bool]:
-    """The guest is frozen or has ended: have home repeat its last lseek(2).  Returns the real position, and whether others use it."""
+    """Make home repeat the last lseek(2) of a frozen or exited guest.  Returns the position at home, and whether others use it."""
     position, contended = _call(fd, SETTLE, os.lseek(fd, 0, os.SEEK_CUR), 0)
     return position, bool(contended)
 

@@ -1,4 +1,4 @@
-"""The files that one mount knows: node ids of the protocol, each with an ``O_PATH`` descriptor at home, counted as the host counts them."""
+"""The node table of one mount: FUSE node ids, each with an ``O_PATH`` descriptor at home and the host's lookup count."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ ROOT_ID = 1
 PINNED = 1 << 60
 """A lookup count that no FORGET brings down."""
 NAMELESS = 1 << 40
-"""In the count of open files: its descriptor is never closed, as it has no name at home."""
+"""Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
 
 
 class Misnamed(OSError):
-    """The host may have come by a name that home has taken away: it is to forget those, and then to hear ESTALE."""
+    """The host may have reached a node through a stale directory entry.  The entry must be invalidated before the host gets ESTALE."""
 
     def __init__(self) -> None:
         super().__init__(errno.ESTALE, "the name leads elsewhere now")
 
 
 class NodeTable:
-    """Node id -> :class:`Node` for one mount; safe to use from its channels' threads.
+    """The nodes of one mount by id, and a record of what the host has cached of them.  Thread-safe.
 
-    Raises ``OSError`` (``ESTALE``) for a node that the host does not hold, or whose file is no longer where it was.
+    Methods raise ``OSError`` (``ESTALE``) for a node that the host has forgotten, or whose file is no longer where it was.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class NodeTable:
         standing: Callable[[tuple[int, int]], Standing | None],
         changes: Changes,
     ) -> None:
-        """``standing``: what the host may do with a file that the guest has open."""
+        """``standing`` returns the cache mode of a file that the guest has open."""
         st = os.fstat(root_fd)
         key, self.numbers = (st.st_dev, st.st_ino), Numbers()
         root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.take(key), 0, b"", lookups=PINNED)
@@ -66,7 +66,7 @@ class NodeTable:
         self._granted = Granted(validity.entry_s)
         self._away = Away()
         self._kept: dict[Name, int] = {}
-        """Where the names lead that the host's kernel keeps, trusted or not."""
+        """The node of each entry in the host's dentry cache, expired or not."""
         self._prune_kept_at = 4096
         self._changes = changes
         self.own_pipes: set[tuple[int, int]] = set()
@@ -74,52 +74,51 @@ class NodeTable:
         (:mod:`mig.homefs.special.home_only`)."""
 
     def get(self, node_id: int) -> Node:
-        """The node, its descriptor open."""
+        """Return the node, reopening its descriptor if necessary."""
         node = self.by_id.get(node_id)
         if node is None:
             raise OSError(errno.ESTALE, "the host asks for a node that it has forgotten")
         self._tick += 1
-        node.used = self._tick  # before the descriptor is read: the youngest are never closed
+        node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
         if node.fd < 0:
             with self._lock:
                 self._reopen(node)
         return node
 
     def own(self, node_id: int) -> Node:
-        """As :meth:`get`; raises ``OSError`` (``EACCES``) for a node that is lent."""
+        """Return the node like :meth:`get`, but raise ``OSError`` (``EACCES``) if it is only lent (:meth:`lend`)."""
         node = self.get(node_id)
         if node.lent:
             raise PermissionError(errno.EACCES, "the guest cannot get there by itself")
         return node
 
     def directory(self, node_id: int) -> Node:
-        """As :meth:`own`, of a directory in which a name is looked up or made: what home does to its names is told from now on.  Raises as
-        :meth:`by_name`."""
+        """Return the directory in which a name is about to be looked up or created, and watch it for changes.  Raises like :meth:`own`
+        and :meth:`by_name`.
+        """
         self.by_name(self.own(node_id))
         return self.watched(node_id)
 
     def watched(self, node_id: int) -> Node:
-        """As :meth:`directory`, where the way there is known to be right."""
+        """Return and watch a directory like :meth:`directory`, without checking for stale entries."""
         node = self.own(node_id)
         self._changes.watch(node.key, node.fd)
         return node
 
     def path(self, node_id: int) -> str:
-        """A path that leads to the node's file itself, also through the permissions of the directories above it.  Raises as
-        :meth:`by_name`."""
+        """Return a /proc path to the node's file, which bypasses the permissions of its ancestors.  Raises like :meth:`by_name`."""
         node = self.own(node_id)
-        if not node.handles:  # else the guest may mean what it has open, and the kernel would not look anything up
+        if not node.handles:  # otherwise the call may be on a descriptor, for which the kernel repeats no lookup
             self.by_name(node)
         return f"/proc/self/fd/{node.fd}"
 
     def knows(self, key: tuple[int, int]) -> bool:
-        """Whether the guest got to this file by itself."""
+        """Return whether the guest has looked up the file ``key`` with its own permissions."""
         node = self._by_key.get(key)
         return node is not None and not node.lent
 
     def lookup(self, parent: int, name: bytes, *, automount: bool = False) -> bytes:
-        """LOOKUP: the entry of ``name``; counts one lookup.  ``automount``: a directory may be an autofs trigger, which only
-        O_DIRECTORY sets off."""
+        """Return the packed entry of ``name`` and count one lookup.  ``automount`` opens with O_DIRECTORY, which triggers autofs."""
         above = self.directory(parent)
         if name in self._names and (fd := self._synthetic.fds.get((above.key, name))) is not None:
             return self.adopt(os.dup(fd), parent, name, pinned=True)
@@ -131,8 +130,10 @@ class NodeTable:
         return self.adopt(fd, parent, name)
 
     def lend(self, parent: int, name: bytes, may: Callable[[tuple[int, int]], bool | None]) -> bytes | None:
-        """LOOKUP where the guest may not search, called with root's privileges.  ``may`` tells of a file whether the guest holds it (True)
-        or it is on the way to such (False: lent); with None nobody gets an entry."""
+        """Look up ``name`` as root in a directory that the guest may not search.
+
+        ``may`` returns True for a file that the guest holds, False for an ancestor of one (its node is *lent*), and None to refuse.
+        """
         try:
             fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self.get(parent).fd)
         except FileNotFoundError:
@@ -145,15 +146,17 @@ class NodeTable:
         return self.adopt(fd, parent, name, lent=not held, known=False)
 
     def again(self, node_id: int) -> bytes:
-        """The entry of a node that the host knows, for another name of it; counts one lookup."""
+        """Return an uncacheable entry for another name of a known node, and count one lookup."""
         with self._lock:
             node = self.get(node_id)
             node.lookups += 1
             return self._validity.entry(node, os.stat(node.fd), keep_name=False, keep=False)
 
     def adopt(self, fd: int, parent: int, name: bytes, *, pinned: bool = False, lent: bool = False, known: bool = True) -> bytes:
-        """The entry of the file that ``fd`` (``O_PATH``, ours from now on) refers to; counts one lookup.  ``known``: the guest may go this
-        way by itself, so its host need not ask again for each of its processes."""
+        """Take ownership of the ``O_PATH`` descriptor ``fd``, return its packed entry and count one lookup.
+
+        ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.
+        """
         st = os.stat(fd)
         key = (st.st_dev, st.st_ino)
         until = time.monotonic()
@@ -185,10 +188,10 @@ class NodeTable:
         return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
 
     def attributes(self, node_id: int, *, to_read: bool = False) -> bytes:
-        """GETATTR; ``to_read``: the host's kernel asks because it is about to read, and nobody sees the answer.
+        """Return the reply to GETATTR.  ``to_read``: the host's kernel is revalidating before a read, and no program sees the reply.
 
-        It drops what it kept of the file when mtime or size are not what they were.  A change at home may leave both alone (within a tick
-        of the clock, or by mapped memory), so for a file that is or was shared each answer before a read has another mtime, by nanoseconds.
+        That kernel invalidates a file's pages when mtime or size change.  A write at home may change neither (within a clock tick, or
+        through a mapping), so for a file that is or was shared each such reply varies the mtime by some nanoseconds.
         """
         node, now = self.get(node_id), time.monotonic()
         if not to_read and not node.handles:
@@ -203,13 +206,15 @@ class NodeTable:
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
 
     def by_name(self, node: Node) -> None:
-        """The guest's host follows a name to this node.  Raises :class:`Misnamed` when home may have given that name away."""
+        """Raise :class:`Misnamed` if the host may have reached ``node`` through a stale directory entry."""
         if self._away.leads_to(node.id):
             raise Misnamed
 
     def confirms(self, parent: int, name: bytes) -> None:
-        """The host looks up a name.  Raises ``OSError`` (``ESTALE``) when it may have come to the directory by a wrong name and keeps this
-        one: its kernel takes any error for the news that the name is to be looked up, does so at once, and heeds that answer only."""
+        """Raise ``OSError`` (``ESTALE``) if this LOOKUP revalidates a cached entry in a directory that may itself be stale.
+
+        The host's kernel answers any error in a revalidation with a fresh LOOKUP, and passes on only the result of that.
+        """
         if self._away.leads_to(parent):
             with self._lock:
                 known = self._kept.pop((parent, name), 0) in self.by_id
@@ -223,12 +228,12 @@ class NodeTable:
             self._prune_kept_at = max(4096, 2 * len(self._kept))
 
     def gone(self, *, new: bool = False) -> list[Gone]:
-        """Names that home has taken away and the host may trust.  ``new``: since that was asked last."""
+        """Return the stale entries that the host may still have cached; with ``new``, only those added since the last such call."""
         with self._lock:
             return self._away.new() if new else self._away.all()
 
     def settle(self, gone: Iterable[Gone]) -> None:
-        """The host has forgotten them."""
+        """Record that the host has dropped the stale entries ``gone``."""
         with self._lock:
             self._away.settle(gone)
 
@@ -236,30 +241,30 @@ class NodeTable:
         return self._standing(node.key) if node.regular and node.handles else None
 
     def _grant_attributes(self, node: Node, st: os.stat_result, standing: Standing | None, now: float) -> bool:
-        """Note what the host is told of a file; False when it may not keep it."""
+        """Record the attributes that are being sent to the host, and return whether it may cache them."""
         keep = standing is not Standing.SHARED and (now >= node.bare_until or node.handles > 0)
         node.told = version(st)
         node.attrs_until = now + self._validity.attr_s if keep else 0.0
         return keep
 
     def number(self, key: tuple[int, int]) -> int | None:
-        """The id of the node that is this file."""
+        """Return the node id of the file ``key``, if it has one."""
         node = self._by_key.get(key)
         return None if node is None else node.id
 
     def keeps(self, key: tuple[int, int]) -> int | None:
-        """The id of the node that is this file, if the host may have kept any of its contents or its attributes."""
+        """Return the node id of the file ``key`` if the host may have cached its pages or attributes."""
         node = self._by_key.get(key)
         return node.id if node is not None and (node.read or node.attrs_until) else None
 
     def shown(self, key: tuple[int, int]) -> int:
-        """The number that the host shows for this file's inode."""
+        """Return the inode number that the host shows for the file ``key``."""
         node = self._by_key.get(key)
         return key[1] if node is None else node.number
 
     @contextlib.contextmanager
     def renaming(self, *names: Name) -> Iterator[None]:
-        """The guest itself takes these names away, or gives them to others: its host knows."""
+        """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation."""
         with self._lock:
             were = {name: self._granted.withdraw(name) for name in names}
         try:
@@ -276,19 +281,20 @@ class NodeTable:
             self.changed(directory)
 
     def contents(self, node_id: int) -> None:
-        """The host is about to have some of the file's contents, or has written them."""
+        """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:
             node.read = True
 
     def changed(self, node_id: int) -> None:
-        """The guest itself changed the file, or a name in the directory: its host asks for the attributes anew."""
+        """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes."""
         node = self.by_id.get(node_id)
         if node is not None:
             node.attrs_until, node.changed, node.opened = 0.0, time.monotonic(), None
 
     def stale(self, directory: tuple[int, int], name: bytes, *, renamed: bool) -> list[bytes]:
-        """What the host is to be told when home has changed a name in a directory (``renamed``), or the attributes or contents of its
-        file."""
+        """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or
+        contents.
+        """
         now = time.monotonic()
         with self._lock:
             above = self._by_key.get(directory)
@@ -313,8 +319,11 @@ class NodeTable:
             return out + self._misname([(above.id, name)], self._granted.taken_away((above.id, name)), now)
 
     def _stale_way(self, directory: Node) -> list[bytes]:
-        """The attributes of a directory have changed.  If others may go through it now, each way through it is looked up anew: the host's
-        kernel, which knows the names, may have left the question to us (:class:`mig.homefs.client.mount.FuseMount`)."""
+        """Return the invalidations for all paths through ``directory`` if its permissions have changed.
+
+        The host's kernel may leave permission checks to home, and skips them for cached entries
+        (:class:`mig.homefs.client.mount.FuseMount`).
+        """
         now = passable(os.stat(directory.fd))
         if now == directory.passable:
             return []
@@ -335,12 +344,12 @@ class NodeTable:
         if node.attrs_until <= now:
             return []
         if st is not None and version(st) == node.told and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
-            return []  # as we told it, or as the guest has made it
+            return []  # unchanged since it was sent, or changed by the guest itself
         node.attrs_until = 0.0
         return [stale_file(node.id, attributes_only=True)]
 
     def all_stale(self) -> list[bytes]:
-        """What the host is to be told when it is not known what home has changed."""
+        """Return invalidations for everything that may be stale, for use when change events were lost."""
         with self._lock:
             granted = [(self.by_id[parent].key, name) for parent, name in self._granted.names() if parent in self.by_id]
             nodes = [n.id for n in self.by_id.values() if n.attrs_until > 0]
@@ -349,7 +358,7 @@ class NodeTable:
         ]
 
     def renamed(self, parent: int, name: bytes) -> None:
-        """Note where a file now is: what the host takes the name for, and for the case that its descriptor has to be opened again."""
+        """Record a file's new name after the guest renamed it: the host has cached that entry, and reopening the descriptor needs it."""
         try:
             st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
         except OSError:
@@ -379,10 +388,9 @@ class NodeTable:
                     os.close(node.fd)
 
     def misnamed(self, *, ever: bool, lost: bool = True) -> dict[Name, str]:
-        """Names by which the host may know what it has open, though they do not lead there; with their paths.
+        """Return the entries of open files that no longer lead to those files, each with its path.
 
-        Those that home has given away since the host was told them, or, ``ever``, all that may be wrong; without ``lost`` only those that
-        lead to other files.
+        ``ever`` checks every name that the host has used, not only the cacheable ones.  Without ``lost``, removed names are left out.
         """
         with self._lock:
             leads = {(n.parent, n.name): n.id for n in self.by_id.values()} if ever else {}
@@ -392,7 +400,7 @@ class NodeTable:
             node = self.by_id.get(number)
             if node is None or parent not in self.by_id:
                 continue
-            # nobody says when a host opens a named pipe
+            # the host sends no OPEN for a named pipe
             if 0 < node.handles < NAMELESS or stat.S_ISFIFO(node.passable[0]):
                 try:
                     st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
@@ -414,9 +422,11 @@ class NodeTable:
         return os.fsdecode(b"/" + b"/".join(reversed(parts)))
 
     def trusted(self, *, heard: bool = True) -> tuple[list[Name], dict[int, float], float]:
-        """What the host may still trust: names, nodes by their attributes with the end of that trust, and the end of all; monotonic.
+        """Return the entries that the host may have cached, the expiry time of each node's cached attributes, and the latest expiry
+        (monotonic).
 
-        Without ``heard``: only that of which home does not hear when it changes.  That is so of files too, by another name or from memory.
+        Without ``heard``, watched directories and their entries are left out.  Files always count: they can change through another link
+        or a mapping.
         """
         now = time.monotonic()
         with self._lock:
@@ -427,8 +437,11 @@ class NodeTable:
         return names, nodes, max([now, *granted.values(), *nodes.values()])
 
     def expired(self, nodes: dict[int, float]) -> None:
-        """The host has dropped these attributes, as :meth:`trusted` told them.  It opens the files next, some of which the guest's original
-        has open for writing: with nothing kept there, nobody waits until that is dropped."""
+        """Record that the host has dropped the attributes that :meth:`trusted` returned, and keep them uncached for a while.
+
+        The host opens these files next, and the guest's original has some open for writing.  With nothing cached, those opens wait for
+        no invalidation.
+        """
         now = time.monotonic()
         with self._lock:
             for number, until in nodes.items():
@@ -452,7 +465,7 @@ class NodeTable:
             self._close_some()
 
     def _close_some(self) -> None:
-        """Close the descriptors that were not used for longest: RLIMIT_NOFILE is the whole server's."""
+        """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
         idle = sorted((n for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID), key=lambda n: (n.used, n.id))
         # the youngest quarter stays: a request that is being answered in another thread uses its node right now
         for node in idle[: len(idle) * 3 // 4]:

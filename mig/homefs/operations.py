@@ -1,8 +1,8 @@
-"""What home does for each FUSE request of one mount.
+"""The handlers of the FUSE requests of one mount.
 
-A method takes a :class:`Request` and returns the reply's body; an ``OSError`` becomes the guest's errno.  READ returns the number of bytes
-that it left in the request's buffer.  Requests that open, create or change something run as the guest (see :data:`AS_GUEST`), so that
-home's kernel decides and owns; the rest works on what is open already.
+A handler takes a :class:`Request` and returns the reply's body; an ``OSError`` becomes the guest's errno.  READ returns the number of
+bytes that it left in the request's buffer.  Requests that open, create or change something run as the guest (see :data:`AS_GUEST`), so
+that home's kernel checks permissions and assigns owners; the others work on files that are already open.
 """
 
 from __future__ import annotations
@@ -36,13 +36,14 @@ _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIREC
 RENAME_EXCHANGE = 1 << 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 InOrder = Callable[[Callable[[], None]], None]
-"""Call something when the host knows all that home has done until now."""
+"""A function that runs a callback once the host has processed the invalidations for all earlier changes at home."""
 
 
 @dataclass(frozen=True)
 class Later:
-    """An answer that waits for something.  ``begin`` has it done, and calls what it is given when it is; ``reply`` is made only then where
-    it is a call."""
+    """A deferred reply.  ``begin`` starts the work and calls its argument when done; ``reply`` is the body, or a function that then
+    builds it.
+    """
 
     begin: Callable[[Callable[[], None]], None]
     reply: bytes | Callable[[], bytes]
@@ -50,7 +51,7 @@ class Later:
 
 @dataclass(slots=True)
 class Request:
-    """One request, and the buffer of the thread that serves it; used again for the next one."""
+    """One FUSE request and the reply buffer of the thread that serves it.  The object is reused for the next request."""
 
     node: int = 0
     unique: int = 0
@@ -62,12 +63,12 @@ class Request:
 
     @property
     def data(self) -> memoryview:
-        """Room for MAX_WRITE bytes, behind room for the reply's header."""
+        """The part of the buffer after the reply's header, MAX_WRITE bytes long."""
         return self.buffer[p.OUT_HEADER.size :]
 
 
 class Operations:
-    """The requests of one mount, on its tables."""
+    """The FUSE request handlers of one mount, and their dispatch table."""
 
     def __init__(
         self,
@@ -143,7 +144,7 @@ class Operations:
         return self._made(r, name)
 
     def is_toolbox(self, node: int) -> bool:
-        """Whether this directory is the host's own: nothing in it is home's."""
+        """Return whether ``node`` is the synthetic directory ``/.cell``, which holds no file of home."""
         return self.nodes.get(node).key == self._synthetic.toolbox
 
     def mkdir(self, r: Request) -> bytes:
@@ -220,7 +221,7 @@ class Operations:
             m = (mt, syscalls.UTIME_NOW if valid & p.FATTR_MTIME_NOW else mn) if valid & p.FATTR_MTIME else (0, syscalls.UTIME_OMIT)
             syscalls.utimensat(path.encode(), a, m)
         reply = self.nodes.attributes(r.node)
-        # who may go through a directory is known to the host before the guest goes on
+        # the host must know a directory's new permissions before the guest continues
         return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Later(self.in_order, reply)
 
     def getxattr(self, r: Request) -> bytes:
@@ -252,7 +253,7 @@ class Operations:
     # -- open files ------------------------------------------------------------------------------------------------------------------
 
     def access(self, r: Request) -> bytes:
-        """access(2) and chdir(2), on a host that leaves all permissions to us."""
+        """Check permissions for access(2) and chdir(2), on a host that leaves all checks to home."""
         mask, _ = p.ACCESS_IN.unpack_from(r.body)
         syscalls.access(self.nodes.path(r.node), mask & 7)
         return b""
@@ -262,23 +263,23 @@ class Operations:
         if _only_flushes(r, flags) and READS | WRITES in self.handles.modes((node := self.nodes.get(r.node)).key):
             node.handles += 1  # the descriptor is O_PATH: it allows nothing, so nothing is checked, and the host keeps its pages
             return p.OPEN_OUT.pack(self.handles.add(OpenFile(os.dup(node.fd), r.node, flags, r.pid, node.key)), p.FOPEN_KEEP_CACHE, 0)
-        if flags & p.FMODE_EXEC:  # to read it is not enough
+        if flags & p.FMODE_EXEC:  # read permission is not enough
             syscalls.access(self.nodes.path(r.node), os.X_OK)
         return self._open(r, self.nodes.own(r.node), flags, flags)
 
     def may_execute(self, r: Request) -> bool:
-        """Whether OPEN is of a program that the guest, as which we act, may execute though not read."""
+        """Return whether this OPEN is for execution and the guest, whose credentials the thread has, may execute the file."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         node = self.nodes.own(r.node)
         return bool(flags & p.FMODE_EXEC) and os.access(f"/proc/self/fd/{node.fd}", os.X_OK, effective_ids=True)
 
     def open_to_execute(self, r: Request) -> bytes | Later:
-        """OPEN of such a program: only root can, as the guest's kernel would."""
+        """Open as root a program that the guest may execute but not read, as the kernel does for execve(2)."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         return self._open(r, self.nodes.own(r.node), os.O_RDONLY, flags)
 
     def open_held(self, r: Request, access: Callable[[Key], int | None]) -> bytes | Later | None:
-        """OPEN, with root's privileges, of a file that the guest holds open in this way already (``access``); None for any other."""
+        """Open a file as root if ``access`` shows that the guest already holds it with the requested mode; else return None."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         node = self.nodes.get(r.node)
         wanted = (READS, WRITES, READS | WRITES)[flags & os.O_ACCMODE]
@@ -287,7 +288,7 @@ class Operations:
         return self._open(r, node, flags, flags)
 
     def open_held_directory(self, r: Request, access: Callable[[Key], int | None]) -> bytes | None:
-        """OPENDIR, with root's privileges, of a directory that the guest holds: readable only if the guest has it open."""
+        """Open as root a directory that the guest holds, else return None.  It is readable only if the guest has it open."""
         node = self.nodes.get(r.node)
         held = access(node.key)
         if held is None:
@@ -336,14 +337,14 @@ class Operations:
     def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int) -> bytes:
         node.handles += 1
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
-            # past the host's page cache, which would file the data where *it* thinks the end is; home's other writers know better
+            # bypass the host's page cache, whose idea of the end of the file is wrong when others append too
             reply = p.FOPEN_DIRECT_IO
         if node.regular and _to_be_bound(r, flags):
             reply = p.FOPEN_DIRECT_IO
         if generated := node.regular and _is_generated(node, fd, flags):
             reply = p.FOPEN_DIRECT_IO  # the page cache reads no further than the size
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
-            reply |= p.FOPEN_NOFLUSH  # to close it ends no lock
+            reply |= p.FOPEN_NOFLUSH  # closing this file must not release locks
             self._ahead[node.id] = settled(version(os.fstat(fd)))
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
@@ -351,8 +352,9 @@ class Operations:
         return p.OPEN_OUT.pack(self.handles.add(opened), reply, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
-        """The guest stands frozen.  Nodes that its next host has opened before, and will not open again: those that are as they were, and
-        those of which it has to drop what it has read."""
+        """Classify the files that the next host opened before the guest was frozen.  Returns the unchanged nodes and those to
+        invalidate.
+        """
         ahead, self._ahead = self._ahead, {}
         same, changed = set(), set()
         for number, was in ahead.items():
@@ -471,10 +473,13 @@ IN_ORDER = frozenset((
     p.LOOKUP, p.GETATTR, p.ACCESS, p.OPEN, p.CREATE, p.OPENDIR, p.READDIR, p.READDIRPLUS, p.GETLK, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK,
     p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.READLINK, p.GETXATTR, p.LISTXATTR,
 ))  # fmt: skip
-"""Opcodes whose answer tells the guest something of what home has done, and so comes after what home did before.  The host's kernel holds
-no page of a file for them, as it does for READ, WRITE, SETATTR and others, for which its dropping of pages would wait."""
+"""Opcodes whose reply reveals home's state and must therefore follow the invalidations for earlier changes.
+
+The host's kernel locks no page during these requests.  It does for READ, WRITE, SETATTR and others, where waiting for an invalidation
+would deadlock.
+"""
 UNLOCKED = frozenset((p.OPEN, p.OPENDIR, p.GETATTR, p.READLINK, p.ACCESS, p.GETXATTR, p.LISTXATTR))
-"""Opcodes for which the host's kernel holds no lock on the file or directory, for which its forgetting of names there would wait."""
+"""Opcodes during which the host's kernel holds no inode lock, so that their reply can also wait for entry invalidations."""
 AS_ROOT = frozenset((p.GETLK, p.READDIR))
 """Opcodes that open something of the server's own, which the guest's permissions must not hinder; the others do not care."""
 
@@ -497,7 +502,7 @@ def _only_flushes(r: Request, flags: int) -> bool:
 
 
 def _name(body: memoryview, offset: int = 0) -> bytes:
-    """A name within a directory; raises ``OSError`` (``EINVAL``) for one that would lead elsewhere."""
+    """Return the name at ``offset`` in a request.  Raises ``OSError`` (``EINVAL``) unless it is a single, ordinary path component."""
     name = p.name_at(body, offset)
     if b"/" in name or name in (b".", b"..", b""):
         raise OSError(errno.EINVAL, "not a name in a directory")
@@ -505,7 +510,7 @@ def _name(body: memoryview, offset: int = 0) -> bytes:
 
 
 def _sized(value: bytes, size: int) -> bytes:
-    """The reply to a question for an extended attribute: with size 0 only how long the value is."""
+    """Return the reply to GETXATTR or LISTXATTR: ``value``, or only its length if ``size`` is 0."""
     if size == 0:
         return p.XATTR_OUT.pack(len(value), 0)
     if len(value) > size:

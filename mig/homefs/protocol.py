@@ -12,7 +12,7 @@ from struct import Struct
 MAX_WRITE = 1 << 20
 """Bytes of data in one READ or WRITE; 256 pages is what the kernel allows by default."""
 MAX_MESSAGE = MAX_WRITE + 65536
-"""No message is longer: data, headers and names."""
+"""Maximum length of a message in bytes, including headers and names."""
 
 LENGTH_AND_OPCODE = Struct("=II")  # how IN_HEADER begins
 IN_HEADER = Struct("=IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen, padding
@@ -81,7 +81,7 @@ WANTED = (
     ASYNC_READ | POSIX_LOCKS | ATOMIC_O_TRUNC | BIG_WRITES | DONT_MASK | FLOCK_LOCKS | AUTO_INVAL_DATA | DO_READDIRPLUS
     | READDIRPLUS_AUTO | ASYNC_DIO | PARALLEL_DIROPS | MAX_PAGES | CACHE_SYMLINKS | HANDLE_KILLPRIV_V2 | DIRECT_IO_ALLOW_MMAP
 )  # fmt: skip
-"""No WRITEBACK_CACHE: it breaks O_APPEND against home's own writers, and mtime and size as home sees them."""
+"""The INIT flags that the server asks for.  WRITEBACK_CACHE is absent: it would break O_APPEND, mtime and size for processes at home."""
 
 FATTR_MODE, FATTR_UID, FATTR_GID, FATTR_SIZE, FATTR_ATIME, FATTR_MTIME, FATTR_FH, FATTR_ATIME_NOW, FATTR_MTIME_NOW = (
     1 << n for n in range(9)
@@ -93,16 +93,16 @@ FOPEN_DIRECT_IO = 1 << 0
 FOPEN_KEEP_CACHE = 1 << 1
 FOPEN_NOFLUSH = 1 << 5  # Linux 5.16
 ONLY_MAPPED = os.O_RDONLY | os.O_APPEND | os.O_DSYNC
-"""Flags of open(2) that make no sense together: a cell says by them that the guest gets no descriptor of this file."""
+"""A meaningless combination of open(2) flags by which a cell signals that the guest only maps this file and gets no descriptor."""
 ONLY_FLUSHED = os.O_RDONLY | os.O_APPEND | os.O_NOATIME
-"""Likewise: the keeper opens this file only to close it (:mod:`mig.cell.write_back`)."""
+"""A combination of open(2) flags by which the keeper signals that it opens a file only to flush it (:mod:`mig.cell.write_back`)."""
 FMODE_EXEC = 0x20  # in the flags of OPEN: the kernel opens a program to execute it
 FSYNC_FDATASYNC = 1 << 0
 LK_FLOCK = 1 << 0
 OFFSET_MAX = (1 << 63) - 1
 
 NOTIFY_BARRIER = 0
-"""Ours, never given to the kernel: the receiver of the notifications answers it with :data:`BARRIER_ACK`."""
+"""Our own notification code, never passed to the kernel.  The pump acknowledges it with :data:`BARRIER_ACK`."""
 NOTIFY_INVAL_INODE = 2
 NOTIFY_INVAL_ENTRY = 3
 EXPIRE_ONLY = 1 << 0
@@ -113,13 +113,13 @@ GREETING = Struct("=32s4s16s")  # token, kind, mount id
 REQUESTS = b"FUSE"
 NOTIFICATIONS = b"NOTI"
 ACCEPTED = b"mgfs"
-"""The server's only answer; a caller that does not know the token gets none, only the end of the connection."""
+"""The server's reply to a valid greeting.  A client with a wrong token is disconnected without a reply."""
 TOKEN_SIZE = 32
 MOUNT_ID_SIZE = 16
 
 
 def init_out(minor: int, offered: int) -> bytes:
-    """The reply to INIT: everything wanted that the kernel offers."""
+    """Return the reply to INIT, which enables the wanted flags that the kernel offers."""
     flags = offered & WANTED | (offered & INIT_EXT)
     return INIT_OUT.pack(
         7, min(minor, 38), MAX_WRITE, flags & 0xFFFFFFFF, 64, 48, MAX_WRITE, 1, MAX_WRITE // 4096, 0, flags >> 32, 0, 0, 0
@@ -127,7 +127,7 @@ def init_out(minor: int, offered: int) -> bytes:
 
 
 def offered_flags(body: memoryview) -> tuple[int, int]:
-    """(minor, 64 bits of flags) of an INIT request's body; flags2 only counts with INIT_EXT."""
+    """Return the minor version and the 64 flag bits of an INIT request; flags2 only counts with INIT_EXT."""
     _, minor, _, flags = INIT_IN.unpack_from(body)
     if flags & INIT_EXT and len(body) >= INIT_IN.size + 4:
         flags |= U32.unpack_from(body, INIT_IN.size)[0] << 32
@@ -135,17 +135,17 @@ def offered_flags(body: memoryview) -> tuple[int, int]:
 
 
 def name_at(body: memoryview, offset: int = 0) -> bytes:
-    """The zero-terminated bytes at ``offset``; raises ``ValueError`` when there is no end."""
+    """Return the NUL-terminated bytes at ``offset``.  Raises ``ValueError`` if there is no terminator."""
     b = bytes(body[offset:])
     return b[: b.index(0)]
 
 
 def made_by(uid: int, entry: bytes) -> bytes:
-    """The entry of a file that was made in the name of ``uid``, as whom the host's kernel created it.
+    """Return ``entry`` with ``uid``, on whose behalf the host's kernel created the file, as its owner.
 
-    Home's owner may be another: what CRIU makes as root is the guest's.  In a sticky directory that all may write the kernel compares the
-    two (``fs.protected_regular``) and takes a new file for a planted one, EACCES.  So it hears the name that it knows, for no longer than
-    that: the attributes are not valid, and it asks for the real ones.
+    The owner at home may differ: files that CRIU creates as root belong to the guest.  In a sticky, world-writable directory the kernel
+    would then fail the open with EACCES (``fs.protected_regular``).  The altered attributes are uncacheable, so the kernel fetches the
+    real ones next.
     """
     node, generation, entry_s, _, entry_ns, _ = ENTRY_OUT.unpack_from(entry)
     attr = list(ATTR.unpack_from(entry, ENTRY_OUT.size))

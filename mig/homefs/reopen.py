@@ -1,4 +1,4 @@
-"""Whether the guest may have files of home opened for it by name: asked when it comes home, before CRIU does that as root."""
+"""The permission check for a guest that comes home, before CRIU reopens its files by name as root."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
 from mig.homefs.server import HomeServer
 
 _OWN = ("/dev/", "/proc/")
-"""What a cell has of its own, at home too; which of it may be opened the images' first look has decided."""
+"""Directories that a cell provides itself, even at home.  The validation of the images has already checked files in them."""
 
 
 def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
-    """Those of ``files`` (path, what is done with it: ``READS`` …) that the guest's ids do not allow it, and that it does not hold so."""
+    """Return the paths in ``files`` (path, access bits) that the guest neither has permission for nor already holds with that access."""
     if server.guest.privileged:
         return []
     wanted = [(path, needs) for path, needs in files if not path.startswith(_OWN)]
@@ -33,7 +33,7 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
             else:
                 closed.append((path, needs))
 
-    # a thread of its own: it does not come back from being the guest
+    # use a separate thread, because dropping capabilities is irreversible
     thread = threading.Thread(target=as_guest, name="reopen")
     thread.start()
     thread.join()
@@ -41,7 +41,7 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
 
 
 def _may(path: str, needs: int) -> bool:
-    """Whether who we act as may do that."""
+    """Return whether the thread's credentials allow the access ``needs`` to ``path``."""
     try:
         fd = _directory_for(path) if needs & CHANGES else os.open(path, os.O_PATH | os.O_CLOEXEC)
     except OSError:
@@ -59,7 +59,7 @@ def _may(path: str, needs: int) -> bool:
 
 
 def _directory_for(path: str) -> int:
-    """Where CRIU makes what has this name: in its directory, or, if that is gone with the file, in the nearest above it that is there."""
+    """Open the directory in which CRIU would create ``path``: its nearest existing ancestor."""
     for directory in PurePath(path).parents:
         with contextlib.suppress(FileNotFoundError):
             return os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -67,7 +67,7 @@ def _directory_for(path: str) -> int:
 
 
 def _held(server: HomeServer, path: str, needs: int) -> bool:
-    """Whether it holds this file in that way, however it came by it; what is not there is opened by nobody."""
+    """Return whether the guest already holds ``path`` with the access ``needs``.  True for a missing file, which nobody can open."""
     if needs & CHANGES:
         return False
     try:

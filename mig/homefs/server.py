@@ -1,9 +1,8 @@
-"""The server of home's files: FUSE requests of the guest's host answered out of a directory tree, as the guest, with home's own kernel.
+"""The file server: it executes the FUSE requests of a guest's host on a directory tree at home, with the guest's credentials.
 
-A connection begins with a greeting: token, kind, mount id.  Connections with one mount id belong to one mount on one host: several that
-carry requests (each served by a thread), and one that carries our notifications.  Node ids, file handles and locks belong to the mount;
-when any of its connections ends, the mount as a whole is given up: a host that lost a part of its replies cannot go on.  Two mounts (of
-two hosts, during a hop) may live side by side.
+A connection begins with a greeting: token, kind, mount id.  Connections with the same id form one mount: several for requests, each
+served by a thread, and one for notifications.  When any of them ends, the whole mount is torn down, because a host cannot continue with
+lost replies.  Two mounts coexist during a move between hosts.
 """
 
 from __future__ import annotations
@@ -63,20 +62,20 @@ from mig.trust.rejected_peers import Strangers
 log = logging.getLogger(__name__)
 
 GREETERS = 64
-"""Callers that may be about to greet at one time; more are dropped, so that strangers cannot use up our threads."""
+"""Maximum number of connections that have not sent their greeting yet.  Further ones are dropped, so strangers cannot exhaust threads."""
 SEND_BUFFER = 4 << 20
-"""Bytes: four replies of the largest size, so that the thread goes on to the next request while the last reply is on its way."""
+"""Socket send buffer in bytes: four replies of the largest size, so that a thread can take the next request while a reply is in flight."""
 SO_SNDBUFFORCE = 32
 
 
 class Layer(Protocol):
-    """Does requests in another way."""
+    """A wrapper around some handlers of a mount's dispatch table."""
 
     def over(self, table: Table) -> Table: ...
 
 
 class Mount:
-    """One mount of one host: its tables, its connections."""
+    """The server's state for one FUSE mount on one host: nodes, handles, locks and connections."""
 
     def __init__(self, name: str, server: HomeServer) -> None:
         self.name = name
@@ -99,13 +98,13 @@ class Mount:
         self._parts = server.parts(server, self) if server.parts else None
         self.switch(notes=server.undo_log.on)
         self.over = False
-        """Nothing that its host asks is done any more."""
+        """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
         self.notices = Notices()
         self._changes = server.changes
 
     def switch(self, *, notes: bool) -> None:
-        """Have requests done as it is wanted now; ``notes``: what they change is noted, so that it can be undone."""
+        """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.noted.switch(on=notes)
         self.operations.table = self._home_only.over(self._borders.over(self._positions.over(self.operations.table)))
         if self._parts is not None:
@@ -114,32 +113,35 @@ class Mount:
             self.operations.table = self._noticed.over(self.operations.table)
 
     def uses(self, node: int) -> None:
-        """The guest has opened this file in a way that the table of requests does not know."""
+        """Add to the access log a node that was opened outside the dispatch table."""
         if self._using.on:
             self._noticed.note(node)
 
     def note_use(self) -> None:
-        """What the guest uses is noted from now on; see :class:`mig.homefs.access_log.Using`."""
+        """Start recording this mount's accesses in the access log (:class:`mig.homefs.access_log.Using`)."""
         self.switch(notes=self.noted.on)
         self._noticed.note_known()
 
     def is_known(self) -> bool:
-        """Whether the host knows all that home has done until now: quicker to ask than :meth:`in_order`."""
+        """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
         return self._changes.are_told() and not self.notices.waiting
 
     def hear(self) -> None:
-        """What home has done until now counts for what is done next."""
+        """Process pending change events, so that the next request takes them into account."""
         if not self._changes.are_told():
             self._changes.catch_up()
 
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None:
-        """Call ``answer`` when the host knows all that home has done until now.  ``locked``: see :meth:`Notices.after`."""
+        """Call ``answer`` once the host has processed the invalidations for all changes at home so far.  ``locked``: see
+        :meth:`Notices.after`.
+        """
         self._changes.catch_up()
         self.notices.after(answer, locked=locked)
 
     def begin_anew(self, answer: Callable[[], None], *, locked: bool) -> None:
-        """Call ``answer``, which makes the host look up every name of its way again, when it has forgotten those that home has taken away.
-        ``locked``: see :meth:`Notices.after`."""
+        """Call ``answer``, which sends ESTALE to restart the host's path walk, once the host has dropped its stale entries.  ``locked``:
+        see :meth:`Notices.after`.
+        """
         gone = self.nodes.gone()
 
         def forgotten() -> None:
@@ -162,18 +164,19 @@ class Mount:
         return self.nodes.all_stale()
 
     def tell(self, messages: Iterable[bytes]) -> None:
-        """Tell the host; and which names it is to forget."""
+        """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
         self.notices.tell(messages)
         gone = self.nodes.gone(new=True)
         if gone and self.operations.expires_only:
             names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]
-            self.notices.tell(names, in_order=False)  # settled when a way that had begun before has come to its end: begin_anew()
+            # they stay recorded until a path walk that was already under way has ended: begin_anew()
+            self.notices.tell(names, in_order=False)
 
     def expire(self, *, heard: bool = True) -> bool:
-        """Have the host ask again for every name and attribute; False when it did not confirm that in time, or has no way to.  Without
-        ``heard``: only for those of which home does not hear when they change.
+        """Expire the host's cached entries and attributes, and return whether it confirmed in time.  Without ``heard``, watched
+        directories are skipped.
 
-        Where the host's kernel cannot do so (before 6.2) this waits until the last name has expired by itself.
+        Before Linux 6.2 the host cannot expire entries, so this waits until they time out.
         """
         same, changed = self.operations.opened_ahead()
         if changed and not self._done([invalidate.stale_file(node) for node in changed]):
@@ -190,7 +193,7 @@ class Mount:
         return done
 
     def _done(self, messages: list[bytes]) -> bool:
-        """Tell the host; False when it did not confirm in time that it has done what they say."""
+        """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self.notices.tell(messages, answers.put, in_order=False)
         try:
@@ -210,7 +213,7 @@ class Mount:
         return list(names.values())
 
     def shut_down(self) -> None:
-        """End all connections; their threads then see the end."""
+        """Shut down all connections, which makes their threads exit."""
         for s in list(self.sockets):
             try:
                 s.shutdown(socket.SHUT_RDWR)
@@ -227,11 +230,11 @@ class Mount:
 
 
 class HomeServer:
-    """Serves the tree below ``root`` to callers that know ``token`` (32 bytes).  ``groups`` (uid -> gids) may be changed at any time,
-    ``guest`` before a mount is made; nobody's by default.
+    """The server of the tree below ``root``, for clients that know ``token`` (32 bytes).
 
-    Needs root.  Raises the soft RLIMIT_NOFILE of the process to the hard one.
-    ``lock_wait.allow_interrupts`` and ``openers.block_signals`` must have been called in the main thread.
+    ``groups`` (uid -> gids) may be changed at any time, ``guest`` (by default the user nobody) before the first mount.  Needs root, and
+    raises the process's soft RLIMIT_NOFILE to the hard one.  ``locks.wait.allow_interrupts`` and ``openers.block_signals`` must have
+    been called in the main thread.
     """
 
     def __init__(
@@ -250,8 +253,9 @@ class HomeServer:
         stand_in: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
     ) -> None:
-        """``stand_in``: the process at home in whose place the guest runs; 0 for none.  ``parts``: the tree is not whole, see
-        :mod:`mig.guard.files.partial`."""
+        """``stand_in`` is the PID of the guest's deputy, or 0.  ``parts`` adds the layer for an incomplete replica
+        (:mod:`mig.guard.files.partial`).
+        """
         if len(token) != p.TOKEN_SIZE:
             raise ValueError(f"the token must have {p.TOKEN_SIZE} bytes")
         self._token, self._secure, self.ask, self.offer, self.ask_dying = token, secure, ask, offer, ask_dying
@@ -274,11 +278,11 @@ class HomeServer:
         self.undo_log = UndoLog(self.validity.hidden, os.path.realpath(root))
         self._mounts: dict[str, Mount] = {}
         self._served: set[Mount] = set()
-        """Mounts of which a connection is still served."""
+        """Mounts that still have a connection thread."""
         self._ended = threading.Condition(self._lock)
         self._known: set[str] = set()
         self._over: set[str] = set()
-        """Names of mounts that cannot come back."""
+        """Names of fenced mounts, which may not reconnect."""
         self.changes = Changes(self.mounts)
         listener = listener or NobodyListens()
         self.unwritten = Unwritten(listener.unwritten)
@@ -318,7 +322,7 @@ class HomeServer:
                 s.settimeout(timeouts.GREETING())
                 token, kind, mount_id = p.GREETING.unpack(wire.recv_exact(s, p.GREETING.size))
             except Resumed:
-                log.info("%s goes on with a connection that it had", source)
+                log.info("%s has resumed an earlier connection", source)
                 return
             except (OSError, EOFError) as e:
                 self._strangers.say(log, source, f"callers are turned away: {e or 'no greeting in time'}")
@@ -382,7 +386,7 @@ class HomeServer:
     # -- questions of the home agent ---------------------------------------------------------------------------------------------------
 
     def mounts(self) -> list[Mount]:
-        """Those with a live connection."""
+        """Return the mounts that have a live connection."""
         with self._lock:
             return list(self._mounts.values())
 
@@ -391,29 +395,31 @@ class HomeServer:
         return all([m.expire(heard=heard) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
-        """Paths by which hosts know open files though home has given them away.  ``tell``: they are to look up all that may be wrong."""
+        """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the hosts."""
         return [path for m in self.mounts() for path in m.misnamed(self.validity, tell=tell)]
 
     def replaced(self) -> list[str]:
-        """Paths by which hosts may know open files, and which lead to other files."""
+        """Return the paths under which hosts may know open files, but which now lead to other files."""
         return [path for m in self.mounts() for path in m.nodes.misnamed(ever=True, lost=False).values()]
 
     def originals(self) -> list[Original]:
-        """See :mod:`mig.homefs.special.unlinked`."""
+        """Return the guest's unlinked files that a process at home holds too (:mod:`mig.homefs.special.unlinked`)."""
         self._drop_dumped()
         return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
 
     def _drop_dumped(self) -> None:
-        """CRIU has read the guest's unlinked files into its host's page cache.  A mapping must not find pages there that home shares."""
+        """Invalidate the pages of shared unlinked files, which CRIU's dump has read into the host's cache, where a mapping could find
+        them.
+        """
         for key in {key for m in self.mounts() for key in unlinked.files(m.handles, self.validity.hidden) if self.sharing.shared(key)}:
             self.let_go(key)
 
     def kept(self, key: Key) -> bool:
-        """Whether any host may have kept something of a file."""
+        """Return whether any host may have pages or attributes of this file cached."""
         return any(m.nodes.keeps(key) is not None for m in self.mounts())
 
     def drop(self, key: Key, then: Callable[[], None]) -> None:
-        """Have every host drop what it kept of a file; ``then`` is called when all have."""
+        """Invalidate a file's cache on every host, and call ``then`` when all have acknowledged."""
         told = [(m, node) for m in self.mounts() if (node := m.nodes.keeps(key)) is not None]
         if not told:
             return then()
@@ -427,7 +433,7 @@ class HomeServer:
             mount.notices.tell([invalidate.stale_file(node)], dropped)
 
     def let_go(self, key: Key) -> bool:
-        """The guest stands still for what it had mapped of this file: no host has a page of it any more when this returns True."""
+        """Invalidate a shared mapped file on every host while the guest is frozen, and return whether all acknowledged in time."""
         done = threading.Event()
         self.drop(key, done.set)
         if not done.wait(timeouts.BARRIER()):
@@ -437,12 +443,14 @@ class HomeServer:
         return True
 
     def locks(self) -> list[HeldLock]:
-        """The guest's, on all mounts."""
+        """Return the guest's file locks on all mounts."""
         return [lock for m in self.mounts() for lock in m.locks.held()]
 
     def access(self, key: Key, but: Mount | None = None) -> int | None:
-        """How the guest has this file open (READS, WRITES) in its frozen original, or on a mount but that one; 0: as its working directory,
-        or a name that it knows; None: not at all."""
+        """Return the access bits with which the guest holds a file in its frozen original or on a mount other than ``but``.
+
+        0 means a working directory or a file that was only looked up; None means that it is not held.
+        """
         found = self.held.holdings().open.get(key)
         for m in self.mounts():
             if m is not but:
@@ -456,7 +464,7 @@ class HomeServer:
     # -- the undo log ------------------------------------------------------------------------------------------------------------------
 
     def mark(self, number: int, directory: str) -> None:
-        """See :class:`mig.messages.file_server.Mark`.  Raises :class:`MigError`."""
+        """Set the checkpoint mark ``number`` in the undo log (:class:`mig.messages.file_server.Mark`).  Raises :class:`MigError`."""
         if self.unwritten.why:
             raise MigError(self.unwritten.why)
         self._drop_dumped()
@@ -468,7 +476,7 @@ class HomeServer:
         self._note_changes(on=True)
 
     def forget_marks(self, before: int) -> None:
-        """See :class:`mig.messages.file_server.ForgetMarks`."""
+        """Discard the undo log older than the mark ``before``; a negative value turns logging off."""
         self.descriptions.forget(before)
         if before >= 0:
             return self.undo_log.forget(before)
@@ -482,7 +490,7 @@ class HomeServer:
                 m.switch(notes=on)
 
     def note_use(self, file: str) -> None:
-        """See :class:`mig.messages.file_server.NoteUse`.  Raises :class:`MigError`."""
+        """Start the access log in ``file`` (:class:`mig.messages.file_server.NoteUse`).  Raises :class:`MigError`."""
         try:
             self.using.begin(file)
         except OSError as e:
@@ -493,7 +501,9 @@ class HomeServer:
             m.note_use()
 
     def undo(self, to: int, directory: str) -> Result:
-        """See :class:`mig.messages.file_server.Undo`.  Raises :class:`MigError`."""
+        """Fence all mounts and roll home's files back to the mark ``to`` (:class:`mig.messages.file_server.Undo`).  Raises
+        :class:`MigError`.
+        """
         self._end_mounts()
         self.unwritten.undone()
         if conflicts := self.descriptions.conflicts(to):
@@ -507,7 +517,7 @@ class HomeServer:
         return result
 
     def _end_mounts(self) -> None:
-        """Nothing that their hosts have asked or will ask is done any more, when this returns."""
+        """Fence all mounts: after this returns, no request of their hosts is running or will run."""
         with self._ended:
             self._over |= self._known
             for m in self._served:
@@ -517,7 +527,7 @@ class HomeServer:
                 raise MigError("a request of the guest's host is still being done at home")
 
     def note(self, host: str, what: str) -> None:
-        """A host asked for what is not its guest's: counted, and logged once a minute."""
+        """Count a refused request of ``host``, and log it at most once a minute."""
         self._strangers.say(log, host, what)
 
     def close(self) -> None:
@@ -534,14 +544,14 @@ class HomeServer:
 
 
 class MountRights:
-    """What the guest holds, as the connections of one mount ask for it: at home in the frozen original, elsewhere on its other mounts."""
+    """The access that one mount gets because the guest holds a file in its frozen original or on another mount."""
 
     def __init__(self, server: HomeServer, mount: Mount, host: str) -> None:
         self._server, self._mount, self._host = server, mount, host
 
     @property
     def guest(self) -> Guest:
-        """Who it is."""
+        """The guest's ids."""
         return self._server.guest
 
     def access(self, key: Key) -> int | None:
@@ -549,23 +559,25 @@ class MountRights:
         return self._server.access(key, self._mount)
 
     def holds(self, key: Key) -> bool | None:
-        """True: it does; False: only on the way to what it holds; None: neither."""
+        """Return True if the guest holds the file, False if it is only an ancestor of a held file, else None."""
         if self.access(key) is not None:
             return True
         return False if key in self._server.held.holdings().ways else None
 
     def uses(self, node: int) -> None:
-        """It has opened this file."""
+        """Add ``node`` to the access log."""
         self._mount.uses(node)
 
     def refuse(self, what: str) -> None:
-        """Count and log it."""
+        """Count and log a refused request."""
         self._server.note(self._host, what)
 
 
 def tune(s: socket.socket) -> None:
-    """As :func:`wire.tune`, with a large send buffer.  Plain SO_SNDBUF is capped by net.core.wmem_max and would end autotuning, so without
-    CAP_NET_ADMIN the kernel's own tuning (to net.ipv4.tcp_wmem's maximum) is the better one."""
+    """Tune a socket like :func:`wire.tune`, and force a large send buffer if we have CAP_NET_ADMIN.
+
+    Plain SO_SNDBUF is capped by net.core.wmem_max and disables autotuning, so it is no fallback.
+    """
     if s.family in (socket.AF_INET, socket.AF_INET6):
         wire.tune(s)
     try:

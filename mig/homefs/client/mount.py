@@ -1,9 +1,8 @@
-"""The host's side of home's files: connect to the server, mount /dev/fuse, start the pumps.
+"""Mount home's files on a host: connect to the server, mount /dev/fuse and start the pumps.
 
-The mount is ``nosuid,nodev``: what is a device or set-id at home is a plain file here.  Home checks every access.  Where that is not enough
-this kernel checks mode bits before, with the process's own credentials (``default_permissions``).  Once a connection is lost every access
-fails (ENOTCONN, ECONNABORTED or EIO) instead of waiting for ever; but not those of a guest that runs (:meth:`FuseMount.hold`), which would
-go on with what it takes for an error of its files.
+The mount is ``nosuid,nodev``.  Home checks every access; where that is not enough, this kernel checks mode bits first
+(``default_permissions``).  Once a connection is lost, accesses fail (ENOTCONN, ECONNABORTED or EIO) instead of hanging.  Those of a
+running guest block instead (:meth:`FuseMount.hold`), because it would take the failure for a real I/O error and continue.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ log = logging.getLogger(__name__)
 
 FUSE_DEV_IOC_CLONE = 0x8004E500
 CHANNELS = 2
-"""More do not help: the server's threads share one interpreter lock."""
+"""Request connections per mount.  More do not help: the server's threads share one interpreter lock."""
 MINORS = range(256, 768)
-"""Of the device numbers that mounts get.  The kernel hands out the lowest first, so these are likely to be free on the next host too."""
+"""Minor device numbers for mounts.  The kernel allocates the lowest first, so these are likely to be free on the next host too."""
 
 
 class MountError(MigError):
@@ -45,17 +44,17 @@ Dial = Callable[[str, int], socket.socket]
 
 
 def _bare(addr: str, port: int) -> socket.socket:
-    """Without encryption: for a server on this machine."""
+    """Connect without encryption, to a server on this machine."""
     return socket.create_connection((addr, port), timeout=timeouts.MOUNTED())
 
 
 def connect(
     addr: str, port: int, token: bytes, *, channels: int = CHANNELS, mount_id: bytes | None = None, dial: Dial = _bare
 ) -> Connections:
-    """Connections of one new mount to the server at ``addr``: those for requests, and the one for notifications; blocking.
-    ``dial`` makes one connection: :func:`mig.trust.links.dial` where the server is another node's.
+    """Open the request connections and the notification connection of a new mount to the server at ``addr``.  Blocks.
 
-    Raises :class:`MountError` when nobody answers, or the server does not accept ``token``.
+    ``dial`` opens one connection; use :func:`mig.trust.links.dial` for another machine.  Raises :class:`MountError` if the server is
+    unreachable or rejects ``token``.
     """
     mount_id = os.urandom(p.MOUNT_ID_SIZE) if mount_id is None else mount_id
     made: list[socket.socket] = []
@@ -81,17 +80,16 @@ def connect(
 
 
 class FuseMount:
-    """Home's files at ``mountpoint`` in our mount namespace, served over connections made by :func:`connect`.
+    """Home's files mounted at ``mountpoint`` in our mount namespace, over connections from :func:`connect`.
 
-    Takes the sockets over (they are closed here).  Blocking, for a few milliseconds.  ``pids`` are the pumps, children of ours: they end
-    with us.  ``down`` is an eventfd that becomes readable when the mount can no longer be served: add a reader, do not read it.
-    Raises :class:`MountError`.
+    The constructor takes ownership of the sockets, blocks for a few milliseconds and raises :class:`MountError`.  ``pids`` are the
+    pumps, our children, which exit with us.  The eventfd ``down`` becomes readable when the mount has failed: poll it, do not read it.
 
-    ``checked``: this kernel checks permissions too.  That is needed where processes with different rights use the mount, as names that one
-    of them has looked up are known here to all; but it knows no ACLs, and only those groups that the guest has here.
+    ``checked``: this kernel checks permissions too.  Processes with different credentials need that, because they share cached entries;
+    but the check ignores ACLs and knows only the groups that the guest has here.
 
-    ``wanted``: the device number (``st_dev``) by which the guest knows its files, which the mount gets if it is free, in so many
-    ``tries``; ``device`` is what it has got.
+    ``wanted`` is the device number (``st_dev``) that the guest has seen so far, requested up to ``tries`` times; ``device`` is the
+    actual one.
     """
 
     def __init__(
@@ -102,9 +100,9 @@ class FuseMount:
         self.pids: list[int] = []
         self._carried: list[int] = []
         self._numbers: list[int] = []
-        """Of the device and its clones, in the pump that carries notifications."""
+        """Descriptor numbers of /dev/fuse and its clones in the notification pump."""
         self._devices: list[int] = []
-        """The same as ours, while a guest runs."""
+        """Our own duplicates of those descriptors, held while a guest runs."""
         self._held = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self.down = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         devices: list[int] = []
@@ -141,8 +139,10 @@ class FuseMount:
                 s.close()
 
     def hold(self) -> None:
-        """A guest is about to run: nothing fails any more when the mount is down, but waits for :meth:`abort`, before which the guest must
-        be killed.  Raises :class:`MountError` when it is down already."""
+        """Make accesses block until :meth:`abort`, instead of failing, if the mount goes down.
+
+        Call this before the guest runs, and kill the guest before aborting.  Raises :class:`MountError` if the mount is already down.
+        """
         os.eventfd_write(self._held, 1)  # in this order: the pump looks whether we hold it when it has seen that the mount is down
         try:
             for number in self._numbers:  # each: the kernel fails the requests that were read from one when that is closed
@@ -153,7 +153,7 @@ class FuseMount:
             raise MountError("the connection to home's files has ended")
 
     def wait_down(self) -> None:
-        """Returns when the mount can no longer be served, or was aborted."""
+        """Block until the mount has failed or was aborted."""
         down = os.dup(self.down)  # that number may soon be another's
         try:
             readable(down)
@@ -161,11 +161,11 @@ class FuseMount:
             os.close(down)
 
     def release(self) -> None:
-        """Whoever waits for home's files gets an error; from any thread."""
+        """Fail all pending and future accesses to the mount; callable from any thread."""
         pump.abort(self.mountpoint)
 
     def abort(self) -> None:
-        """End the pumps, and with them every access to the mount, now and from now on.  Idempotent."""
+        """Kill the pumps and fail all pending and future accesses to the mount.  Idempotent."""
         if self.pids:
             pump.abort(self.mountpoint)
         for device in self._devices:
@@ -189,7 +189,7 @@ class FuseMount:
             os.eventfd_write(self.down, 1)
 
     def close(self) -> None:
-        """Unmount (from our namespace: what is mounted on top, or in use, goes with its users) and end the pumps.  Idempotent."""
+        """Unmount lazily from our namespace and kill the pumps.  Idempotent."""
         if self.down < 0:
             return
         try:
@@ -204,7 +204,9 @@ class FuseMount:
 
 
 def _mount(mountpoint: str, options: str, wanted: int, tries: int) -> tuple[int, int]:
-    """The descriptor of /dev/fuse, and the device number.  Another keeper that is doing the same takes all low numbers for a moment."""
+    """Mount /dev/fuse and return its descriptor and the device number.  Retries, because another keeper may briefly hold all low
+    numbers.
+    """
     keeps = not os.major(wanted) and os.minor(wanted) in MINORS
     minor = os.minor(wanted) if keeps else random.choice(MINORS)
     left = tries + 2
@@ -233,7 +235,7 @@ def _mount(mountpoint: str, options: str, wanted: int, tries: int) -> tuple[int,
 
 
 def _initialise(device: int, connection: socket.socket) -> None:
-    """Carry INIT and its answer."""
+    """Forward the INIT request and its reply."""
     buffer = bytearray(p.MAX_MESSAGE)
     n = os.readv(device, [buffer])
     connection.settimeout(timeouts.MOUNTED())

@@ -1,7 +1,7 @@
-"""What a guest will want of home's files is known to its next host's kernel before it comes.
+"""Prefetch a guest's files into the caches of its next host before it arrives.
 
-After its arrival it would wait for each piece of its program and its libraries when it first gets there.  And while it stands still CRIU
-opens all its files by their names there, of which each part would be a question to home.
+Otherwise the guest would fault in its program and libraries piece by piece, and CRIU would look up each path component at home while the
+guest is frozen.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from collections.abc import Iterable
 from mig.kernel import pagemap, procfs, syscalls
 
 WINDOW = 128 << 10
-"""Bytes that the kernel reads at a time; pieces that are nearer to each other are one."""
+"""Bytes of one readahead request.  Ranges that are closer than this are merged."""
 MOST = 32 << 20
-"""Bytes of one file, and of all together: of what is larger the guest may use anything next."""
+"""Maximum bytes to prefetch in total.  Larger mappings are skipped, because their next accesses are unpredictable."""
 
 NAMES = 1000
-"""Files that are looked up; CRIU asks for more by itself."""
+"""Maximum number of paths to look up in advance."""
 _OWN = ("/dev/", "/proc/", "/.cell/", "/memfd:", "/SYSV")
-"""What a cell does not have from home."""
+"""Path prefixes that a cell does not get from home."""
 
 Pieces = list[tuple[str, list[tuple[int, int]]]]
-"""Path, and the beginning and end of each piece."""
+"""Paths, each with the (start, end) byte ranges to prefetch."""
 
 
 def used(pids: Iterable[int]) -> Pieces:
-    """Of the files that these processes have mapped, what is in their page tables."""
+    """Return the ranges of mapped files that are present in the page tables of these processes."""
     found: dict[str, list[tuple[int, int]]] = {}
     for pid in pids:
         with contextlib.suppress(OSError):  # it has ended
@@ -61,7 +61,7 @@ def _joined(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def opened(targets: procfs.Targets) -> list[str]:
-    """The names of home's files that these processes have open, or where they stand."""
+    """Return the paths of home's files that these processes have open, or use as working directory, root or program."""
     found: dict[str, None] = {}
     for pid, its in targets.items():
         found |= dict.fromkeys(its.values())
@@ -72,12 +72,12 @@ def opened(targets: procfs.Targets) -> list[str]:
 
 
 def is_homes(name: str) -> bool:
-    """Whether a cell on another node has from home what has this name."""
+    """Return whether a cell on another machine gets the path ``name`` from home."""
     return name.startswith("/dev/shm/") or (name.startswith("/") and not name.startswith(_OWN))
 
 
 def look_up(root: str, names: Iterable[str]) -> None:
-    """Have this kernel ask home where these names lead, in the tree below ``root``; whatever is wrong with one, CRIU will say it."""
+    """Look up ``names`` below ``root`` to fill the dentry cache.  Errors are left for CRIU to report."""
     with contextlib.suppress(OSError):
         top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -89,7 +89,7 @@ def look_up(root: str, names: Iterable[str]) -> None:
 
 
 def read(root: str, pieces: Pieces) -> None:
-    """Have this kernel read them from the files below ``root``; what cannot be read, the guest will ask for itself."""
+    """Start readahead of ``pieces`` in the files below ``root``.  Errors are ignored: the guest reads those files on demand."""
     with contextlib.suppress(OSError):
         top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -98,7 +98,7 @@ def read(root: str, pieces: Pieces) -> None:
                     fd = syscalls.open_in_root(top, path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
                     try:
                         windows = (at for a, b in ranges for at in range(a, b, WINDOW))
-                        for at in itertools.islice(windows, 2 * MOST // WINDOW):  # another node says what it wants
+                        for at in itertools.islice(windows, 2 * MOST // WINDOW):  # bounded, because the ranges come from another machine
                             os.posix_fadvise(fd, at, WINDOW, os.POSIX_FADV_WILLNEED)
                     finally:
                         os.close(fd)

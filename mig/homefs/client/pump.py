@@ -1,7 +1,7 @@
-"""The host's side of a mount while it runs: processes that carry whole FUSE messages between /dev/fuse and a connection, and know nothing.
+"""Pumps: processes on the host that forward whole FUSE messages between /dev/fuse and a connection without interpreting them.
 
-Each connection has a process of its own (no shared interpreter lock, nothing else to wait for) and its own clone of the device.  A pump
-never waits for room in its connection without reading answers meanwhile: the server may be waiting for us to take its answers.
+Each connection has its own process, to avoid a shared interpreter lock, and its own clone of the device.  A pump keeps reading replies
+while its send buffer is full, because the server may be blocked sending them.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from mig.kernel import libc
 from mig.kernel.ready import readable
 
 _GONE = (errno.ENODEV, errno.ECONNABORTED)
-"""read(2) of /dev/fuse: unmounted; connection aborted."""
+"""Errors of /dev/fuse that mean the file system was unmounted or aborted."""
 _UNWANTED = (errno.ENOENT, errno.EINVAL)
-"""write(2): the request was interrupted, or the kernel caches no such node: nobody waits for this."""
+"""Harmless errors of writing to /dev/fuse: the request was interrupted, or the node is not cached."""
 _LOOK_S = 4.0
 _GRACE_S = 1.0
-"""In which the guest of a parent that was killed gets its own SIGKILL."""
+"""Seconds allowed for the guest to receive its own SIGKILL after the pump's parent was killed."""
 
 
 class _Ended(Exception):
@@ -32,11 +32,11 @@ class _Ended(Exception):
 
 
 def spawn(fuse: int, sock: socket.socket, down: int, *, notified: str = "", held: int = -1, clones: Iterable[int] = ()) -> int:
-    """Fork a pump between the device ``fuse`` and ``sock``; returns its pid.
+    """Fork a pump between the device ``fuse`` and ``sock``, and return its PID.
 
-    It ends with the connection, the mount, our death, or when ``down`` (an eventfd) is written, and writes ``down`` itself then.
-    ``notified``: it carries the notifications of the mount that is there, and aborts that in the end.  ``held``: an eventfd; once that is
-    written it leaves this to our parent, for as long as that lives.  ``clones`` of the device stay open in it, for our parent to take.
+    The pump exits when the connection, the mount or its parent ends, or when the eventfd ``down`` is signalled; it then signals ``down``
+    itself.  With ``notified`` it forwards the notifications of that mount point and aborts the mount on exit; once the eventfd ``held``
+    is signalled, it does so only after its parent has died.  ``clones`` of the device stay open in the pump for the parent to take.
     """
     parent = os.getpid()
     pid = os.fork()
@@ -81,7 +81,7 @@ def _become_plain(*keep: int) -> None:
 
 
 def _read_request(fuse: int, buffer: memoryview) -> int:
-    """Bytes of the next request, 0 when another pump was quicker or the request was interrupted before it was read."""
+    """Read the next request and return its length; 0 if another pump took it or it was interrupted."""
     try:
         return os.readv(fuse, [buffer])
     except (BlockingIOError, InterruptedError):
@@ -113,7 +113,7 @@ class _Answers:
         self._have = 0
 
     def take(self) -> list[memoryview]:
-        """The messages that are complete now; valid until the next call."""
+        """Return the messages that are now complete; they are valid until the next call."""
         self._rest()
         try:
             n = self._sock.recv_into(self._buffer[self._have :])
@@ -144,7 +144,7 @@ class _Answers:
 
 
 def _carry(fuse: int, sock: socket.socket, down: int) -> None:
-    """Requests out, answers in, until an end."""
+    """Forward requests to ``sock`` and replies to ``fuse`` until either ends."""
     os.set_blocking(fuse, False)
     sock.setblocking(False)
     poll = select.epoll()
@@ -177,7 +177,7 @@ def _carry(fuse: int, sock: socket.socket, down: int) -> None:
 
 
 def _send(sock: socket.socket, data: memoryview) -> memoryview:
-    """What did not fit."""
+    """Send as much of ``data`` as fits, and return the rest."""
     try:
         return data[sock.send(data) :]
     except BlockingIOError:
@@ -185,15 +185,18 @@ def _send(sock: socket.socket, data: memoryview) -> memoryview:
 
 
 class _Parent:
-    """Whose mount it is.  Killed while one of its threads waits for a silent home, it cannot end before the mount is aborted, and its
-    process descriptor says nothing."""
+    """The pump's parent, which owns the mount.
+
+    If it is killed while a thread waits for an unresponsive home, it cannot exit until the mount is aborted, and its pidfd does not
+    become readable.
+    """
 
     def __init__(self, pid: int, end: int) -> None:
         self.end = end
         self._stat = f"/proc/{pid}/stat"
 
     def is_over(self, seconds: float) -> bool:
-        """Waits so long for its end."""
+        """Wait up to ``seconds`` for the parent to exit, and return whether it is dead."""
         return bool(readable(self.end, seconds=seconds)) or self._is_dead()
 
     def _is_dead(self) -> bool:
@@ -205,8 +208,11 @@ class _Parent:
 
 
 def _carry_notifications(fuse: int, sock: socket.socket, down: int, parent: _Parent, held: int, where: str) -> None:
-    """Notifications in, by a thread that may hang: to drop a page the kernel waits for the answer to a read of it.  Without the others no
-    answer comes, and nothing but the mount's abort ends that wait: this device would keep the connection alive."""
+    """Forward notifications in a thread, and abort the mount when it is down or the parent has died.
+
+    That thread can hang: to invalidate a page, the kernel waits for a pending read of it.  Once the other pumps are gone, only the abort
+    ends that wait, because this descriptor keeps the FUSE connection alive.
+    """
     threading.Thread(target=_notify, args=(fuse, sock, down), daemon=True).start()
     poll = select.poll()
     poll.register(down, select.POLLIN)
@@ -221,7 +227,7 @@ def _carry_notifications(fuse: int, sock: socket.socket, down: int, parent: _Par
 
 
 def abort(where: str) -> None:
-    """Every access to the mount fails from now on, and every one that waits."""
+    """Abort the mount at ``where``, which fails all pending and future accesses."""
     try:
         libc.umount2(where, libc.MNT_FORCE)
     except OSError as e:
@@ -230,10 +236,10 @@ def abort(where: str) -> None:
 
 
 def _notify(fuse: int, sock: socket.socket, down: int) -> None:
-    """The barrier is answered when the kernel has taken all before it.
+    """Write notifications to the kernel, and acknowledge each barrier once those before it are processed.
 
-    Never on a connection with answers: for the notification of a name the kernel takes the directory's lock, whose holder may be waiting
-    for an answer queued behind it.
+    Notifications need their own connection: to invalidate an entry the kernel takes the directory's lock, whose holder may be waiting
+    for a reply queued behind the notification.
     """
     answers = _Answers(sock)
     try:

@@ -1,4 +1,4 @@
-"""Names that a host was told and may trust for a while, and which of them home has changed since."""
+"""The directory entries (dentries) that a host was allowed to cache, and their expiry times."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 Name = tuple[int, bytes]
-"""The node of the directory, and the name in it."""
+"""A directory entry: the directory's node id and the name."""
 ARRIVED_S = 0.5
-"""A host trusts a name from when it gets our answer, which is later than when we gave it."""
+"""Seconds allowed for a reply to reach the host, whose cache timeout starts only then."""
 BUSY_S = 10.0
-"""A directory in which home has taken away a name that a host trusted: for as long no name in it is trusted."""
+"""Seconds for which a directory's entries are uncacheable after home has changed one that a host had cached."""
 
 
 @dataclass(slots=True)
 class Granted:
-    """The names of one mount.  No I/O, but for the clock; its user keeps threads apart."""
+    """The entries that the host of one mount may have cached.  Does no I/O; the caller must serialize access."""
 
     entry_s: float
     _names: dict[Name, tuple[float, int]] = field(default_factory=dict)  # until (monotonic), node
@@ -24,7 +24,7 @@ class Granted:
     _prune_at: int = 4096
 
     def grant(self, name: Name, node: int, now: float) -> bool:
-        """The host gets to know what this name leads to; whether it may trust that."""
+        """Record that the entry ``name`` is being sent to the host, and return whether the host may cache it."""
         if now < self._busy.get(name[0], 0.0):
             self._names.pop(name, None)
             return False
@@ -35,48 +35,49 @@ class Granted:
         return True
 
     def node(self, name: Name) -> int:
-        """What the host still takes the name for; 0: nothing."""
+        """Return the node that the host may still have cached for ``name``, or 0."""
         until, node = self._names.get(name, (0.0, 0))
         return node if until + ARRIVED_S > time.monotonic() else 0
 
     def withdraw(self, name: Name) -> tuple[float, int] | None:
-        """The host knows that the name is gone, or will hear of it; returns what :meth:`restore` takes."""
+        """Remove ``name``, which the host knows or will learn to be gone.  Returns the record for :meth:`restore`."""
         return self._names.pop(name, None)
 
     def restore(self, name: Name, was: tuple[float, int] | None) -> None:
-        """The undo of :meth:`withdraw`."""
+        """Undo :meth:`withdraw`."""
         if was is not None:
             self._names[name] = was
 
     def taken_away(self, name: Name) -> set[int]:
-        """Home has given the name to another file, or to none; returns the nodes that a host may take for what is there: the old one, and
-        what is below it."""
+        """Record that home has removed or replaced ``name``.  Returns the old node and its descendants, which the host may still reach
+        through it.
+        """
         _, node = self._names.get(name, (0.0, 0))
         self._busy[name[0]] = time.monotonic() + BUSY_S
         self._names[name] = 0.0, node
         return {node} | self.below(node)
 
     def below(self, directory: int) -> set[int]:
-        """The nodes to which names in the directory, and in those below it, lead."""
+        """Return the nodes of all recorded entries in ``directory`` and its subdirectories."""
         found, new = set[int](), {directory}
         while new := {child for (parent, _), (_, child) in self._names.items() if parent in new} - found:
             found |= new
         return found
 
     def names(self) -> list[Name]:
-        """All that were granted and not withdrawn, trusted or not any more."""
+        """Return all recorded entries, including expired ones."""
         return list(self._names)
 
     def names_in(self, directory: int) -> list[Name]:
-        """Of these, those in one directory."""
+        """Return the recorded entries in ``directory``."""
         return [name for name in self._names if name[0] == directory]
 
     def leads(self) -> dict[Name, int]:
-        """Where they lead, as the host knows it."""
+        """Return the node of each recorded entry, as the host knows it."""
         return {name: node for name, (_, node) in self._names.items()}
 
     def take(self, spared: Callable[[int], bool]) -> dict[Name, float]:
-        """The names with the end of the trust in them, which are not granted any more; but for those in directories that are ``spared``."""
+        """Remove and return all entries with their expiry times, except those in directories that are ``spared``."""
         names = {name: until for name, (until, _) in self._names.items() if not spared(name[0])}
         self._names = {name: v for name, v in self._names.items() if name not in names}
         return names

@@ -1,12 +1,12 @@
-"""Who else at home uses the files that the guest has open.
+"""Cache coherence for file contents: track which processes at home use the files that the guest has open.
 
-What the guest's host has read of a file it may keep as long as nobody at home can change it.  Home's kernel guarantees that: a program that
-opens the file in a way that matters waits until the host has dropped what it kept (:data:`Revoke`).  From then on the file is shared, and
-the host asks before each read, until the file is the guest's alone again.
+The host may cache a file as long as nobody at home can change it.  Home's kernel guarantees that: a conflicting open(2) blocks until the
+host has invalidated its cache (:data:`Revoke`).  The file is then shared, and the host revalidates before each read until the guest is
+its only user again.
 
-While the guest only reads a file, a read lease tells of writers.  While it writes, home's readers matter as well (they would not see what
-the guest wrote into mapped memory), and permission events tell of both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files have
-permission events beside it, which come first; programs and libraries, which everybody opens and nobody rewrites, have only the lease.
+While the guest only reads a file, a read lease reports writers.  While it writes, readers at home matter too, because they would miss
+its dirty mapped pages; fanotify permission events report both.  A lease makes a writer's open(O_NONBLOCK) fail, so data files also get
+permission events, which come first.  Programs and libraries, which are often opened and rarely rewritten, get only the lease.
 """
 
 from __future__ import annotations
@@ -30,32 +30,33 @@ from mig.kernel import openers
 log = logging.getLogger(__name__)
 
 SETTLE_S = 0.05
-"""After a file was closed at home, until it is looked who still has it; after it was opened, until it is looked who maps it."""
+"""Seconds between a close at home and the scan for remaining users, or between an open and the scan for mappings."""
 GATHER_S = 0.2
-"""Until it is looked who had it open before the guest, unless somebody waits to know: one look serves for many files."""
+"""Seconds to delay the scan for earlier users of a file, so that one scan serves many files."""
 BRIEF_S = 1.0
-"""For so long an access to a mapping waits for a program at home that reads the file.  One that stays longer shares its memory."""
+"""Seconds for which a page fault waits for a reader at home to close the file.  A reader that stays longer counts as sharing memory."""
 FEW = 64
-"""Open files of the guest among which the one whose lease somebody breaks is looked for; of more the kernel has to tell which it is, and
-each is asked to."""
+"""Up to this many open files, a broken lease is found by checking each.  Beyond it, leases are set up so that the signal names the
+descriptor.
+"""
 BETWEEN_S = 0.005
-"""Between two looks at what home has changed that nobody asks for: each write of the guest's is a change too, of one file mostly."""
+"""Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
 DOUBT_S = 10.0
-"""A file that is shared as far as is known is looked at again after so long: a program may have failed to open it."""
+"""Seconds after which a shared file is scanned for again, because a reported open may have failed."""
 REMOTE = {
     0x6969: "NFS", 0xFF534D42: "CIFS", 0xFE534D42: "SMB", 0x517B: "SMB", 0x01021997: "9P", 0x65735546: "FUSE", 0x00C36400: "Ceph",
     0x5346414F: "AFS", 0x6B414653: "AFS", 0x47504653: "GPFS", 0x0BD00BD0: "Lustre", 0x7461636F: "OCFS2", 0x01161970: "GFS2",
 }  # fmt: skip
-"""File systems that other machines change too, of which this kernel hears nothing (statfs(2), f_type)."""
+"""Network and cluster file systems, whose changes by other machines this kernel does not report (statfs(2), f_type)."""
 _INSTALLED = re.compile(r"/(usr|s?bin|lib\w*)/|/etc/ld\.so|.*\.(so(\.\d+)*|pyc)$")
 """Paths of programs and libraries."""
 
 Revoke = Callable[[Key, Callable[[], None]], None]
-"""Have every host drop what it kept of a file; the second argument is called when all have, in any thread."""
+"""A function that invalidates a file's cache on every host and then calls its second argument, in any thread."""
 
 
 class Once:
-    """A call that is made once, whoever makes it first."""
+    """A callback that runs at most once, whichever thread calls it first."""
 
     def __init__(self, call: Callable[[], None]) -> None:
         self._call, self._lock = call, threading.Lock()
@@ -69,7 +70,7 @@ class Once:
 
 
 class Sharing:
-    """The files that the guest has open, by their inodes; safe to use from the threads of all its mounts.
+    """The tracker of the cache mode of each file that the guest has open.  Thread-safe, and shared by all mounts.
 
     ``openers.block_signals`` must have been called in the main thread.
     """
@@ -77,8 +78,11 @@ class Sharing:
     def __init__(
         self, revoke: Revoke, changes: Changes, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
     ) -> None:
-        """``changes``: listened to in the same thread.  ``guest``: see :class:`Looker`.  ``copies``: whether a process reads only what was
-        there at a mark, for which no host has to drop anything.  ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`."""
+        """Start the event thread, which also polls ``changes``.
+
+        ``guest``: see :class:`Looker`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no invalidation.
+        ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
+        """
         self._revoke, self._changes, self._opened = revoke, changes, opened
         self._uses: dict[Key, Use] = {}
         self._fds: dict[int, tuple[Use, bool]] = {}
@@ -93,14 +97,14 @@ class Sharing:
         try:
             self._events = openers.Openers()
         except OSError as e:
-            log.warning("what the guest writes is read anew each time, as nobody can tell who else opens those files: %s", e)
+            log.warning("files that the guest writes are not cached, because opens by other processes cannot be watched: %s", e)
         self._thread = threading.Thread(target=self._listen, name="sharing", daemon=True)
         self._thread.start()
 
     # -- for the guest ---------------------------------------------------------------------------------------------------------------
 
     def open(self, key: Key, path: str, flags: int) -> int:
-        """As ``os.open`` of an existing regular file."""
+        """Open an existing regular file like ``os.open``, and start tracking it."""
         writes = bool(flags & (os.O_ACCMODE | os.O_TRUNC))
         use = self._begin(key, writes=writes)
         try:
@@ -116,7 +120,7 @@ class Sharing:
         return fd
 
     def created(self, key: Key, fd: int, flags: int) -> None:
-        """``fd`` was opened by a call that may have made the file."""
+        """Start tracking ``fd``, which was opened with O_CREAT."""
         writes = bool(flags & os.O_ACCMODE)
         use = self._begin(key, writes=writes)
         if writes and use.writers == 1:
@@ -126,7 +130,9 @@ class Sharing:
             self._may_be_mapped(use, fd)
 
     def close(self, fd: int, duplicated: bool) -> None:
-        """As ``os.close`` of a descriptor from :meth:`open` or :meth:`created`; ``duplicated``: there may be others of its description."""
+        """Close a descriptor from :meth:`open` or :meth:`created`.  ``duplicated``: other descriptors may share its open file
+        description.
+        """
         with self._lock:
             use, writes = self._fds.pop(fd)
             use.readers.discard(fd)
@@ -134,7 +140,7 @@ class Sharing:
             if use.lease == fd:
                 use.lease = -1
                 if use.users > 1:
-                    self._settle(use)  # another one gets it first
+                    self._settle(use)  # move the lease to another descriptor first
                 if duplicated:
                     openers.drop_lease(fd)  # it does not end with this descriptor
             if use.users == 1:
@@ -143,7 +149,7 @@ class Sharing:
         self._gone(use, writes=writes)
 
     def standing(self, key: Key) -> Standing | None:
-        """What hosts may do with a file; None when the guest does not have it open."""
+        """Return the cache mode of a file, or None if the guest does not have it open."""
         use = self._uses.get(key)
         if use is None:
             return None
@@ -156,23 +162,26 @@ class Sharing:
         return use.standing(now)
 
     def shared(self, key: Key) -> bool:
-        """Whether hosts ask before each read."""
+        """Return whether the file is shared with home, so that hosts revalidate before each read."""
         use = self._uses.get(key)
         return use is not None and not use.undisturbed and self.standing(key) is Standing.SHARED
 
     def untouched(self, key: Key) -> bool:
-        """Whether nobody, not even the guest, can have written to it for as long as the guest has had it open."""
+        """Return whether nobody, including the guest, can have written the file since the guest opened it."""
         use = self._uses.get(key)
         return use is not None and use.undisturbed and not use.written
 
     def peace(self, key: Key) -> int:
-        """The same number as before: since then the guest has had the file open, and nobody else could change it.  0: somebody can."""
+        """Return a counter that changes whenever another process may have written the file; 0 if it is shared now or not open."""
         use = self._uses.get(key)
         return use.peace if use is not None and use.sole else 0
 
     def who_shares(self, key: Key, found: Found) -> None:
-        """``found`` is called, in any thread, with a process at home that writes the file, or has it mapped and shared; with UNKNOWN for
-        somebody, with 0 for nobody.  Where the guest may have it mapped writable, a process that goes on reading it counts too."""
+        """Call ``found``, in any thread, with the PID of a process at home that writes the file or maps it shared.
+
+        The value is UNKNOWN for an unidentified process and 0 for none.  If the guest may have a writable mapping, a persistent reader
+        counts too.
+        """
         use = self._uses.get(key)
         if use is not None and use.reading and not use.writing and time.monotonic() < use.read_at + BRIEF_S:
             again = threading.Timer(SETTLE_S, self.who_shares, (key, found))
@@ -188,7 +197,7 @@ class Sharing:
         return self._looker.now(keys, readers)
 
     def end(self) -> None:
-        """Whoever waits at home goes on."""
+        """Stop the event thread and unblock all processes at home that wait in open(2)."""
         os.eventfd_write(self._end, 1)
         self._thread.join(timeouts.DROPPED())
         self._looker.close()
@@ -206,7 +215,7 @@ class Sharing:
             return use
 
     def _about_to_write(self, use: Use, path: str) -> None:
-        """Opening for writing ends leases: hear of others by events from now on, and find out who was there before."""
+        """Switch from the lease, which an open for writing breaks, to fanotify events, and check for earlier writers."""
         try:
             probe = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         except OSError:
@@ -220,7 +229,7 @@ class Sharing:
 
     @staticmethod
     def _give_up_lease(use: Use) -> None:
-        """Where somebody waits for it already, :meth:`_broken` does that."""
+        """Drop the lease, unless it is already being broken; :meth:`_broken` drops it then."""
         if use.lease >= 0 and openers.has_lease(use.lease):
             openers.drop_lease(use.lease)
             use.lease = -1
@@ -232,7 +241,7 @@ class Sharing:
         return taken
 
     def _watch(self, use: Use, fd: int, maybe_others: Callable[[], bool]) -> None:
-        """Hear of whoever opens the file that is open as ``fd``; ``maybe_others`` then tells whether somebody had it open before."""
+        """Watch opens of the file ``fd`` with fanotify.  ``maybe_others`` then tells whether another process may already have it open."""
         with self._lock:
             # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
             if use.watched or self._events is None or openers.filesystem(fd) in REMOTE:
@@ -243,11 +252,11 @@ class Sharing:
             except OSError as e:
                 log.debug("who else uses this file cannot be told: %s", e)
         if use.found:
-            use.looked = time.monotonic()  # not in doubt meanwhile, which would have all of /proc read in the pause of a restore
+            use.looked = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
             self._look(use, after_s=GATHER_S)
 
     def _may_be_mapped(self, use: Use, fd: int) -> None:
-        """Readers at home matter from now on: find out whether there are any already."""
+        """Record that ``fd`` allows a writable mapping, and scan for readers at home, which matter from now on."""
         with self._lock:
             unknown = not use.mappers and use.watched and not use.found and not openers.is_only_one(fd)
             use.mappers.add(fd)
@@ -287,7 +296,7 @@ class Sharing:
             self._revoke(use.key, lambda: None)
 
     def _settle(self, use: Use) -> None:
-        """While the guest only reads: a lease if it is to be had, else events."""
+        """Protect a file that the guest only reads: with a lease if possible, else with fanotify events."""
         if use.lease >= 0 or use.writers or not use.readers or not use.knowable:
             return
         fd = next(iter(use.readers))
@@ -308,7 +317,7 @@ class Sharing:
     # -- what home does --------------------------------------------------------------------------------------------------------------
 
     def _look(self, use: Use, then: Found = lambda pid: None, after_s: float = 0.0) -> None:
-        """Find out who has the file, of those that had it before events told of them."""
+        """Schedule a scan for processes that opened the file before it was watched."""
 
         def found(pid: int) -> None:
             was_sole = use.sole
@@ -321,7 +330,7 @@ class Sharing:
         self._looker.look(use.key, found, after_s=after_s, readers=bool(use.mappers))
 
     def _may_map(self, use: Use, reader: int) -> None:
-        """A program at home has opened what the guest writes.  If it maps it, they share memory."""
+        """Check shortly whether ``reader``, which has opened a file that the guest writes, also maps it."""
 
         def found(pid: int) -> None:
             if pid:
@@ -371,13 +380,13 @@ class Sharing:
             self._events.close()
 
     def _drop(self, key: Key, go_on: Callable[[], None]) -> None:
-        """``go_on`` lets somebody at home open the file: when hosts have dropped what they kept of it, or do not answer."""
+        """Invalidate the file on all hosts, then call ``go_on`` to unblock the open(2) at home.  A timeout unblocks it too."""
         once = Once(go_on)
         self._waiting.append((time.monotonic() + timeouts.DROPPED(), once))
         self._revoke(key, once)
 
     def _broken(self, fds: list[int], lost: bool) -> None:
-        """Somebody at home waits to open files for writing whose leases we have."""
+        """Handle broken leases: processes at home are waiting to open these files for writing."""
         waited_for: list[tuple[Use, int]] = []
         with self._lock:
             leased = {use.lease: use for use in self._uses.values() if use.lease >= 0}
@@ -391,7 +400,7 @@ class Sharing:
             self._drop(use.key, partial(_let_go, fd))
 
     def _heard(self, events: openers.Openers, e: openers.Event) -> None:
-        """Somebody opens, or has closed, a file that the guest writes, or that home wrote lately."""
+        """Handle a fanotify event: a process opens or has closed a watched file."""
         if e.pid == self._pid or self._copies(e.pid):
             events.allow(e.fd) if e.asks else os.close(e.fd)
             return

@@ -1,7 +1,7 @@
-"""What home does to names and attributes that the guest's hosts were told, and may still trust.
+"""Watch directories with inotify, and invalidate the entries and attributes that hosts have cached when home changes them.
 
-Directories of which a host knows names are watched.  A change is told at once, and *no answer goes out before what home did earlier has
-arrived*: a guest that gets a lock, finds a flag file or opens something therefore sees all that home had done by then.
+Invalidations are sent at once, and *no reply goes out before the invalidations for earlier changes have arrived*.  A guest that gets a
+lock, finds a flag file or opens a file therefore sees everything that home had done by then.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 
 
 class Told(Protocol):
-    """One mount: what its host was told, and the way to tell it more."""
+    """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
@@ -31,7 +31,7 @@ class Told(Protocol):
 
 
 class Changes:
-    """The watched directories of all mounts."""
+    """The inotify watcher of the directories of all mounts."""
 
     def __init__(self, mounts: Callable[[], Iterable[Told]]) -> None:
         self._mounts = mounts
@@ -49,15 +49,15 @@ class Changes:
 
     @property
     def fd(self) -> int:
-        """Readable when :meth:`catch_up` has something to do; -1: never."""
+        """A descriptor that is readable when :meth:`catch_up` has events to process; -1 without inotify."""
         return self._watcher.fd if self._watcher else -1
 
     def hears(self, directory: Key) -> bool:
-        """Whether everything that is done to names in this directory is told: not where other machines change them, or what is no disk."""
+        """Return whether every change in ``directory`` is reported, which is true only on local file systems."""
         return directory in self._heard
 
     def watch(self, directory: Key, fd: int) -> None:
-        """A host is about to be told a name in this directory, which is open as ``fd``."""
+        """Start watching the directory open as ``fd``, before one of its entries is sent to a host."""
         if directory in self._directories or self._watcher is None:
             return
         with self._lock:
@@ -72,18 +72,18 @@ class Changes:
             self._watches[watch] = directory
 
     def _ended(self, watch: int) -> None:
-        """The directory is gone, and its inode's number may soon be another's."""
+        """Forget the watch of a deleted directory, whose inode number may be reused."""
         directory = self._watches.pop(watch, None)
         if directory is not None and self._directories.get(directory) == watch:
             del self._directories[directory]
             self._heard.discard(directory)
 
     def are_told(self) -> bool:
-        """Whether :meth:`catch_up` has nothing to do, and is not just doing it."""
+        """Return whether no event is pending or being processed."""
         return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
 
     def catch_up(self) -> None:
-        """Tell every host what has happened until now; returns when that is on its way."""
+        """Process all pending events and send their invalidations, without waiting for acknowledgement."""
         if self._watcher is None:
             return
         with self._lock:  # also waits for another thread that has read something and not told it yet
@@ -106,7 +106,7 @@ class Changes:
                         mount.tell(dict.fromkeys(stale))
 
     def close(self) -> None:
-        """Watch nothing any more."""
+        """Stop watching all directories."""
         with self._lock:
             if self._watcher is not None:
                 self._watcher.close()

@@ -1,4 +1,4 @@
-"""Who has one of the guest's open files, as far as is known; and what its host may therefore keep of it.  No I/O."""
+"""The known users of one file that the guest has open, and the cache mode that follows from them.  No I/O."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ from enum import Enum, auto
 from mig.homefs.guest import Key
 
 LATELY_S = 2.0
-"""After it was shared, a file is treated with care for as long: twice as long as hosts trust attributes."""
+"""Seconds for which a file stays LATELY_SHARED: twice the attribute timeout."""
 OPENS_S = 1.0
-"""A program that was allowed to open it has it after so long, or not at all."""
+"""Seconds after which a permitted open(2) has either completed or failed."""
 UNKNOWN = -1
-"""Not a process: somebody at home may have the file, and it has not been looked who."""
+"""Placeholder PID: some process at home may have the file open, but no scan has identified it."""
 
 _numbers = itertools.count(1)
 
 
 class Standing(Enum):
-    """What a host may do with a file."""
+    """The cache mode of a file: what a host may cache of its contents."""
 
     ALONE = auto()
-    """Keep what it read."""
+    """The host keeps all pages that it has read."""
     LATELY_SHARED = auto()
-    """Keep what it reads from now on."""
+    """The host keeps only pages that it reads from now on."""
     SHARED = auto()
-    """Ask before each read."""
+    """The host revalidates before each read."""
     UNKNOWN = auto()
-    """Nobody can tell, as on network file systems: keep it for a second, as they do."""
+    """Changes cannot be observed, as on network file systems.  The host caches for a second, as those do."""
 
 
 @dataclass(eq=False)
 class Use:
-    """One file, as long as the guest has it open."""
+    """The coherence state of one file while the guest has it open."""
 
     key: Key
     users: int = 0  # our descriptors, and those about to be opened
@@ -41,41 +41,43 @@ class Use:
     readers: set[int] = field(default_factory=set)  # descriptors that only read
     mappers: set[int] = field(default_factory=set)  # descriptors that read and write, as a writable shared mapping needs
     lease: int = -1  # the one of them that has the read lease: until it breaks nobody at home has the file open for writing
-    watched: bool = False  # or events tell of whoever opens it
+    watched: bool = False  # fanotify reports opens of the file
     writing: int = 0  # programs at home that have opened it for writing since, and not closed it
     who: int = 0  # the last of them; UNKNOWN where only that much is known
     opened_at: float = 0.0  # monotonic: when that was
     reading: int = 0  # programs at home that have opened it for reading while there were mappers, and not closed it
     read_at: float = 0.0  # monotonic: since when there are such
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
-    looked: float = 0.0  # monotonic: when it was last looked who has it
+    looked: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
     knowable: bool = True
-    was_shared: float = 0.0  # monotonic: when it was known to be last
-    peace: int = field(default_factory=_numbers.__next__)  # another number each time that somebody else may have changed the file
+    was_shared: float = 0.0  # monotonic: when the file was last known to be shared
+    peace: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file
 
     @property
     def sole(self) -> bool:
-        """Nobody at home can change it, or miss what the guest writes into a mapping, without our hearing of it first."""
+        """Whether the guest has the file exclusively: nobody at home can write it, or miss the guest's dirty pages, without us being
+        notified first.
+        """
         return (self.lease >= 0 and not self.writers) or (self.watched and not self.writing and not self.reading and not self.found)
 
     @property
     def undisturbed(self) -> bool:
-        """It is the guest's alone, and was all the time."""
+        """Whether the guest only reads the file, under a lease, and it has never been shared."""
         return self.lease >= 0 and not self.writers and not self.was_shared
 
     @property
     def uncertain(self) -> bool:
-        """Only a look tells whether somebody at home writes it or shares its memory."""
+        """Whether a scan is needed to tell if a process at home writes or maps the file."""
         return not self.writing and (not self.watched or self.found == UNKNOWN or bool(self.reading))
 
     @property
     def other(self) -> int:
-        """Who does; UNKNOWN for somebody, 0 for nobody."""
+        """The PID of a process at home that writes or maps the file; UNKNOWN if unidentified, 0 if there is none."""
         return self.who if self.writing else self.found
 
     def standing(self, now: float) -> Standing:
-        """What hosts may do."""
+        """Return the file's cache mode at the time ``now``."""
         if not self.knowable:
             return Standing.UNKNOWN
         if not self.sole:
@@ -84,15 +86,15 @@ class Use:
         return Standing.LATELY_SHARED if now - self.was_shared < LATELY_S else Standing.ALONE
 
     def opened_for_writing(self, pid: int, now: float) -> None:
-        """A program at home opens it."""
+        """Record that process ``pid`` at home opens the file for writing."""
         self.writing, self.who, self.opened_at, self.peace = self.writing + 1, pid, now, next(_numbers)
 
     def opened_for_reading(self, now: float) -> None:
-        """A program at home opens it, and would not see the guest's dirty pages."""
+        """Record that a process at home opens the file for reading, and would miss the guest's dirty pages."""
         self.reading, self.read_at, self.opened_at = self.reading + 1, self.read_at if self.reading else now, now
 
     def closed(self, *, wrote: bool) -> bool:
-        """It has closed it; True when it has to be looked who else has it."""
+        """Record that a process at home has closed the file.  Returns whether a scan for other users is needed."""
         if wrote and self.writing:
             self.writing -= 1
             return False
@@ -101,7 +103,7 @@ class Use:
         return bool(self.found)
 
     def seen(self, pid: int, now: float) -> None:
-        """Who it is, as was just looked; 0 for nobody: then a program that was about to open it has not done so."""
+        """Record the result of a scan: the PID found, or 0, in which case reported opens are taken to have failed."""
         if self.found:
             self.peace = next(_numbers)
         self.found, self.looked = pid, now

@@ -1,4 +1,4 @@
-"""Finds out which programs at home have files of the guest: those that had them before events told of them, and those that map them."""
+"""Scan /proc for processes at home that opened one of the guest's files before it was watched, or that map it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mig.kernel import openers, procfs
 log = logging.getLogger(__name__)
 
 Found = Callable[[int], None]
-"""Called with the process, 0 for none."""
+"""A callback that receives the PID found, or 0 for none."""
 
 
 @dataclass(frozen=True)
@@ -29,8 +29,10 @@ class _Question:
 
 
 class Looker:
-    """One thread, with root's privileges, that looks for all files in one pass.  ``guest``: the process at home that stands for the guest
-    (0: none); it, what it holds and its home agent's processes do not count."""
+    """A thread with root's privileges that scans /proc for the users of many files in one pass.
+
+    ``guest`` is the deputy's PID, or 0.  The deputy, the home agent and their descendants do not count as users.
+    """
 
     def __init__(self, guest: int) -> None:
         self._guest = guest
@@ -40,18 +42,22 @@ class Looker:
         threading.Thread(target=self._run, name="looker", daemon=True).start()
 
     def look(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
-        """``found`` is called, in this object's thread, with a process that writes the file, or has it mapped and shared.  ``among``: only
-        this one is looked at.  ``readers``: or has it open for reading."""
+        """Queue a scan for a process that writes the file or maps it shared; ``found`` is called in the scanning thread.
+
+        ``among`` limits the scan to one PID.  With ``readers``, processes that only read count too.
+        """
         with self._news:
             self._open.append(_Question(time.monotonic() + after_s, key, found, among, readers))
             self._news.notify()
 
     def now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0) -> dict[Key, int]:
-        """The same at once, for a caller with root's privileges.  ``readers``: the files of which readers count."""
+        """Scan at once and return a user's PID for each of ``keys`` that has one.  Readers count for the files in ``readers``.  Needs
+        root.
+        """
         return openers.others(keys, self._ours(), [among] if among else (), readers)
 
     def forget(self, key: Key) -> None:
-        """Nobody wants to know any more who has this file."""
+        """Cancel the queued scans for the file ``key``."""
         with self._news:
             self._open = [q for q in self._open if q.key != key]
 
@@ -80,7 +86,7 @@ class Looker:
         return []
 
     def _ours(self) -> set[int]:
-        """The agent, with its children and ourselves; the guest's deputy, with what holds its old memory."""
+        """Return the PIDs to ignore: this process, the agent's tree, and the deputy's tree, which holds the guest's old memory."""
         ours = {os.getpid()}
         if self._guest:
             for root in (os.getppid(), self._guest):

@@ -1,8 +1,8 @@
-"""What a host is told without having asked: that what it keeps of home's files is no longer right.
+"""Cache invalidation: FUSE notifications that make a host drop cached pages, attributes or directory entries.
 
-Notices travel on a connection of their own, and never behind answers: to drop a page the host's kernel waits until a read of it has been
-answered, and to drop a name until nobody looks into the directory.  For the same reason nothing that answers requests may wait for a
-notice; whoever wants to say something only after it has arrived is called back (:meth:`Notices.tell`).
+Invalidations have their own connection and never queue behind replies: to drop a page the host's kernel waits for a pending read of it,
+and to drop an entry it waits for the directory's lock.  For the same reason no request thread may block on an invalidation; it registers
+a callback instead (:meth:`Notices.tell`).
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ BARRIER = p.OUT_HEADER.pack(p.OUT_HEADER.size, p.NOTIFY_BARRIER, 0)
 
 
 def stale_file(node: int, *, attributes_only: bool = False) -> bytes:
-    """The message that what is kept of this file's attributes, and of its data, is to be dropped."""
+    """Return the notification that invalidates a node's cached attributes and, unless ``attributes_only``, its pages."""
     size = p.OUT_HEADER.size + p.INVAL_INODE_OUT.size
     return p.OUT_HEADER.pack(size, p.NOTIFY_INVAL_INODE, 0) + p.INVAL_INODE_OUT.pack(node, -1 if attributes_only else 0, 0)
 
 
 def stale_name(parent: int, name: bytes) -> bytes:
-    """The message that this name is to be looked up again.  Only EXPIRE_ONLY (Linux 6.2): a plain INVAL_ENTRY would drop what a cell has
-    mounted on the name."""
+    """Return the notification that expires a directory entry.  It uses EXPIRE_ONLY (Linux 6.2), because a plain INVAL_ENTRY would detach
+    what a cell has mounted there.
+    """
     size = p.OUT_HEADER.size + p.INVAL_ENTRY_OUT.size + len(name) + 1
     return p.OUT_HEADER.pack(size, p.NOTIFY_INVAL_ENTRY, 0) + p.INVAL_ENTRY_OUT.pack(parent, len(name), p.EXPIRE_ONLY) + name + b"\0"
 
 
 @dataclass(slots=True, eq=False)
 class _Sent:
-    """Notices of which the host has not said yet that it has done what they say."""
+    """A batch of invalidations that the host has not acknowledged yet, and the replies that wait for it."""
 
     then: Callable[[bool], None] | None
     in_order: bool
@@ -49,7 +50,7 @@ class _Sent:
 
 
 class Notices:
-    """The notices of one mount."""
+    """The sender of one mount's invalidations, which also holds back replies until the host has acknowledged them."""
 
     def __init__(self) -> None:
         self._sock: socket.socket | None = None
@@ -57,18 +58,18 @@ class Notices:
         self._lock = threading.Lock()
 
     def connected(self, sock: socket.socket) -> None:
-        """The mount's connection for notices; from now on they are sent, and :meth:`run` is to hear the answers."""
+        """Start sending on the notification connection ``sock``.  The caller must then call :meth:`run`."""
         with self._lock:
             self._sock = sock
 
     def run(self, sock: socket.socket) -> None:
-        """Hear the answers until the connection ends."""
+        """Receive acknowledgements until the connection ends."""
         poll = select.poll()
         poll.register(sock, select.POLLIN)
         try:
             while True:
                 if not poll.poll(timeouts.NOTICED() * 1000):
-                    self._lose_patience()
+                    self._release_overdue()
                     continue
                 done = sock.recv(64)
                 if not done:
@@ -78,7 +79,7 @@ class Notices:
                         sent = self._sent.popleft()
                     _finish(sent, True)
         except (OSError, IndexError) as e:
-            log.info("the connection for notices ended: %s", e)
+            log.info("the connection for invalidations ended: %s", e)
         finally:
             with self._lock:
                 self._sock = None
@@ -88,8 +89,11 @@ class Notices:
                 _finish(sent, False)
 
     def tell(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
-        """Send the messages.  ``then`` is called once, in any thread: with True when the host has done what they say, with False when it is
-        gone.  ``in_order``: every answer that is given to :meth:`after` from now on comes later; not for messages about names."""
+        """Send ``messages``.  ``then`` is called once, in any thread: with True when the host has processed them, with False if it is
+        gone.
+
+        With ``in_order``, all replies passed to :meth:`after` from now on wait for them.  Do not set it for entry invalidations.
+        """
         sent = _Sent(then, in_order)
         with self._lock:
             if self._sock is not None:
@@ -105,12 +109,14 @@ class Notices:
 
     @property
     def waiting(self) -> bool:
-        """Whether the host has not done yet all that it was told."""
+        """Whether any invalidation is still unacknowledged."""
         return bool(self._sent)
 
     def after(self, answer: Callable[[], None], *, locked: bool = True) -> None:
-        """Call ``answer``, now or in another thread, when the host has done all that it was told.  ``locked``: who waits for the answer has
-        a directory, for which the host's kernel waits when it is to forget a name there: it hears before that."""
+        """Call ``answer``, now or in another thread, once the host has acknowledged the invalidations sent so far.
+
+        ``locked``: the request holds a directory lock that entry invalidations need, so its reply must not wait for those.
+        """
         if self._sent:
             with self._lock:
                 if waits := list(itertools.takewhile(lambda s: s.in_order, self._sent)) if locked else self._sent:
@@ -118,8 +124,8 @@ class Notices:
                     return
         answer()
 
-    def _lose_patience(self) -> None:
-        """A host that does not do what it is told may wait for the very answers that we hold back."""
+    def _release_overdue(self) -> None:
+        """Send the replies that have been held back too long, because the host may need them to finish an invalidation."""
         with self._lock:
             held = [s for s in self._sent if s.answers and time.monotonic() - s.at > timeouts.NOTICED()]
             answers = [a for s in held for a in s.answers]

@@ -1,12 +1,11 @@
-"""Files that the guest has mapped into its memory while home shares them.
+"""Coherence for files that the guest has mapped while a process at home uses them too.
 
-Mapped memory is one memory for all who map the file, which two machines cannot have.  So the host keeps nothing of a shared file for the
-guest's mappings: each page that it touches is a READ that no read(2) asked for.  Such a READ waits until the home agent has found out what
-it is.  If home uses the same memory, the agent has the guest stand still (so that nothing of it sees the answer) and brings it home, where
-it touches the page again.
+Two machines cannot share mapped memory.  The host therefore caches no page of a shared file for mappings, and each page fault arrives as
+a READ that no read(2) caused.  That READ waits for the home agent's decision.  If home uses the same memory, the agent freezes the guest
+before it sees the reply and brings it home, where the fault repeats.
 
-What a page was that the guest was about to write comes back unchanged, as a dirty page; meanwhile home may have written it.  So of such
-pages only what differs from the answer is written.
+A page that the guest was about to write comes back dirty but unchanged, and home may have written it meanwhile.  Of such pages only the
+bytes that differ from the reply are written back.
 """
 
 from __future__ import annotations
@@ -24,35 +23,38 @@ from mig.homefs.guest import Key
 from mig.kernel.fullio import pread_all, pwrite_all
 
 CREDIT_S = 0.05
-"""After the host's kernel has asked for the attributes for a read(2), READs of that thread are taken for it for so long."""
+"""Seconds after a thread's GETATTR for read(2) during which its READs are attributed to that call."""
 LOOK_S = 0.1
-"""Then it is looked whether what was read is in mapped memory as well."""
+"""Seconds after such a read until the check whether the guest also maps the file."""
 _STEP = 64
 
 Runs = list[tuple[int, int]]
-"""(first byte, end)"""
+"""Byte ranges as (start, end), with the end exclusive."""
 
 
 class Ask(Protocol):
-    """Process ``pid`` at home uses this file: find out whether the guest has it mapped.  ``then`` is called, in any thread, with True when
-    it has, so that it stands still now and will come home."""
+    """A callback that asks whether the guest maps a file that process ``pid`` at home uses.  ``then`` receives True, in any thread, if
+    it does; the guest is then frozen and will come home.
+    """
 
     def __call__(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None: ...
 
 
 class Listener(Protocol):
-    """What the home agent is told without an answer."""
+    """The receiver of the file server's one-way reports to the home agent."""
 
     def opened(self, key: Key, path: str, pid: int) -> None:
-        """Process ``pid`` at home opens a file for writing that the guest may have mapped writable.  A thread of the guest that sleeps on
-        a futex in it touches no page, and home's FUTEX_WAKE does not reach it."""
+        """Report that process ``pid`` at home opens for writing a file that the guest may have mapped writable.
+
+        A guest thread that sleeps on a futex in the file causes no page fault, and home's FUTEX_WAKE does not reach it.
+        """
 
     def unwritten(self, why: str) -> None:
-        """See :class:`Unwritten`."""
+        """Report a failed write-back of dirty pages (:class:`Unwritten`)."""
 
 
 class NobodyListens:
-    """For a server without a home agent."""
+    """A listener that ignores all reports, for a server without a home agent."""
 
     def opened(self, key: Key, path: str, pid: int) -> None:
         """See :class:`Listener`."""
@@ -62,12 +64,12 @@ class NobodyListens:
 
 
 def nobody_asks(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
-    """For a server without a home agent."""
+    """Answer that the file is not mapped, for a server without a home agent."""
     then(False)
 
 
 class Mapped:
-    """The shared files of one mount."""
+    """The handler of page faults and write-backs on one mount, for files that are shared with home."""
 
     def __init__(self, who_shares: Callable[[Key, Found], None], ask: Ask, unwritten: Unwritten) -> None:
         self._who_shares, self._ask, self.unwritten = who_shares, ask, unwritten
@@ -77,7 +79,7 @@ class Mapped:
         self._lock = threading.Lock()
 
     def begins_to_read(self, key: Key, pid: int) -> None:
-        """Thread ``pid`` of the guest is in read(2)."""
+        """Record that the guest's thread ``pid`` has entered read(2) on the file."""
         self._reading[key] = pid, time.monotonic()
 
     def reads(self, key: Key, pid: int, fd: int) -> bool:
@@ -100,7 +102,7 @@ class Mapped:
         self.touched(key, fd, lambda: None)
 
     def touched(self, key: Key, fd: int, then: Callable[[], None]) -> None:
-        """``then`` is called when a READ that does not come from read(2) may be answered."""
+        """Handle a page fault in a shared file, and call ``then`` when its READ may be answered."""
 
         def decided(comes: bool) -> None:
             if comes:
@@ -111,7 +113,7 @@ class Mapped:
         self._who_shares(key, lambda pid: self._ask(key, _path(fd), pid, decided) if pid else then())
 
     def answer(self, key: Key, fd: int, size: int, offset: int) -> bytes:
-        """The data of such a READ."""
+        """Read the data for a page fault, and remember it for :meth:`write_back` if the guest is coming home."""
         data = pread_all(fd, size, offset)
         with self._lock:
             if key in self._answers:
@@ -119,12 +121,14 @@ class Mapped:
         return data
 
     def dropped(self, key: Key) -> None:
-        """The host has no page of this file any more."""
+        """Forget the remembered data of a file whose pages the host has dropped."""
         self._answers.pop(key, None)
 
     def write_back(self, key: Key, fd: int, flags: int, data: memoryview, offset: int) -> int:
-        """What the host's kernel found dirty in memory, which the guest may have written or only been about to; by a descriptor that was
-        opened with ``flags``.  Writes all of it or raises ``OSError``: that kernel would take a short count for success."""
+        """Write dirty pages through ``fd``, which was opened with ``flags``, skipping bytes that equal a remembered reply.
+
+        Writes everything or raises ``OSError``, because the host's kernel would take a short count for success.
+        """
         runs = [(0, len(data))]
         for at, was in self._answers.get(key, []):
             runs = _without_same(runs, data, was, at - offset)
@@ -155,7 +159,7 @@ def _path(fd: int) -> str:
 
 
 def _without_same(runs: Runs, data: memoryview, was: bytes, shift: int) -> Runs:
-    """Those parts of ``runs`` in which ``data`` is not the same as ``was``, which begins ``shift`` bytes after it."""
+    """Return the parts of ``runs`` in which ``data`` differs from ``was``, which starts ``shift`` bytes into ``data``."""
     out: Runs = []
     for start, end in runs:
         low, high = max(start, shift), min(end, shift + len(was))

@@ -1,8 +1,8 @@
-"""Names that home has taken away, or given to other files, and that a host may still trust.
+"""Stale directory entries: names that home has removed or replaced, and that a host may still have cached.
 
-A kernel that goes by such a name asks for the file that was there, and home cannot see by which name it came: the same file may be right by
-another one.  It is told ESTALE then, upon which Linux begins the way anew and looks up every name on it.  The host forgets the names before
-it hears that, or a later way would go wrong where nobody notices.
+A path walk through such an entry reaches the old file, and home cannot see which name was used; another link may still be valid.  Home
+replies ESTALE, upon which Linux repeats the walk and looks up every component.  The entries are invalidated before that reply, or a
+later walk would go wrong unnoticed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _MANY = 1024
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Gone:
-    """What one change at home made wrong."""
+    """The entries and nodes that one change at home made stale."""
 
     names: tuple[Name, ...]
     nodes: frozenset[int]  # to which they led, and what is below
@@ -27,7 +27,7 @@ class Gone:
 
 
 class Away:
-    """The names of one mount; its user keeps threads apart."""
+    """The stale entries of one mount.  The caller must serialize access."""
 
     def __init__(self) -> None:
         self._gone: dict[Gone, None] = {}
@@ -36,7 +36,7 @@ class Away:
         self._new: list[Gone] = []
 
     def add(self, names: Iterable[Name], nodes: Iterable[int], until: float) -> None:
-        """These names led to these nodes."""
+        """Record that ``names``, which led to ``nodes``, are stale and may stay cached until the monotonic time ``until``."""
         gone = Gone(tuple(names), frozenset(nodes), until)
         self._gone[gone] = None
         self._new.append(gone)
@@ -47,20 +47,20 @@ class Away:
             self._prune_at = max(_MANY, 2 * len(self._gone))
 
     def leads_to(self, node: int) -> bool:
-        """Whether a host may get to this node by such a name."""
+        """Return whether the host may reach ``node`` through a stale entry."""
         return node in self._nodes
 
     def all(self) -> list[Gone]:
-        """Everything that is not settled."""
+        """Return all stale entries that the host may still have cached."""
         return list(self._gone)
 
     def new(self) -> list[Gone]:
-        """What has come since this was asked last."""
+        """Return the stale entries added since the last call."""
         new, self._new = self._new, []
         return new
 
     def settle(self, gone: Iterable[Gone]) -> None:
-        """No host trusts these names any more."""
+        """Remove the records ``gone``, whose entries the host no longer has cached."""
         for g in gone:
             if g in self._gone:
                 del self._gone[g]

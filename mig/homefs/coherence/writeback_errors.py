@@ -23,7 +23,7 @@ class Unwritten:
         """The first failure, as a sentence; empty if there was none."""
 
     def failed(self, key: Key, path: str, error: int) -> None:
-        """Pages of this file are lost."""
+        """Record that dirty pages of the file were lost with the errno ``error``."""
         self._errors[key] = error
         if not self.why:
             self.why = f"what it wrote into its mapping of {path} could not be stored: {os.strerror(error)}"
@@ -35,7 +35,7 @@ class Unwritten:
             raise OSError(error, os.strerror(error))
 
     def undone(self) -> None:
-        """The guest and its files are back at a checkpoint, and none is taken after a failure."""
+        """Clear all errors after a rollback.  No checkpoint is taken after a failure, so the rollback predates them."""
         self._errors.clear()
         if self.why:
             self.why = ""

@@ -13,7 +13,7 @@ from mig.kernel import syscalls as sc
 
 
 class Flocks:
-    """Those of one mount, by file handle.  All of it under the guest's lock."""
+    """The flock(2) locks of one mount, by file handle.  The caller must hold ``GuestLocks.lock``."""
 
     def __init__(self, handles: HandleTable, guest: GuestLocks) -> None:
         self._handles, self._guest = handles, guest
@@ -32,7 +32,7 @@ class Flocks:
         try:
             handover.take(h.fd, *lock, flock=True)
         except BlockingIOError:
-            h.held = []  # the kernel lets go of a lock of the other kind before it looks for others'
+            h.held = []  # the kernel drops the old lock before it checks a conversion for conflicts
             self.release(fh)
             raise
         if kind == sc.F_UNLCK:
@@ -41,7 +41,7 @@ class Flocks:
             h.held = [lock]
 
     def waiting(self, fh: int, pid: int, kind: int) -> tuple[Callable[[], None], Callable[[], None]]:
-        """After :meth:`set` found another's lock: the call that waits, and what is to be done after it, however it ended."""
+        """Prepare to wait after :meth:`set` met a conflict.  Returns the blocking call and its cleanup function."""
         fd, lock = self._handles.file(fh).duplicate(), (kind, *WHOLE)
 
         def wait() -> None:
@@ -55,17 +55,17 @@ class Flocks:
         return wait, lambda: os.close(fd)
 
     def release(self, fh: int) -> None:
-        """It is unlocked, or closed for good."""
+        """Release the lock of the file handle ``fh``, on unlock or last close."""
         if (h := self.holders.pop(fh, None)) is not None:
             h.let_go(self._guest)
 
     def drop(self) -> None:
-        """All of them."""
+        """Release all locks."""
         for fh in list(self.holders):
             self.release(fh)
 
     def forget(self) -> None:
-        """They are held for another mount now."""
+        """Forget all locks without unlocking them: the guest's next mount inherits them."""
         for h in self.holders.values():
             os.close(h.fd)
         self.holders.clear()

@@ -1,11 +1,11 @@
-"""Locks of a guest while it is between two places: they stay held at home without a gap, by the same open file description.
+"""Keep a guest's file locks held without a gap while it moves, by handing over their open file descriptions.
 
-Where the guest comes from stands a frozen process (its original at home) or a mount whose guest is frozen.  What that holds is noted here
-(:class:`OldLocks`), the copy's restore asks for the same locks, and the copy's owner of a lock takes the old description over as its heir.
-So home's kernel sees no change, and nobody who waits for the lock gets in between.
+The source of a move is a frozen process at home or a mount whose guest is frozen.  Its locks are recorded as :class:`OldLocks`.  When
+the restore requests the same locks, each new owner (the *heir*) takes over the old description.  Home's kernel sees no change, so no
+waiter gets in between.
 
-Only the record locks (fcntl) of a frozen process at home belong to no description.  The copy is promised those, and gets them as soon as
-the process lets go of them.
+Only the POSIX record locks of a frozen process at home belong to no description.  They are *promised* to the restored copy, which
+acquires them as soon as the process releases them.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ FLOCK = {sc.F_RDLCK: fcntl.LOCK_SH, sc.F_WRLCK: fcntl.LOCK_EX, sc.F_UNLCK: fcntl
 
 @dataclass(slots=True, eq=False)
 class Holder:
-    """Who in the guest has locks of a file (a process, or an open file), and what has them at home.
+    """A process or open file of the guest that holds locks on one file, and the description that holds them at home.
 
-    ``fd``: our duplicate of a description.  ``old``: what it took over in the move that is under way.  ``shared``: others at home had the
-    description too, and while they do, the guest's close does not unlock.
+    ``fd`` is our duplicate of that description.  ``old``: the locks inherited in the current move.  ``shared``: processes at home had
+    the description too, and while they do, the guest's close does not unlock.
     """
 
     key: Key
@@ -47,7 +47,7 @@ class Holder:
     shared: bool = False
 
     def let_go(self, guest: GuestLocks) -> None:
-        """Of everything, by a close or an end."""
+        """Release all locks of this holder and close its descriptor."""
         if self.old is not None:
             self.old.heir = None  # the end of the move decides about it
         elif not (self.shared and guest.stays(self.fd)):
@@ -57,10 +57,10 @@ class Holder:
 
 @dataclass(slots=True, eq=False)
 class OldLocks:
-    """What one description, or one frozen process, holds of a file for the guest, where it comes from.
+    """The locks that one description or frozen process holds on a file at the source of a move.
 
-    ``fd``: our duplicate of that description; -1 for a process.  ``shared``: as in :class:`Holder`.  ``promised``: what the copy
-    has asked for of a process's locks.
+    ``fd`` is our duplicate of the description, or -1 for a process.  ``shared``: as in :class:`Holder`.  ``promised``: those of a
+    process's locks that the copy has requested.
     """
 
     key: Key
@@ -73,16 +73,16 @@ class OldLocks:
 
     @classmethod
     def of(cls, h: Holder) -> OldLocks:
-        """What ``h`` has."""
+        """Return a snapshot of the locks of ``h``, with a duplicate of its descriptor."""
         return cls(h.key, h.flock, list(h.held), os.dup(h.fd), h.shared)
 
     def unlock(self, ranges: Iterable[Lock]) -> None:
-        """Let go of these."""
+        """Unlock ``ranges`` on the old description."""
         for _, start, end in ranges:
             release(self.fd, start, end, flock=self.flock)
 
     def take_again(self) -> int:
-        """Make sure that it holds what it held; returns how many locks somebody else has by now."""
+        """Reacquire all recorded locks, and return how many of them another process has taken meanwhile."""
         lost = 0
         for lock in self.held:
             try:
@@ -103,7 +103,9 @@ class Mount(Protocol):
 
 
 class GuestLocks:
-    """What the mounts of one guest share.  ``lock`` guards all their tables; nobody waits while he has it."""
+    """The lock state that all mounts of one guest share.  ``lock`` protects all their lock tables; no thread waits for a file lock while
+    holding it.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -112,11 +114,13 @@ class GuestLocks:
         self._mounts: list[Mount] = []
         self._old: list[OldLocks] = []
         self._left: list[OldLocks] = []
-        """Of a mount that has ended by itself, whose guest may be started again."""
+        """Locks of a mount that ended unexpectedly, kept because its guest may be restarted."""
         self._ours: frozenset[int] = frozenset()
-        """Processes at home that have the guest's descriptions in its name: what is left of its originals."""
+        """PIDs of the guest's former originals at home, which hold its descriptions on its behalf."""
         self._as_root = ThreadPoolExecutor(1)
-        """Its thread is started by :meth:`arrived`, in the main thread, whose privileges those that serve a host have given up."""
+        """A worker with root's privileges.  :meth:`arrived` starts its thread from the main thread, because request threads have dropped
+        them.
+        """
 
     @property
     def arriving(self) -> bool:
@@ -124,19 +128,19 @@ class GuestLocks:
         return bool(self._old)
 
     def join(self, mount: Mount) -> None:
-        """One more mount."""
+        """Register the lock table of a new mount."""
         with self.lock:
             self._mounts.append(mount)
 
     def leave(self, mount: Mount) -> None:
-        """It is gone; idempotent."""
+        """Unregister the lock table of a mount.  Idempotent."""
         with self.lock, contextlib.suppress(ValueError):
             self._mounts.remove(mount)
 
     # -- the steps of a move --------------------------------------------------------------------------------------------------------
 
     def from_home(self, pids: Collection[int], *, locked: bool = True) -> None:
-        """The guest leaves home, where these processes stand frozen; ``locked``: whether one of them holds a lock."""
+        """Begin a move from home by recording the locks of the frozen processes ``pids``.  ``locked``: whether any of them holds one."""
         with self.lock:
             self._end()
             self.originals = frozenset(pids)
@@ -144,9 +148,11 @@ class GuestLocks:
             self._old = list(_of_processes(pids)) if locked else []
 
     def from_mount(self) -> None:
-        """The guest leaves the host on which it stands frozen.  Another mount waits for it, or its locks go to processes at home
-        (:mod:`mig.cell.restore.home_locks`).  Where no mount has any, the guest has been stored since the last time, or its host is
-        dead."""
+        """Begin a move from a host by recording the locks of the guest's mounts.
+
+        They go to another mount or to processes at home (:mod:`mig.cell.restore.home_locks`).  If no mount has locks, the guest was
+        stored or its host died, and the locks recorded earlier are used.
+        """
         with self.lock:
             before, left = [replace(o, heir=None, promised=[]) for o in self._old if o.fd >= 0], self._left
             self._old, self._left, self.originals = [], [], frozenset()
@@ -162,20 +168,20 @@ class GuestLocks:
                 o.take_again()  # a copy that died may have let go of it
 
     def outlive(self, mount: Mount) -> None:
-        """The mount has ended, and its host may be dead: the guest has its locks until it is started again, or :meth:`free`."""
+        """Keep the locks of a mount whose host may be dead, until the guest is restarted or :meth:`free` is called."""
         with self.lock:
             if mount in self._mounts and not mount.leaving and not self._old and (old := mount.old_locks()):
                 mount.leaving = True
                 self._left += old
 
     def free(self) -> None:
-        """The guest lives, or will not be started again."""
+        """Release the locks that were kept for a restart, because the guest is running or will not be restarted."""
         with self.lock:
             _close(self._left)
             self._left = []
 
     def arrived(self) -> None:
-        """The copy is the guest: what it did not take over, or gave up meanwhile, is free."""
+        """Commit the move: release the old locks that the copy did not inherit or has since unlocked."""
         # without an heir it has come home, where it may have got the very description back (mig.cell.restore.file_offsets)
         shared = self._elsewhere([o.fd for o in self._old if o.fd >= 0 and (self.originals or o.heir is None)])
         with self.lock:
@@ -194,7 +200,7 @@ class GuestLocks:
             self.free()
 
     def given_up(self) -> int:
-        """The copy will never run; returns how many locks others have taken that the guest had."""
+        """Abort the move: drop the copy's locks and reacquire the source's.  Returns how many were lost to other processes."""
         with self.lock:
             for m in self._mounts:
                 if not m.leaving:
@@ -214,7 +220,7 @@ class GuestLocks:
     # -- descriptions that processes at home have as well --------------------------------------------------------------------------
 
     def stays(self, fd: int) -> bool:
-        """Whether the lock of a description goes on when the guest has closed it, because somebody at home has it still."""
+        """Return whether a process at home still has the description ``fd``, so that its lock survives the guest's close."""
         return bool(self._elsewhere([fd]))
 
     def _elsewhere(self, fds: Collection[int]) -> set[int]:
@@ -223,14 +229,14 @@ class GuestLocks:
     # -- what the copy's restore asks for ---------------------------------------------------------------------------------------------
 
     def inherit(self, lock: Lock, heir: Holder) -> None:
-        """Give ``heir`` the description that has just this lock, if there is one; of several, the one with the fewest others."""
+        """Give ``heir`` the old description that holds exactly ``lock``, if any; of several, the one with the fewest locks."""
         found = [o for o in self._old if o.key == heir.key and o.flock == heir.flock and o.fd >= 0 and o.heir is None and lock in o.held]
         if found:
             old = min(found, key=lambda o: len(o.held))
             old.heir, heir.old, heir.fd = heir, old, os.dup(old.fd)
 
     def pass_over(self, key: Key, lock: Lock, fd: int) -> bool:
-        """Whether an old description that another has taken over has this record lock, which goes to ``fd`` then."""
+        """Transfer ``lock`` to ``fd`` from an old description whose heir does not hold it.  Returns whether there was one."""
         for o in self._old:
             if o.key == key and not o.flock and o.fd >= 0 and lock in o.held and lock not in (o.heir.held if o.heir else []):
                 pass_record(lock, o.fd, fd)
@@ -238,7 +244,7 @@ class GuestLocks:
         return False
 
     def promise(self, key: Key, lock: Lock) -> bool:
-        """Whether a frozen process at home has this lock, and nobody was promised it yet."""
+        """Promise ``lock`` to the copy if a frozen process at home holds it and it is not yet promised.  Returns whether it did."""
         for o in self._old:
             if o.key == key and o.fd < 0 and lock in o.held and lock not in o.promised:
                 o.promised.append(lock)
@@ -253,7 +259,7 @@ def _close(old: Iterable[OldLocks]) -> None:
 
 
 def take(fd: int, kind: int, start: int, end: int, *, flock: bool = False, wait: bool = False) -> None:
-    """Have the description hold this lock; raises ``BlockingIOError``, and ``InterruptedError`` when waiting."""
+    """Acquire a lock on the description ``fd``.  Raises ``BlockingIOError`` on a conflict, or ``InterruptedError`` while waiting."""
     if flock:
         sc.flock(fd, FLOCK[kind] | (0 if wait else fcntl.LOCK_NB))
     else:
@@ -261,39 +267,39 @@ def take(fd: int, kind: int, start: int, end: int, *, flock: bool = False, wait:
 
 
 def release(fd: int, start: int = 0, end: int = LAST, *, flock: bool = False) -> None:
-    """Have it let go."""
+    """Unlock a range, or with ``flock`` the whole file, on the description ``fd``."""
     take(fd, sc.F_UNLCK, start, end, flock=flock)
 
 
 def in_the_way(fd: int, lock: Lock) -> tuple[Lock, int]:
-    """What home's kernel has against such a lock of the description, and the pid; (F_UNLCK, …) when nothing."""
+    """Return the lock in home's kernel that conflicts with ``lock`` on ``fd``, and its PID; (F_UNLCK, …) if there is none."""
     kind, start, size, pid = sc.ofd_lock(fd, sc.F_OFD_GETLK, lock[0], lock[1], length(*lock[1:]))
     return (kind, start, last(start, size)), pid
 
 
 def pass_record(lock: Lock, old: int, new: int) -> None:
-    """Have the description ``new`` hold a record lock that ``old`` has; see :func:`mig.kernel.filelocks.hand_over`."""
+    """Transfer a record lock from the description ``old`` to ``new``; see :func:`mig.kernel.filelocks.hand_over`."""
     both = filelocks.may_read("self", old) and filelocks.may_read("self", new)
     filelocks.pass_on(lock, lambda k: take(old, *k), lambda k: take(new, *k), reads=both)
 
 
 def length(start: int, end: int) -> int:
-    """As struct flock has it: 0 for all that follows."""
+    """Return ``l_len`` of struct flock for an inclusive range; 0 means up to any end of file."""
     return 0 if end >= LAST else end - start + 1
 
 
 def last(start: int, length: int) -> int:
-    """The last byte."""
+    """Return the last byte of a range given as in struct flock."""
     return start + length - 1 if length else LAST
 
 
 def held(fd: int) -> list[Lock]:
-    """The record locks of this description, as the kernel itself has them."""
+    """Return the record locks that the kernel lists for the description ``fd``."""
     return filelocks.held("self", fd).get("OFDLCK", [])
 
 
 def _of_processes(pids: Iterable[int]) -> Iterator[OldLocks]:
-    """The locks of frozen processes.  A description that several descriptors have is told once, a process's record locks once a file."""
+    """Yield the locks of frozen processes: once for each description, and once for each file on which a process has record locks."""
     me, found = os.getpid(), list[OldLocks]()
     for p in pids:
         records: dict[Key, list[Lock]] = {}

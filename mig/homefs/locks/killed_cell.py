@@ -1,5 +1,7 @@
-"""A guest whose cell is killed closes its files as any process does.  If it can be started again, that must free none of its locks, so its
-keeper is asked before a close does."""
+"""Tell a guest's own close(2) from the closes caused by killing its cell.
+
+A guest that can be restarted must keep its locks when it is killed, so the keeper is asked before a close releases one.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +13,19 @@ from collections.abc import Callable
 from mig import timeouts
 
 AskDying = Callable[[Callable[[bool], None]], None]
-"""Asks whether the guest's cell is being killed; what it is given is called with the answer, perhaps later and in another thread."""
+"""A function that asks whether the guest's cell is being killed.  Its callback gets the answer, perhaps later and in another thread."""
 
 
 def never_dying(then: Callable[[bool], None]) -> None:
-    """Where there is no agent."""
+    """Answer that the cell is not being killed, for a server without a home agent."""
     then(False)
 
 
 def is_dying(ask: AskDying, matters: Callable[[], bool]) -> bool:
-    """Blocking, as long as the answer ``matters``.  A keeper that is silent may itself wait for a request that lies behind this one."""
+    """Ask whether the cell is being killed, and wait while the answer ``matters``.
+
+    Returns False on timeout, because a silent keeper may be waiting for a request that is queued behind this one.
+    """
     answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
     deadline = time.monotonic() + timeouts.DYING()
     if matters():

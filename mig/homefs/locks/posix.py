@@ -21,12 +21,12 @@ from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock, in_turn, may_read
 
 Who = tuple[int, int]
-"""(node, lock owner) as the host's kernel numbers them."""
+"""A node id and a lock owner id, as the host's kernel sends them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A request for a record lock; ``pid`` as the host's keeper numbers processes, 0 when something is let go."""
+    """A request for a record lock.  ``pid`` is in the keeper's PID namespace, and 0 for an unlock."""
 
     node: int
     owner: int
@@ -36,27 +36,29 @@ class Asked:
 
     @property
     def who(self) -> Who:
-        """Whose lock it would be."""
+        """The node and lock owner of the request."""
         return self.node, self.owner
 
 
 @dataclass(slots=True, eq=False)
 class Owner(Holder):
-    """One lock owner on one file.  ``fh``: by which it asked last; ``by``: whose description it uses, 0 for one of its own."""
+    """One lock owner on one file.  ``fh`` is the handle of its last request; ``by`` is the handle whose description it uses, or 0 for a
+    private one.
+    """
 
     who: Who = (0, 0)
     fh: int = 0
     by: int = 0
     wanted: list[Lock] = field(default_factory=list)
-    """What threads of it wait for."""
+    """Locks for which the owner's threads are waiting."""
     promise: Waiter | None = None
-    """Waits for what a frozen process at home still has of :attr:`held`."""
+    """The waiter for those locks in :attr:`held` that a frozen process at home has not released yet."""
     owed: bool = False
-    """Home's kernel may not have all of :attr:`held` for it yet."""
+    """Whether some locks in :attr:`held` may be only promised, and not yet acquired in home's kernel."""
 
 
 class Records:
-    """Those of one mount.  All of it under the guest's lock."""
+    """The record locks of one mount.  The caller must hold ``GuestLocks.lock``."""
 
     def __init__(self, nodes: NodeTable, handles: HandleTable, guest: GuestLocks) -> None:
         self._nodes, self._handles, self._guest = nodes, handles, guest
@@ -72,22 +74,22 @@ class Records:
         if a.who not in self.owners and kind == sc.F_UNLCK:
             return
         o = self._owner(a)
-        self._break_promise(o)
+        self._cancel_promised(o)
         try:
             self._take(o, a)
         except BlockingIOError:
             if not self._promised(o, a.lock):
-                self._keep_promise(o)
+                self._await_promised(o)
                 self._tidy(o)
                 raise
         o.held = put(o.held, kind, start, end)
-        self._keep_promise(o)
+        self._await_promised(o)
         self._tidy(o)
 
     def waiting(self, a: Asked) -> tuple[Callable[[], None], Callable[[], None]]:
-        """After :meth:`set` found another's lock: the call that waits, and what is to be done after it, however it ended."""
+        """Prepare to wait after :meth:`set` met a conflict.  Returns the blocking call and its cleanup function."""
         o = self._owner(a)
-        self._describe(o, a)
+        self._assign_description(o, a)
         o.wanted.append(a.lock)
         fd = os.dup(o.fd)  # the owner may let go of everything meanwhile
 
@@ -105,15 +107,16 @@ class Records:
         return wait, done
 
     def passing(self, a: Asked, closing: Callable[[int], bool]) -> bool:
-        """Whether nobody is in the way but who is just letting go: an open file that is closed (``closing`` tells by its handle), or the
-        frozen process at home that the guest was."""
+        """Return whether the conflict is transient: it is with files that are being closed (``closing``, by handle) or with the guest's
+        frozen original.
+        """
         others = list(self._others(a))
         if others:
             return all(o.fh != 0 and closing(o.fh) for o in others)
         return self._blocker(a)[1] in self._guest.originals
 
     def deadlock(self, a: Asked) -> bool:
-        """Whether who is in the way waits for the asking process itself.  As at home only processes are looked at, not open files."""
+        """Return whether waiting for this lock would deadlock.  As in the kernel, only locks of processes count, not OFD locks."""
 
         def waits_for(owner: int) -> Iterator[int]:
             for o in self.owners.values():
@@ -125,7 +128,7 @@ class Records:
         return all(self._is_process(o) for o in mine) and closes_circle(a.owner, (o.who[1] for o in self._others(a)), waits_for)
 
     def test(self, a: Asked) -> tuple[Lock, int]:
-        """Who would be in the way: his lock, and his pid if he is of the guest, else 0; (F_UNLCK, …) when nobody is."""
+        """Return the conflicting lock, or (F_UNLCK, …), and the PID of its owner if that belongs to the guest, else 0."""
         for o in self._others(a):
             if (lock := in_the_way(o.held, *a.lock)) is not None:
                 return lock, o.pid
@@ -133,28 +136,28 @@ class Records:
         return (sc.F_UNLCK if pid in self._guest.originals else kind, start, end), 0
 
     def is_by(self, who: Who, fh: int) -> bool:
-        """Whether it was by this open file that the owner has taken its locks."""
+        """Return whether the owner ``who`` made its last lock request through the handle ``fh``."""
         return who in self.owners and self.owners[who].fh == fh
 
     def flush(self, who: Who) -> None:
         """The owner closed a descriptor of the file, which drops all its locks there."""
         if (o := self.owners.get(who)) is not None:
-            self._let_go(o)
+            self._unlock_all(o)
 
     def release(self, fh: int) -> None:
-        """An open file is closed for good.  Who locked by it and still has something is the open file itself, of which no FLUSH tells."""
+        """Release the locks taken through ``fh`` on its last close.  These are OFD locks, which no FLUSH releases."""
         for o in [o for o in self.owners.values() if fh in (o.fh, o.by)]:
-            self._let_go(o)
+            self._unlock_all(o)
 
     def drop(self) -> None:
-        """All of them."""
+        """Release all locks."""
         for o in list(self.owners.values()):
-            self._let_go(o)
+            self._unlock_all(o)
 
     def forget(self) -> None:
-        """They are held for another mount now."""
+        """Forget all locks without unlocking them: the guest's next mount inherits them."""
         for o in self.owners.values():
-            self._break_promise(o)
+            self._cancel_promised(o)
             if o.fd >= 0:
                 os.close(o.fd)
         self.owners.clear()
@@ -171,7 +174,7 @@ class Records:
     def _take(self, o: Owner, a: Asked) -> None:
         if o.fd < 0:
             self._guest.inherit(a.lock, o)
-        self._describe(o, a)
+        self._assign_description(o, a)
         try:
             handover.take(o.fd, *a.lock)
         except BlockingIOError:
@@ -183,8 +186,8 @@ class Records:
             self._change_description(o)
             handover.take(o.fd, *a.lock)
 
-    def _describe(self, o: Owner, a: Asked) -> None:
-        """Give it a description, if it has none: that by which it asks, unless another owner has its locks there."""
+    def _assign_description(self, o: Owner, a: Asked) -> None:
+        """Give the owner a description if it has none: that of the request's handle, unless another owner uses it."""
         if o.fd < 0:
             o.fd, o.by = self._description(a)
 
@@ -195,11 +198,11 @@ class Records:
         return f.duplicate(), a.fh
 
     def _open(self, node: int, access: int) -> int:
-        """A description of its own; the only place where a file is opened for a lock.  Locks for writing need one that may write."""
+        """Open a private description for a lock owner.  Write locks need ``access`` to include writing."""
         return os.open(self._nodes.path(node), access | os.O_CLOEXEC)
 
     def _change_description(self, o: Owner) -> None:
-        """The one that it has was opened for reading only, or for writing only, and a lock of the other kind is wanted."""
+        """Move the owner's locks to a read-write description, because its current one does not allow the requested kind of lock."""
         fd = self._open(o.who[0], os.O_RDWR)
         for lock in handover.held(o.fd):  # without what it is promised
             handover.pass_record(lock, o.fd, fd)
@@ -212,8 +215,8 @@ class Records:
             if o.fd >= 0:
                 o.let_go(self._guest)
 
-    def _let_go(self, o: Owner) -> None:
-        self._break_promise(o)
+    def _unlock_all(self, o: Owner) -> None:
+        self._cancel_promised(o)
         o.held = []
         if o.wanted:
             handover.release(o.fd)
@@ -222,31 +225,33 @@ class Records:
     # -- others ----------------------------------------------------------------------------------------------------------------------
 
     def _others(self, a: Asked) -> Iterator[Owner]:
-        """Owners of this mount that are in the way."""
+        """Return the owners on this mount whose locks conflict with the request."""
         key = self._handles.file(a.fh).key
         return (o for o in list(self.owners.values()) if o.who != a.who and o.key == key and in_the_way(o.held, *a.lock))
 
     def _blocker(self, a: Asked) -> tuple[Lock, int]:
-        """As home's kernel tells it: a lock, and the pid."""
+        """Return the conflicting lock and its PID according to home's kernel."""
         o = self.owners.get(a.who)
         return handover.in_the_way(o.fd if o is not None and o.fd >= 0 else self._handles.file(a.fh).fd, a.lock)
 
     def _is_process(self, o: Owner) -> bool:
-        """The host's kernel does not tell: an open file asks as a process does.  But a process is one owner for all files that it locks."""
+        """Guess whether the owner is a process rather than an open file, which FUSE does not say.  A process uses one owner id for all
+        its files.
+        """
         return len({x.who[1] for x in self.owners.values() if x.pid == o.pid}) == 1
 
     # -- what a frozen process at home still has -------------------------------------------------------------------------------------
 
     def _promised(self, o: Owner, lock: Lock) -> bool:
-        """Whether nobody but the guest's frozen original is in the way of what the guest's copy had there."""
+        """Return whether ``lock`` conflicts only with the guest's frozen original, and can therefore be promised to the owner."""
         ours = self._guest.promise(o.key, lock)
         if not ours and o.owed:  # it changes, within what it has, what was promised
             ours = not without([lock], o.held) and self._blocker(Asked(*o.who, o.fh, o.pid, lock))[1] in self._guest.originals
         o.owed |= ours
         return ours
 
-    def _keep_promise(self, o: Owner) -> None:
-        """Wait for what home's kernel does not have for it yet, as :mod:`mig.deputy.release_locks` gives it."""
+    def _await_promised(self, o: Owner) -> None:
+        """Start waiting for the promised locks, in the order in which :mod:`mig.deputy.release_locks` releases them."""
         missing = [step for lock in without(o.held, handover.held(o.fd)) for step in in_turn(lock)] if o.owed else []
         o.owed = bool(missing)
         if not missing:
@@ -263,7 +268,7 @@ class Records:
         o.promise = Waiter(take, lambda _: os.close(fd))
         o.promise.start()
 
-    def _break_promise(self, o: Owner) -> None:
+    def _cancel_promised(self, o: Owner) -> None:
         if o.promise is not None:
             o.promise.cancel()
             o.promise = None

@@ -1,4 +1,4 @@
-"""Record locks of one file as ranges, as the kernel splits and merges them, and who waits for whom."""
+"""Arithmetic on the byte ranges of record locks, which split and merge as in the kernel, and deadlock detection."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable
 from mig.kernel.filelocks import F_UNLCK, F_WRLCK, LAST, Lock
 
 WHOLE = (0, LAST)
-"""All bytes: what flock(2) locks."""
+"""The range of all bytes, which flock(2) locks."""
 WHOSE = 1 << 62
-"""A byte that no file has.  Who asks about a lock there by F_OFD_GETLK is told the number of the open file at home, as the first byte."""
+"""A magic offset beyond any file.  F_OFD_GETLK there returns the FUSE file handle as the lock's first byte."""
 
 
 def put(held: Iterable[Lock], kind: int, start: int, end: int) -> list[Lock]:
-    """What one owner holds after it set this range to ``kind`` (F_UNLCK: let go of it); in the order of the bytes."""
+    """Return an owner's locks, sorted by offset, after it sets this range to ``kind`` (F_UNLCK unlocks)."""
     rest: list[Lock] = [] if kind == F_UNLCK else [(kind, start, end)]
     for k, s, e in held:
         if s < start:
@@ -30,7 +30,7 @@ def put(held: Iterable[Lock], kind: int, start: int, end: int) -> list[Lock]:
 
 
 def without(held: Iterable[Lock], others: Iterable[Lock]) -> list[Lock]:
-    """What ``held`` has beyond ``others``, a stronger kind of lock included."""
+    """Return the parts of ``held`` that ``others`` do not cover with a lock at least as strong."""
     out = list(held)
     for kind, start, end in others:
         out = [lock for k, s, e in out for lock in (put([(k, s, e)], F_UNLCK, start, end) if k <= kind else [(k, s, e)])]
@@ -38,12 +38,12 @@ def without(held: Iterable[Lock], others: Iterable[Lock]) -> list[Lock]:
 
 
 def in_the_way(held: Iterable[Lock], kind: int, start: int, end: int) -> Lock | None:
-    """The first lock of another owner's ``held`` that keeps a lock of this kind away from this range."""
+    """Return the first of another owner's locks ``held`` that conflicts with a lock of ``kind`` on this range."""
     return next(((k, s, e) for k, s, e in held if s <= end and start <= e and F_WRLCK in (k, kind)), None)
 
 
 def closes_circle(asking: int, blockers: Iterable[int], waits_for: Callable[[int], Iterable[int]]) -> bool:
-    """Whether one of ``blockers`` waits, itself or by others, for who is ``asking``."""
+    """Return whether one of ``blockers`` waits, directly or transitively, for the owner ``asking``."""
     seen: set[int] = set()
     todo = list(blockers)
     while todo:

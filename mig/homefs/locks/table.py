@@ -1,8 +1,7 @@
-"""File locks of one mount, held at home: they are home's kernel's, and keep out home's processes and the other way round.
+"""The lock requests of one mount.  Locks are taken in home's kernel, so the guest and processes at home exclude each other.
 
-What the two kinds of locks are at home is told by :mod:`mig.homefs.locks.flock` and :mod:`mig.homefs.locks.posix`, what becomes of them
-in a move by
-:mod:`mig.homefs.locks.handover`.  Here are the requests, those that wait among them.
+:mod:`mig.homefs.locks.flock` and :mod:`mig.homefs.locks.posix` implement the two kinds of lock; :mod:`mig.homefs.locks.handover` covers
+moves.
 """
 
 from __future__ import annotations
@@ -26,11 +25,12 @@ from mig.kernel import syscalls as sc
 from mig.model import HeldLock
 
 CLOSING_S = 0.1
-"""How long who must not wait for a lock waits all the same where an open file of the guest has it, of which a descriptor was just closed:
-if it was the last one, that is told a moment later."""
+"""Seconds for which a non-blocking request retries when the conflicting file has just had a descriptor closed.  If that was the last
+one, its RELEASE arrives a moment later.
+"""
 Answer = Callable[[int], None]
 Later = tuple[Callable[[], None], Callable[[], None]]
-"""The call that waits for a lock, and what is to be done after it, however it ended."""
+"""A blocking call that waits for a lock, and the cleanup function to run after it."""
 
 
 class LockTable:
@@ -45,7 +45,7 @@ class LockTable:
         self._early: dict[int, float] = {}
         self._closing: set[int] = set()  # handles of which a descriptor was closed: perhaps the last one, which is told later
         self.leaving = False
-        """The guest stands frozen and is to go on elsewhere."""
+        """Whether this mount's guest is frozen and will resume elsewhere with these locks."""
         guest.join(self)
 
     # -- requests ------------------------------------------------------------------------------------------------------------------
@@ -66,7 +66,7 @@ class LockTable:
         self._wait(*later, unique, answer)
 
     def _ask_flock(self, fh: int, pid: int, kind: int, *, wait: bool) -> Later | None:
-        """None when it is done."""
+        """Try a flock(2) request.  Returns None if it is done, or else the call that waits for the lock."""
         now = partial(self._flocks.set, fh, pid, kind)
         try:
             now()
@@ -76,13 +76,13 @@ class LockTable:
                 return self._flocks.waiting(fh, pid, kind)
             others = [h for h, f in self._flocks.holders.items() if f.key == key and h != fh]
             if others and self._closing.issuperset(others):
-                return self._for_a_moment(now, lambda: True, CLOSING_S)
+                return self._retry_briefly(now, lambda: True, CLOSING_S)
             raise
         self._closing.discard(fh)
         return None
 
     def _ask_record(self, a: Asked, *, wait: bool) -> Later | None:
-        """As :meth:`_ask_flock`."""
+        """Try a record lock request.  Returns None if it is done, or else the call that waits for the lock."""
         now = partial(self._records.set, a)
         try:
             now()
@@ -93,13 +93,13 @@ class LockTable:
                 return self._records.waiting(a)
             passing = partial(self._records.passing, a, self._closing.__contains__)
             if passing():
-                return self._for_a_moment(now, passing, timeouts.GOING() if self._guest.originals else CLOSING_S)
+                return self._retry_briefly(now, passing, timeouts.GOING() if self._guest.originals else CLOSING_S)
             raise
         self._closing.discard(a.fh)
         return None
 
-    def _for_a_moment(self, now: Callable[[], None], passing: Callable[[], bool], seconds: float) -> Later:
-        """Try again while who is in the way is just going."""
+    def _retry_briefly(self, now: Callable[[], None], passing: Callable[[], bool], seconds: float) -> Later:
+        """Return a call that retries ``now`` for up to ``seconds``, while ``passing`` says that the conflict is transient."""
         until = time.monotonic() + seconds
 
         def again() -> None:
@@ -142,7 +142,7 @@ class LockTable:
             waiter.cancel()
 
     def test(self, node: int, body: memoryview) -> bytes:
-        """GETLK: who would be in the way; a pid of home means nothing on the host and is given as 0."""
+        """Answer GETLK with the conflicting lock.  A PID of home is meaningless on the host and is reported as 0."""
         fh, owner, start, end, kind, pid, _, _ = p.LK_IN.unpack_from(body)
         owner = self._handles.owner(fh, owner)
         with self._guest.lock:
@@ -180,7 +180,7 @@ class LockTable:
             self._closing.discard(fh)
 
     def _keep_if_dying(self) -> None:
-        """All its locks wait for the guest's next start then.  In a move they are held for its copy anyway."""
+        """Keep all locks for the guest's restart if its cell is being killed.  During a move they are kept anyway."""
         if not self._guest.arriving and self._dying():
             with self._guest.lock:
                 self._guest.outlive(self)
@@ -190,7 +190,7 @@ class LockTable:
     # -- the table, and the end ------------------------------------------------------------------------------------------------------
 
     def held(self) -> list[HeldLock]:
-        """Every lock held."""
+        """Return all locks held on this mount."""
         with self._guest.lock:
             rows = [self._of(h, "flock", 0, fh) for fh, h in self._flocks.holders.items()]
             for o in self._records.owners.values():
@@ -208,22 +208,22 @@ class LockTable:
         ]  # fmt: skip
 
     def old_locks(self) -> Sequence[OldLocks]:
-        """What there is to be taken over by the guest's copy."""
+        """Return a snapshot of the locks for the guest's copy to inherit."""
         holders = [*self._flocks.holders.values(), *self._records.owners.values()]
         return [OldLocks.of(h) for h in holders if h.held]
 
     def drop(self) -> None:
-        """Let go of everything."""
+        """Release all locks."""
         self._records.drop()
         self._flocks.drop()
 
     def forget(self) -> None:
-        """All of it is held for the guest's next mount."""
+        """Forget this mount's locks without unlocking them: the guest's next mount inherits them."""
         self._records.forget()
         self._flocks.forget()
 
     def close(self) -> None:
-        """The mount is gone: break off all that waits, drop all locks, unless the guest has gone on with them."""
+        """Cancel all waiting requests and release all locks, unless the guest has taken them to its next mount."""
         with self._guest.lock:
             waiters = list(self._waiters.values())
         for w in waiters:

@@ -17,12 +17,12 @@ WAKE = signal.SIGUSR1
 
 
 def allow_interrupts() -> None:
-    """Let :data:`WAKE` break off a waiting system call; once, in the main thread, before any lock is asked for."""
+    """Let :data:`WAKE` interrupt blocking system calls.  Call once in the main thread, before any lock request."""
     signal.signal(WAKE, lambda *_: None)
 
 
 class Waiter:
-    """A system call that waits in its own thread, and can be broken off."""
+    """An interruptible blocking system call in its own thread."""
 
     def __init__(self, call: Callable[[], object], answer: Callable[[int], None]) -> None:
         """``answer`` gets 0 or an errno, once, in the waiting thread.  ``call`` is made again when it raises ``InterruptedError``."""
@@ -35,7 +35,7 @@ class Waiter:
         self._thread.start()
 
     def cancel(self) -> None:
-        """Have it answer EINTR unless it has got the lock already; returns when its last call is over."""
+        """Interrupt the call, so that it answers EINTR unless it already has the lock, and wait until it has returned."""
         self._cancelled = True
         while not self._done.wait(0.002):  # a signal that comes just before the system call begins is lost: send another
             if self._thread.native_id is not None:

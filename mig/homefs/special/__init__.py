@@ -1,0 +1,6 @@
+"""Files for which forwarding FUSE requests is not enough.  The modules are independent, one for each case.
+
+:mod:`.file_offsets`: offsets shared with processes at home.  :mod:`.home_only`: named pipes and directory locks.
+:mod:`.service_sockets` and :mod:`.socket_names`: unix sockets.  :mod:`.unlinked`: deleted files.  :mod:`.databases`: SQLite.
+:mod:`.synthetic`: mount points that only the host sees.
+"""

@@ -18,14 +18,16 @@ _SALT = 0x5A17 << 48
 
 
 class Databases:
-    """Of one mount.  ``renumbered``: the guest has known its files by another device number."""
+    """The detector of reopened SQLite databases on one mount.  ``renumbered``: the device number of the guest's files has changed."""
 
     def __init__(self) -> None:
         self.renumbered = False
         self._restored: set[Key] = set()
 
     def salt(self, node: Node, fd: int, flags: int, uid: int) -> int:
-        """For the lock owners of a regular file that ``uid`` has just opened.  Root is CRIU, which restores the guest's open files."""
+        """Return the value to XOR into the lock owners of a file that ``uid`` has just opened, usually 0.  Uid 0 is CRIU restoring open
+        files.
+        """
         if not self.renumbered or flags & os.O_ACCMODE == os.O_WRONLY:
             return 0
         if uid == 0:

@@ -35,13 +35,13 @@ log = logging.getLogger(__name__)
 RANDOM = 8
 """After so many runs of pread(2) in a row the keeper is asked only about reads at the guest's own position."""
 AGAIN_S = 0.005
-"""Until the keeper is asked again about a thread that had not begun to wait yet."""
+"""Seconds before the keeper is asked again about a thread that had not blocked in its call yet."""
 GIVE_UP = 400
-"""Questions without an answer after which the request fails."""
+"""Number of inconclusive queries after which the request fails."""
 
 
 class Description:
-    """One open file description; owns ``fd``."""
+    """An open file description that the guest shares with processes at home.  Owns ``fd``."""
 
     def __init__(self, fd: int) -> None:
         st = os.fstat(fd)
@@ -58,19 +58,19 @@ class Description:
 
     @property
     def name(self) -> str:
-        """For messages."""
+        """The file's path, for messages."""
         return os.readlink(f"/proc/self/fd/{self.fd}")
 
     def tell(self) -> int:
-        """The real position."""
+        """Return the file position at home."""
         return os.lseek(self.fd, 0, os.SEEK_CUR)
 
     def others_moved(self) -> bool:
-        """Since the guest's last use."""
+        """Return whether another process has moved the position since the guest last used it."""
         return self._left not in (None, self.tell())
 
     def used(self, before: int, after: int) -> None:
-        """The guest has moved the position."""
+        """Record that the guest has moved the position from ``before`` to ``after``."""
         moved = self._left not in (None, before)
         self.contended |= moved
         for number, first in self._marks.items():
@@ -81,24 +81,24 @@ class Description:
         self._left = after
 
     def seek(self, position: int) -> None:
-        """For the guest."""
+        """Set the position on the guest's behalf."""
         self.used(self.tell(), os.lseek(self.fd, position, os.SEEK_SET))
 
     def mark(self, number: int) -> None:
-        """A checkpoint is taken."""
+        """Start tracking the position for checkpoint ``number``."""
         self._marks[number] = None
 
     def forget(self, before: int) -> None:
-        """Earlier checkpoints; -1: all."""
+        """Forget the checkpoints older than ``before``, or all if it is -1."""
         self._marks = {n: first for n, first in self._marks.items() if n >= before >= 0}
         self._mixed &= self._marks.keys()
 
     def can_rewind(self, to: int) -> bool:
-        """Whether what the guest has done since that checkpoint lies in one piece at the end."""
+        """Return whether no other process has moved the position since the guest first used it after checkpoint ``to``."""
         return self._marks.get(to) is None or not (to in self._mixed or self.others_moved())
 
     def rewind(self, to: int) -> None:
-        """The guest restarts from that checkpoint."""
+        """Reset the position for a restart from checkpoint ``to``."""
         if (first := self._marks.get(to)) is not None:
             self._left = os.lseek(self.fd, first, os.SEEK_SET)
         self._marks = {n: first for n, first in self._marks.items() if n < to} | {to: None}
@@ -106,34 +106,36 @@ class Description:
 
 
 class Descriptions:
-    """All of one guest, ``by_index`` in its facts."""
+    """The shared open file descriptions of one guest, ``by_index`` in its process facts."""
 
     def __init__(self) -> None:
         self.by_index: dict[int, Description] = {}
 
     def take(self, pid: int, fds: dict[int, int]) -> None:
-        """Duplicates of these descriptors of the agent, in the place of earlier ones.  The guest runs on no mount."""
+        """Replace the descriptions with duplicates of the descriptors ``fds`` of the agent ``pid``.  The guest must not be running on a
+        mount.
+        """
         while self.by_index:
             os.close(self.by_index.popitem()[1].fd)
         self.by_index.update({index: Description(libc.pidfd_getfd(pid, fd)) for index, fd in fds.items()})
 
     def mark(self, number: int) -> None:
-        """A checkpoint is taken."""
+        """Start tracking all positions for checkpoint ``number``."""
         for d in self.by_index.values():
             d.mark(number)
 
     def forget(self, before: int) -> None:
-        """Earlier checkpoints; -1: all."""
+        """Forget the checkpoints older than ``before``, or all if it is -1."""
         for d in self.by_index.values():
             d.forget(before)
 
     def conflicts(self, to: int) -> list[str]:
-        """Why :meth:`rewind` cannot be done."""
+        """Return the reasons why the positions cannot be rewound to checkpoint ``to``."""
         mixed = [d.name for d in self.by_index.values() if not d.can_rewind(to)]
         return [f"{name} was read or written in turns with another process, from one file position" for name in mixed]
 
     def rewind(self, to: int) -> None:
-        """The guest restarts from that checkpoint."""
+        """Reset all positions for a restart from checkpoint ``to``."""
         for d in self.by_index.values():
             d.rewind(to)
 
@@ -151,7 +153,7 @@ class Cursor:
     random: int = 0
 
     def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
-        """Whether this request uses the position; None: the keeper has to tell."""
+        """Return whether this request uses the file position, or None if the keeper must be asked."""
         end, at_position = self.runs.get(tid, (-1, False))
         d = self.description
         if at_position and end == self.position:
@@ -164,7 +166,9 @@ class Cursor:
         return False if reads and self.random >= RANDOM and offset != self.position else None
 
     def follow(self, offset: int) -> None:
-        """The host's position is ``offset``: repeat the lseek(2) that has made it so.  Raises ``OSError`` when it is too late for that."""
+        """Repeat at home the lseek(2) that moved the host's position to ``offset``.  Raises ``OSError`` if another process has read on
+        since.
+        """
         d = self.description
         if offset == self.position and not d.seeks:
             return
@@ -180,7 +184,9 @@ class Cursor:
 
 
 class SharedPositions:
-    """READ, WRITE and the keeper's ioctls, on one mount.  ``descriptions``: of the guest, by index in its facts."""
+    """The layer of a mount's dispatch table that reads and writes at shared positions and serves the keeper's ioctls.  ``descriptions``
+    is :attr:`Descriptions.by_index`.
+    """
 
     def __init__(self, operations: Operations, descriptions: dict[int, Description], ask: AskCaller) -> None:
         self._o, self._descriptions, self._ask = operations, descriptions, ask
@@ -189,12 +195,12 @@ class SharedPositions:
         self._closed = False
 
     def close(self) -> None:
-        """No request is done after this returns."""
+        """Fail all further reads and writes of bound files, and wait for a running one."""
         with self._lock:
             self._closed = True
 
     def over(self, table: Table) -> Table:
-        """``table`` with these requests."""
+        """Return ``table`` with wrapped READ, WRITE and IOCTL handlers."""
         ioctl: Table = {p.IOCTL: partial(self._ioctl, inner=table[p.IOCTL])}
         if not self._descriptions:
             return table | ioctl
@@ -219,7 +225,7 @@ class SharedPositions:
 
     @staticmethod
     def _settle(c: Cursor, offset: int) -> tuple[int, bool]:
-        """The guest is frozen or has ended, at ``offset``.  The real position, and whether others use it."""
+        """Apply the last ``offset`` of a frozen or exited guest.  Returns the position at home, and whether others use it."""
         d = c.description
         with d.lock:
             if offset != c.position:
@@ -299,7 +305,7 @@ class SharedPositions:
 
     @staticmethod
     def _write(r: Request, inner: Do, d: Description | None) -> bytes:
-        """By ``inner``, with the real offset, so that the undo log saves what is really overwritten."""
+        """Write through ``inner`` at the real offset, so that the undo log saves the data that is actually overwritten."""
         if d is None:
             reply = inner(r)
             assert isinstance(reply, bytes)

@@ -19,15 +19,15 @@ from mig.homefs.node import Node
 from mig.homefs.operations import Later, Operations, Request
 
 POLL_S = 0.2, 2.0
-"""Between two questions whether a directory that stays open is locked: at first, and at the most."""
+"""Initial and maximum seconds between checks whether a directory that stays open has been locked."""
 _TO_WALK = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK
-"""Flags that neither flock(1) nor a shell's redirection has."""
+"""Flags of open(2) that show a directory walk: neither flock(1) nor a shell's redirection uses them."""
 _LOCALE = b"LC_MESSAGES"
-"""glibc tries this directory as a file in every process."""
+"""A directory that glibc tries to open as a file in every process."""
 
 
 class HomeOnly:
-    """LOOKUP, MKNOD and OPENDIR of one mount."""
+    """The layer of a mount's dispatch table that detects the use of named pipes and directory locks."""
 
     def __init__(self, operations: Operations, ask: AskCaller) -> None:
         self._o, self._ask = operations, ask
@@ -35,7 +35,7 @@ class HomeOnly:
         self._lock = threading.Lock()
 
     def over(self, table: Table) -> Table:
-        """``table`` with these requests."""
+        """Return ``table`` with wrapped LOOKUP, MKNOD and OPENDIR handlers."""
         own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir}
         return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
 
@@ -71,7 +71,7 @@ class HomeOnly:
         return Later(partial(self._after, WILL_LOCK, r.pid, node), reply)
 
     def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
-        """If the guest comes home for it, it is frozen before it sees the answer."""
+        """Send the query ``what`` before calling ``answer``, so that a guest that must come home is frozen before it sees the reply."""
         self._ask(what, tid, node.number, lambda _: self._o.in_order(answer), os.fsdecode(node.name))
 
     def _poll_later(self, seconds: float) -> None:

@@ -1,10 +1,9 @@
-"""Unix sockets of services at home, as the guest's host finds them.
+"""Make the unix sockets of services at home reachable from the guest's host.
 
-To connect, a kernel looks for a socket of its own that is bound to the inode of the name.  So before a host hears of such a name, its
-keeper binds a socket of the same type there: in the directory ``/.cell``, by a name that stands for the same inode (:meth:`Offered.node`).
-The home agent joins what connects to it with the service (:mod:`mig.agent.resources.services`).  The host asks for such a name each time
-it is used,
-so a service that has ended refuses connections as it does at home.
+On connect(2) a kernel looks for a local socket bound to the path's inode.  So before a LOOKUP of a socket is answered, the keeper binds
+a proxy socket of the same type in ``/.cell``, under a name that resolves to the same inode (:meth:`Offered.node`).  The home agent
+forwards its connections to the service (:mod:`mig.agent.resources.services`).  These entries are never cached, so a service that has
+exited refuses connections as it does at home.
 """
 
 from __future__ import annotations
@@ -23,47 +22,48 @@ from mig.channels.desktop import WAYLAND
 from mig.inspect.sockets import UnixDiag
 
 MOST = 512
-"""Sockets that one host has of ours at a time; the oldest go first."""
+"""Maximum number of proxy sockets on one host; the oldest are closed first."""
 
 
 class Offer(Protocol):
-    """Have the host's keeper bind a socket of type ``kind`` to the name ``number``, or close it (0).  ``then`` is called with True when it
-    has, in any thread."""
+    """A callback that makes the keeper bind a proxy socket of type ``kind`` to the name ``number``, or close it if ``kind`` is 0.
+    ``then`` receives True on success, in any thread.
+    """
 
     def __call__(self, number: int, kind: int, then: Callable[[bool], None]) -> None: ...
 
 
 def nobody_offers(number: int, kind: int, then: Callable[[bool], None]) -> None:
-    """For a server without a home agent."""
+    """Fail to bind a proxy socket, for a server without a home agent."""
     then(False)
 
 
 class Files:
-    """The files of all that is offered, on all hosts: by the number under which they are, open (``O_PATH``) as long as they are."""
+    """``O_PATH`` descriptors of the service sockets that have a proxy on any host, by proxy number."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
         self._fds: dict[int, int] = {}
 
     def add(self, fd: int) -> int:
-        """The number of a file; ``fd`` is duplicated."""
+        """Store a duplicate of ``fd`` and return its new proxy number."""
         number = next(self._numbers)
         self._fds[number] = os.dup(fd)
         return number
 
     def fd(self, number: int) -> int:
-        """-1 for none."""
+        """Return the descriptor for a proxy number, or -1."""
         return self._fds.get(number, -1)
 
     def remove(self, number: int) -> None:
-        """Idempotent."""
+        """Close the descriptor for a proxy number.  Idempotent."""
         if (fd := self._fds.pop(number, -1)) >= 0:
             os.close(fd)
 
 
 @dataclass
 class _Name:
-    """One socket of ours on the host: the number of its name, its type, and who waits until it is bound."""
+    """One proxy socket on the host: its number, its type, and the callbacks that wait until it is bound."""
 
     number: int
     kind: int
@@ -71,7 +71,7 @@ class _Name:
 
 
 class Offered:
-    """What one host has been offered."""
+    """The proxy sockets on one host."""
 
     def __init__(self, files: Files, offer: Offer) -> None:
         self._files, self._offer = files, offer
@@ -79,7 +79,7 @@ class Offered:
         self._lock = threading.Lock()
 
     def found(self, node: int, fd: int, then: Callable[[], None]) -> None:
-        """The guest, as which this thread acts, has looked up a socket; ``then`` is called when its host may hear of it."""
+        """Update the proxy for a socket that the guest has looked up, then call ``then``.  The thread must have the guest's credentials."""
         kind = _answers(fd)
         with self._lock:
             name = self._names.get(node)
@@ -125,7 +125,7 @@ class Offered:
         return name
 
     def node(self, name: bytes) -> int:
-        """The node for which ``name`` in ``/.cell`` stands; raises ``OSError`` when it stands for none."""
+        """Return the node that ``name`` in ``/.cell`` resolves to.  Raises ``OSError`` if there is none."""
         with self._lock:
             for node, n in self._names.items():
                 if name == b"%d" % n.number:
@@ -133,24 +133,24 @@ class Offered:
         raise OSError(errno.EPERM, "nothing of this name is offered")
 
     def close(self) -> None:
-        """The host is gone."""
+        """Forget all proxies, because the host is gone."""
         for node in list(self._names):
             self._forget(node)
 
 
 def _answers(fd: int) -> int:
-    """The type of the socket that is bound to this file and to which the guest may connect, 0 for none.
+    """Return the type of the socket bound to the file ``fd`` if the guest may connect to it, else 0.
 
-    A datagram socket tells without making a connection.
+    The probe is a datagram socket, so the service sees no connection.
     """
     if WAYLAND.search(os.readlink(f"/proc/self/fd/{fd}")):
-        return 0  # its first window would end the connection; who is refused at once takes X11
+        return 0  # the first window would break the connection; a client that is refused at once falls back to X11
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as s:
         try:
             s.connect(f"/proc/self/fd/{fd}")
         except OSError as e:
             if e.errno != errno.EPROTOTYPE:
-                return socket.SOCK_DGRAM if e.errno == errno.EPERM else 0  # it hears somebody else only
+                return socket.SOCK_DGRAM if e.errno == errno.EPERM else 0  # EPERM: it is connected to another peer
         else:
             return socket.SOCK_DGRAM
     diag = UnixDiag(os.getpid())

@@ -1,8 +1,8 @@
-"""Names of a guest's unix sockets while a move may still fail.
+"""Preserve the paths of a guest's unix sockets while a move can still fail.
 
-The copy's restore removes each and binds it anew, and a copy that is given up leaves a name that leads nowhere.  So the old socket is put
-aside, in its directory, and comes back if the process goes on where it was.  It is renamed, not linked: the kernel, and CRIU at the next
-dump, take a socket for deleted whose first name was removed.
+The restore unlinks and rebinds each path, so an aborted move would leave it dangling.  The old socket is therefore set aside in its
+directory, and put back if the process resumes where it was.  It is renamed, not linked: the kernel, and CRIU at the next dump, consider
+a socket deleted once its original name is removed.
 """
 
 from __future__ import annotations
@@ -25,13 +25,15 @@ MARK = ".mig-moving"
 
 
 def spare(name: str) -> str:
-    """Where the socket with this path is put aside."""
+    """Return the path at which the socket ``name`` is set aside."""
     directory, base = os.path.split(name)
     return os.path.join(directory, f".{base}{MARK}")
 
 
 def keep(names: Iterable[str]) -> list[str]:
-    """Put each socket aside; returns those for which that was done.  What is no socket, or cannot be renamed, is left alone."""
+    """Set each socket aside and return the paths for which that worked.  Other files, and sockets that cannot be renamed, are left
+    alone.
+    """
     kept = []
     for name in names:
         try:
@@ -46,7 +48,7 @@ def keep(names: Iterable[str]) -> list[str]:
 
 
 def put_back(kept: Iterable[str]) -> None:
-    """Each name leads to its old socket again, until :func:`forget` even if it is taken away once more.  Idempotent."""
+    """Restore each old socket to its path.  A spare link stays until :func:`forget`, so this can be repeated."""
     for name in kept:
         aside = spare(name)
         try:
@@ -61,7 +63,7 @@ def put_back(kept: Iterable[str]) -> None:
 
 
 def forget(kept: Iterable[str]) -> None:
-    """Remove what was put aside."""
+    """Remove the sockets that were set aside."""
     for name in kept:
         aside = spare(name)
         try:
@@ -81,23 +83,23 @@ def _same(name: str, as_: os.stat_result) -> bool:
 
 
 class GuestNames:
-    """The same in the name of the guest, which alone decides what may be done in its directories."""
+    """The sockets that are set aside for one guest.  All operations run with the guest's credentials."""
 
     def __init__(self) -> None:
         self.kept: list[str] = []
 
     def keep(self, names: Iterable[str], guest: Guest, groups: Groups) -> int:
-        """As :func:`keep`; returns for how many."""
+        """Set the sockets ``names`` aside as the guest, and return how many were."""
         self.kept = _as(guest, groups, lambda: keep(names)) if names else []
         return len(self.kept)
 
     def put_back(self, guest: Guest, groups: Groups) -> None:
-        """As :func:`put_back`."""
+        """Restore the sockets to their paths as the guest."""
         if self.kept:
             _as(guest, groups, lambda: put_back(self.kept))
 
     def forget(self, guest: Guest, groups: Groups) -> None:
-        """As :func:`forget`."""
+        """Remove the spare sockets as the guest."""
         if self.kept:
             _as(guest, groups, lambda: forget(self.kept))
         self.kept = []
@@ -108,6 +110,6 @@ def _as(guest: Guest, groups: Groups, what: Callable[[], T]) -> T:
         Credentials(groups, guest).become(guest.uid, guest.gid)
         return what()
 
-    # a thread of its own: whose thread became the guest stays so
+    # use a separate thread, because dropping capabilities is irreversible
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(act).result()

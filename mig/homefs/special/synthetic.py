@@ -1,4 +1,4 @@
-"""What a host finds in home's files that home does not have."""
+"""Synthetic files that a host sees in home's tree although they do not exist at home."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Synthetic:
         finally:
             os.rmdir(work)
         self.toolbox = libc.identity(f"/proc/self/fd/{directory}")
-        """device and inode of the directory"""
+        """Device and inode of the synthetic directory ``/.cell``."""
         self._add(os.fstat(root_fd), b".cell", directory)
         try:
             run = os.stat("run", dir_fd=root_fd)
@@ -34,7 +34,7 @@ class Synthetic:
         self.fds[(where.st_dev, where.st_ino), name] = fd
 
     def names(self, directory: tuple[int, int]) -> set[bytes]:
-        """The names in ``directory`` that are ours, whatever home has there."""
+        """Return the synthetic names in ``directory``, which hide any real ones."""
         return {n for d, n in self.fds if d == directory}
 
     def close(self) -> None:

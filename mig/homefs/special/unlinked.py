@@ -20,7 +20,7 @@ from mig.messages.file_server import Original
 
 
 def files(handles: HandleTable, hidden: Counter[Key]) -> dict[Key, OpenFile]:
-    """The unlinked files of one mount, each by the handle that allows most.  ``hidden``: links that only the undo log has."""
+    """Return the open unlinked files of one mount, each with its most permissive handle.  ``hidden`` counts the undo log's own links."""
     found = {}
     for f in sorted(handles.files.copy().values(), key=lambda f: f.flags & os.O_ACCMODE):
         with contextlib.suppress(OSError):  # released meanwhile
@@ -30,7 +30,9 @@ def files(handles: HandleTable, hidden: Counter[Key]) -> dict[Key, OpenFile]:
 
 
 def shared(handles: HandleTable, nodes: NodeTable, sharing: Sharing, hidden: Counter[Key]) -> list[Original]:
-    """Those of them that a process at home holds too; the guest is frozen.  A file that nobody writes stays equal to its copy."""
+    """Return the frozen guest's unlinked files that a process at home holds too.  Files that nobody writes are left out: a copy is as
+    good.
+    """
     found = {key: f for key, f in files(handles, hidden).items() if f.flags & os.O_ACCMODE or not sharing.peace(key)}
     out = []
     for key, pid in sharing.others(found, {key for key, f in found.items() if f.flags & os.O_ACCMODE}).items() if found else ():
