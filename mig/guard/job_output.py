@@ -34,7 +34,7 @@ def _open_in(directory: str, about: About) -> tuple[int, str]:
             return os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600 if public else 0o666), path
         except FileExistsError:
             st = os.lstat(path)
-        if stat.S_ISREG(st.st_mode) and (not public or (st.st_uid, st.st_nlink) == (about.uid, 1)):
+        if stat.S_ISREG(st.st_mode) and (st.st_uid, st.st_nlink) == (about.uid, 1):
             fd = os.open(path, flags)
             if os.path.samestat(st, os.fstat(fd)):
                 return fd, path
