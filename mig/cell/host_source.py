@@ -367,6 +367,7 @@ class HostSource(SourceBase):
             await locks.into_images(self.img, self._held, self.group.procs())
             await self.keeper.ask_agent(home.Unlock(), home.Unlocked)
             return
+        home_locks.check_record_locks(self.group.procs())
         answer = await self.keeper.ask_agent(home.Inherit(pids=self.group.procs()), home.Inherited)
         if not answer.whole:  # an older agent can wait for record locks only
             self.flocks = home_locks.release(self.group.procs())

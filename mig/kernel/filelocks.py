@@ -18,6 +18,7 @@ LAST = (1 << 63) - 1
 Lock = tuple[int, int, int]
 """(F_RDLCK or F_WRLCK, first byte, last byte)"""
 _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+\S+ \S+ (\d+) (\d+|EOF)$", re.M)
+_WAITER = re.compile(r"-> (?:POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+(\S+) (\S+) (\d+) (\d+|EOF)$", re.M)
 
 
 def held(pid: int | str, fd: int) -> dict[str, list[Lock]]:
@@ -75,6 +76,21 @@ def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
     lines = (line.split() for line in Path("/proc/locks").read_text().splitlines())
     rows = [(w[1] == "->", w[2:] if w[1] == "->" else w[1:]) for w in lines]
     return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind and file in ("", w[4])]
+
+
+def exposed_waiter(file: str, lock: Lock, *, reads: bool) -> int | None:
+    """Return the PID (-1: unknown) of a waiter that could get a part of ``lock`` during :func:`hand_over`, or None.
+
+    ``file`` is as :func:`file_of` returns it, ``reads`` as in :class:`Hand`. One of the two :func:`parts` is always write-locked, so a
+    waiter that needs both is safe. So is a writer, if the other part is read-locked meanwhile.
+    """
+    kind, start, end = lock
+    for mode, pid, name, first, last in _WAITER.findall(Path("/proc/locks").read_text()) if kind == F_WRLCK else ():
+        low, high = int(first), LAST if last == "EOF" else int(last)
+        needs_both = start < end and low <= start < high
+        if name == file and low <= end and start <= high and not needs_both and (mode == "READ" or not reads):
+            return int(pid)
+    return None
 
 
 def has_records(pids: Iterable[int]) -> bool:

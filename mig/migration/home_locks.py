@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable, Iterable
 
 from mig import timeouts
-from mig.kernel import libc, procfs
+from mig.errors import MigError
+from mig.kernel import filelocks, libc, procfs
 from mig.records import record
 
 log = logging.getLogger(__name__)
@@ -29,6 +30,25 @@ class Flock:
 
     fd: int
     exclusive: bool
+
+
+def check_handover(pid: int | str, fd: int, lock: filelocks.Lock, *, reads: bool) -> None:
+    """Raise :class:`MigError` if a waiting process could get a part of the record lock ``lock`` while it changes owner."""
+    waiter = filelocks.exposed_waiter(filelocks.file_of(pid, fd), lock, reads=reads)
+    if waiter is not None:
+        who = f"process {waiter}" if waiter > 0 else "another process"
+        raise MigError(
+            f"{who} waits for a part of its write lock on {os.readlink(f'/proc/{pid}/fd/{fd}')}, and could get that during the move",
+            hint="try again when the lock has been released",
+        )
+
+
+def check_record_locks(pids: Iterable[int]) -> None:
+    """Apply :func:`check_handover` to every record lock of these frozen processes."""
+    for pid in pids:
+        for fd, locks in filelocks.records(pid).items():
+            for lock in locks:
+                check_handover(pid, fd, lock, reads=filelocks.may_read(pid, fd))
 
 
 def scan(pids: Iterable[int]) -> tuple[list[tuple[int, int, bool]], list[tuple[int, int]]]:

@@ -100,3 +100,21 @@ def test_a_lock_goes_on_while_somebody_at_home_has_the_open_file(lab: Any) -> No
     lab.run("n1", "touch /tmp/lock/go", check=True)
     lab.wait_for(lambda: not lab.alive("n1", outer))
     assert lab.run("n1", taken).returncode == 0
+
+
+@pytest.mark.parametrize("moves", [["n2"], pytest.param(["n2", "home"], marks=pytest.mark.thorough)])
+def test_a_reader_that_waits_for_a_part_of_a_write_lock_prevents_the_move(lab: Any, moves: list[str]) -> None:
+    """A record lock changes owner in two parts, each of which is a read lock for a moment."""
+    lab.run("n1", "rm -rf /tmp/lock; install -d -m 777 /tmp/lock; install -m 666 /dev/null /tmp/lock/db", check=True)
+    with servant(lab) as s:
+        s.do("import fcntl; db = open('/tmp/lock/db', 'r+'); fcntl.lockf(db, fcntl.LOCK_EX)")
+        for to in moves[:-1]:
+            s.move(to)
+        reader = lab.spawn("n1", ["python3", "-S", "-c", WAIT.format("db", "fcntl.lockf(f, fcntl.LOCK_SH, 10, 100)")])
+        lab.wait_for(lambda: f" {reader} " in lab.path("n1", "/proc/locks").read_text())
+        r = lab.run("n1", ["migrate", str(s.pid), moves[-1]], 1000)
+        assert not lab.path("n1", "/tmp/lock/db-got").exists()
+        assert r.returncode == 4 and "waits for a part of its write lock on /tmp/lock/db" in r.stderr
+        s.do("fcntl.lockf(db, fcntl.LOCK_UN)")
+        lab.wait_for(lab.path("n1", "/tmp/lock/db-got").exists)
+        s.move(moves[-1])

@@ -30,6 +30,7 @@ from mig.kernel import cgroup, filelocks, hierarchies, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.memory.source.lazy_memory import LazyMemory
 from mig.messages.home import TUNNEL
+from mig.migration import home_locks
 from mig.migration.journal import ACCEPTED, BEGIN, CAPTURED, FROZEN, NAMED
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
@@ -103,6 +104,7 @@ class HomeSource(SourceBase):
                 self.home.resources.pipes.take(pipe_data.unread(self.img))
             case Step.LOCKS:
                 if images.locks(self.img):
+                    home_locks.check_record_locks(self.group.procs())
                     await self.home.resources.inherit_locks(self.group.procs())
             case Step.SHIP:
                 if self.names:

@@ -20,12 +20,14 @@ from mig.criu.images import FL_FLOCK, FL_POSIX
 from mig.deputy import own_flock
 from mig.deputy.release_locks import OwnLocks
 from mig.deputy.remote_syscalls import lent
+from mig.errors import MigError
 from mig.homefs.locks import handover
 from mig.kernel import filelocks, libc, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import pass_flock
 from mig.kernel.ptrace import Tracee, TraceeDied
+from mig.migration.home_locks import check_handover
 from mig.model import HeldLock
 
 log = logging.getLogger(__name__)
@@ -63,6 +65,13 @@ class BroughtHome:
             rows.remove(row)
             lock = (e.type, e.start, handover.last(e.start, e.length))
             self._passing.append(Passing(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
+        try:
+            for p in self._passing:
+                if p.flag != FL_FLOCK:
+                    check_handover("self", p.fd, p.lock, reads=filelocks.may_read("self", p.fd))
+        except MigError:
+            self.close()
+            raise
         images.write_locks(img, left)
         for r in rows:
             log.warning("a lock of the guest's has no descriptor any more: %s", r)
