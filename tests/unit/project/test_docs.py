@@ -55,9 +55,10 @@ def test_text_is_wrapped(page: Path) -> None:
 
 
 def test_every_page_is_in_the_index() -> None:
-    index = (ROOT / "README.md").read_text()
+    internals = DOCS / "internals" / "README.md"
     for page in DOCS.rglob("*.md"):
-        assert f"({name(page)})" in index, page
+        index = internals if page.parent == internals.parent and page != internals else ROOT / "README.md"
+        assert f"({page.relative_to(index.parent)})" in index.read_text(), page
 
 
 @pytest.mark.parametrize("picture", sorted((DOCS / "pictures").glob("*.svg")), ids=lambda p: p.name)
