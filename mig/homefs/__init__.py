@@ -23,6 +23,30 @@ Threads of the file server:
   (:class:`.operations.Later`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
 * "sharing" receives lease breaks, fanotify and inotify events.  "looker" and "held" scan /proc with root's privileges.
 * Short-lived threads wait for a file lock ("lock-wait"), or for the keeper's answer about a file offset ("position").
+* With an undo log, "settling", "safety" and "early" write to disk in the background; "writers" and "mappers" detect other writers.
+
+Lock order.  A thread that holds a lock may only take locks that are indented further below it::
+
+    SharedPositions._lock
+      Description.lock
+        UndoLog.names, Checksum.lock, UndoLog._settling (never two of these)
+          File.lock
+            UndoLog._lock
+              Generation._copying, Generation._forcing
+                Generation._lock, Generation._closing
+          Safety._writing
+            Safety._lock
+          Changes._lock
+            HomeServer._lock
+              Notices._lock
+              GuestLocks.lock
+                NodeTable._lock
+                  Looker._news
+          Sharing._lock
+            Looker._news
+
+All other locks of the package are leaves.  The "writers" thread must take no lock that a request may hold while it opens a file, because
+every open of a watched file waits for that thread.
 
 Cache modes.  A host never caches write(2): FUSE's writeback cache is off.  It caches directory entries and attributes for one second,
 and home invalidates them earlier when inotify reports a change.  The contents of an open regular file are in one of four modes

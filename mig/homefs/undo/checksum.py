@@ -28,17 +28,17 @@ _ZEROS = xxhash.xxh3_64_intdigest(bytes(BLOCK))
 
 
 def down(offset: int) -> int:
-    """The start of its block."""
+    """Round ``offset`` down to a block boundary."""
     return offset - offset % BLOCK
 
 
 def up(offset: int) -> int:
-    """The next start of a block."""
+    """Round ``offset`` up to a block boundary."""
     return offset + -offset % BLOCK
 
 
 def of(data: Buffer, offset: int) -> int:
-    """Of ``data`` at the start of a block, with zeros behind it."""
+    """Return the checksum of ``data`` at the block-aligned ``offset``, padded with zeros."""
     total, view = 0, memoryview(data)
     for at in range(0, len(view), BLOCK):
         block: Buffer = view[at : at + BLOCK]
@@ -49,7 +49,7 @@ def of(data: Buffer, offset: int) -> int:
 
 
 def of_file(fd: int, start: int, end: int) -> int:
-    """Of a range that begins with a block.  Holes are not read."""
+    """Return the checksum of a file's range, which must start at a block boundary.  Holes are not read."""
     total = 0
     while start < end:
         if end - start > _CHUNK and (hole := down(files.hole(fd, start, end))):
@@ -62,11 +62,11 @@ def of_file(fd: int, start: int, end: int) -> int:
 
 @dataclass
 class Version:
-    """What one generation tells of a regular file."""
+    """What one generation has recorded about the contents of a regular file."""
 
     generation: int
     size: int
-    """Before the guest's first change."""
+    """The file's size before the guest's first change in this generation."""
     left: r.Contents
     old: list[r.Old] = field(default_factory=list)
 
@@ -77,8 +77,10 @@ class Version:
 
 
 def matches(fd: int, size: int, versions: Sequence[Version], data: Callable[[int], int]) -> bool:
-    """Whether a file of ``size`` bytes is as the guest has left it.  ``versions``: oldest first; ``data``: the descriptor of a
-    generation's old contents."""
+    """Return whether the file ``fd`` of ``size`` bytes has the contents that the guest left.
+
+    ``versions`` is ordered oldest first; ``data`` returns the descriptor of a generation's old contents.
+    """
     last = versions[-1].left
     if not min(last.size, last.next_size) <= size <= max(last.size, last.next_size):
         return False
@@ -111,7 +113,7 @@ def _clear(buffer: bytearray, offset: int, start: int, end: int) -> None:
 
 
 def _chunks(ranges: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Their union."""
+    """Yield the union of ``ranges`` in chunks of at most ``_CHUNK`` bytes."""
     done = 0
     for start, end in sorted(ranges):
         for at in range(max(start, done), end, _CHUNK):

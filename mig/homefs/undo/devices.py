@@ -1,4 +1,4 @@
-"""The kernel may number home's file systems in another way after a restart; inodes keep their numbers."""
+"""Translate the device numbers in an undo log, which may change when home reboots.  Inode numbers stay the same."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from mig.homefs.undo.rollback import rights
 
 
 class Devices:
-    """What the numbers in a log mean now."""
+    """The mapping from the device numbers in a log to the current ones."""
 
     def __init__(self) -> None:
         self._now: dict[int, int] = {}
 
     def learn(self, records: Iterable[r.Record]) -> None:
-        """Find the files of a log that are still where they were: one tells for all of its file system."""
+        """Learn each device's current number from a logged file that still has its path and inode number."""
         for record in records:
             if isinstance(record, r.Found) and record.key[0] not in self._now:
                 with contextlib.suppress(OSError):
@@ -28,13 +28,13 @@ class Devices:
                         self._now[record.key[0]] = st.st_dev
 
     def translated(self, records: Iterable[r.Record]) -> Iterator[r.Record]:
-        """The records, with the numbers of now."""
+        """Yield ``records`` with the current device numbers."""
         changed = any(then != now for then, now in self._now.items())
         for record in records:
             yield r.translated(record, self._key) if changed else record
 
     def then(self, key: Key) -> Key:
-        """The number in the log of what has this one now."""
+        """Translate a current ``key`` back to the device number in the log."""
         return next((then for then, now in self._now.items() if now == key[0]), key[0]), key[1]
 
     def _key(self, key: Key) -> Key:

@@ -1,4 +1,4 @@
-"""What the undo log does with files: system calls and small loops around them."""
+"""File operations that the undo log's writer and the rollback share."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _PUNCH = 0x3
 
 
 def xattrs(fd: int) -> dict[bytes, bytes]:
-    """All of a file's, ACLs too; ``fd`` may be O_PATH."""
+    """Return all extended attributes of a file, including ACLs.  ``fd`` may be O_PATH."""
     path = f"/proc/self/fd/{fd}"
     try:
         names = os.listxattr(path)
@@ -33,13 +33,13 @@ def xattrs(fd: int) -> dict[bytes, bytes]:
 
 
 def reopen(fd: int) -> int:
-    """A new descriptor of the same regular file, for the log to read it."""
+    """Open the regular file ``fd`` again for reading, as root if necessary."""
     return rights.reading(lambda: os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
 
 
 @contextlib.contextmanager
 def readable(fd: int) -> Iterator[int]:
-    """A descriptor of the same file that can be read."""
+    """Provide a readable descriptor for the file ``fd``, reopening it if necessary."""
     try:
         os.pread(fd, 0, 0)
     except OSError as e:
@@ -56,7 +56,7 @@ def readable(fd: int) -> Iterator[int]:
 
 
 def hole(fd: int, start: int, end: int) -> int:
-    """How many bytes from ``start`` on, but not beyond ``end``, are a hole."""
+    """Return the length of the hole at ``start``, up to ``end``; 0 if there is data."""
     try:
         return min(os.lseek(fd, start, os.SEEK_DATA), end) - start
     except OSError as e:
@@ -66,7 +66,7 @@ def hole(fd: int, start: int, end: int) -> int:
 
 
 def keep(fd: int, path: str) -> bool:
-    """Keep a file (O_PATH) as ``path`` in root's directory: by a link, else as a copy; returns whether it is a link."""
+    """Preserve the file ``fd`` (O_PATH) at ``path`` in the log, as a hard link or else a copy.  Returns whether it is a link."""
     try:
         return link(fd, path)
     except OSError as e:
@@ -82,7 +82,7 @@ def keep(fd: int, path: str) -> bool:
 
 
 def link(fd: int, path: str) -> bool:
-    """Keep an open file that has another name."""
+    """Preserve the open file ``fd``, which still has another name, as a hard link at ``path``."""
     with syscalls.as_root():
         _link(fd, fd, os.fsencode(path))
     return True
@@ -93,7 +93,7 @@ def _link(fd: int, directory: int, name: bytes) -> None:
 
 
 def _copy(source: int, directory: int | None, name: bytes) -> None:
-    """Contents, or what a link says; attributes are in the log.  ``source`` is readable if it is a regular file."""
+    """Copy a file's contents, symlink target or special file, without attributes.  ``source`` must be readable if it is a regular file."""
     st = os.stat(source)
     if stat.S_ISLNK(st.st_mode):
         os.symlink(os.readlink(b"", dir_fd=source), name, dir_fd=directory)
@@ -108,10 +108,10 @@ def _copy(source: int, directory: int | None, name: bytes) -> None:
 
 
 def give_name(fd: int, directory: int, name: bytes) -> None:
-    """Link a file (O_PATH) from which the guest has taken this name.
+    """Link the file ``fd`` (O_PATH) back under a name that the guest has removed.
 
-    fs.protected_hardlinks forbids that for most files of others.  But who may remove a name may also rename the file and rename it back,
-    which comes to the same; so root links it into a directory that the user may write to.
+    fs.protected_hardlinks forbids that for most files of other users.  But a user who may remove a name could also rename the file away
+    and back, with the same result; so root makes the link if the user may write to the directory.
     """
     with rights.permitted((directory, os.W_OK | os.X_OK)):
         try:
@@ -125,7 +125,7 @@ def give_name(fd: int, directory: int, name: bytes) -> None:
 
 
 def bring_back(kept: str, key: r.Key, directory: int, name: bytes) -> None:
-    """The inverse of :func:`keep`, for the file that was ``key``."""
+    """Restore the file ``key``, which :func:`keep` preserved at ``kept``, as ``name`` in ``directory``."""
     with contextlib.ExitStack() as held:
         with syscalls.as_root():
             held.callback(os.close, fd := os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
@@ -144,7 +144,7 @@ def bring_back(kept: str, key: r.Key, directory: int, name: bytes) -> None:
 
 
 def old_bytes(piece: r.Old, start: int, end: int, data: int) -> bytes:
-    """What the file had from ``start`` to ``end``, within this piece; ``data``: the old contents of its generation."""
+    """Return the old contents from ``start`` to ``end`` within ``piece``.  ``data`` is the data file of its generation."""
     if piece.position == r.HOLE:
         return bytes(end - start)
     if piece.position == r.INLINE:
@@ -155,7 +155,7 @@ def old_bytes(piece: r.Old, start: int, end: int, data: int) -> bytes:
 
 
 def has_contents(fd: int, size: int, old: list[r.Old], data: int) -> bool:
-    """Whether :func:`write_back` would change nothing."""
+    """Return whether the file already has the old size and contents, so that :func:`write_back` would change nothing."""
     if os.stat(fd).st_size != size:
         return False
     with readable(fd) as file:
@@ -164,7 +164,9 @@ def has_contents(fd: int, size: int, old: list[r.Old], data: int) -> bool:
 
 
 def writable(fd: int, *, granted: bool) -> int:
-    """A new descriptor for writing.  ``granted``: the guest had one that its user could not have opened, such as a service's log."""
+    """Open the file ``fd`` for writing.  ``granted``: use root if necessary, because the guest had inherited a writable descriptor (a
+    service's log).
+    """
     try:
         with rights.permitted((fd, os.W_OK)):
             return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_CLOEXEC)
@@ -176,7 +178,7 @@ def writable(fd: int, *, granted: bool) -> int:
 
 
 def write_back(fd: int, size: int, old: list[r.Old], data: int, *, granted: bool = False) -> int:
-    """Give a file (O_PATH) its old size and contents, which are in ``data``; returns the bytes written."""
+    """Restore the old size and contents of the file ``fd`` (O_PATH) from ``data``.  Returns the number of bytes written."""
     try:
         file = writable(fd, granted=granted)
     except PermissionError:
@@ -208,7 +210,7 @@ def _punch(fd: int, offset: int, size: int) -> None:
 
 
 def set_attributes(fd: int, found: r.Found, *, times: bool) -> None:
-    """Give a file (O_PATH) its old ones, as far as the calling thread may: the guest could not set the others either."""
+    """Restore the attributes in ``found`` to the file ``fd`` (O_PATH), skipping those that the thread, and hence the guest, may not set."""
     path, st = f"/proc/self/fd/{fd}", os.stat(fd)
     if (st.st_uid, st.st_gid) != (found.uid, found.gid):
         for uid in (found.uid, -1):
@@ -230,7 +232,7 @@ def set_attributes(fd: int, found: r.Found, *, times: bool) -> None:
 
 
 def sync(path: str) -> None:
-    """Returns when a file or directory is on the disk."""
+    """Flush a file or directory to disk with fsync(2)."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

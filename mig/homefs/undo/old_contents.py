@@ -1,7 +1,7 @@
-"""Home's files as they were at a mark, while the guest goes on changing them: what its undo log tells of them.
+"""A snapshot view of home's files as of a checkpoint mark, computed from the undo log while the guest keeps changing them.
 
-All that the guest changes is in the log before it is done.  So whoever reads a file first, and the log afterwards, knows what to put back
-into what was read.  What others at home change is in no log: it is as it is found.
+Every change of the guest is logged before it happens.  A reader that reads a file first and the log afterwards can therefore undo the
+changes in its buffer.  Changes by other processes at home are not logged, and stay visible.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from mig.homefs.undo.writer.generation import CHUNK, directory_of, kept_as, numb
 from mig.kernel.fullio import pread_all
 
 _AT_ONCE = 16 << 20
-"""Bytes of the log; no record is longer."""
+"""Bytes of the log that are read at a time; no record is longer."""
 _SOON = 30.0
-"""Seconds: a change may have to wait for the disk before it is done."""
+"""Seconds to wait for a logged creation to finish, which may have to wait for the disk."""
 _NOBODY = r.Seen(0, 0, 0)
 
 
@@ -37,11 +37,11 @@ class Piece(NamedTuple):
 
 
 class _Old:
-    """What a generation has saved of a file: no two pieces overlap."""
+    """The old contents that one generation has saved of one file.  Pieces never overlap."""
 
     def __init__(self) -> None:
         self.pieces: list[Piece] = []
-        """By offset; none is longer than ``CHUNK``."""
+        """The pieces with data, sorted by offset.  None is longer than ``CHUNK``."""
         self.holes: list[Piece] = []
 
     def add(self, piece: Piece) -> None:
@@ -51,7 +51,7 @@ class _Old:
             bisect.insort(self.pieces, piece)
 
     def within(self, start: int, end: int) -> Iterator[Piece]:
-        """Those that have something of it."""
+        """Yield the pieces that may overlap the range from ``start`` to ``end``."""
         at = bisect.bisect_left(self.pieces, (start - CHUNK,))
         while at < len(self.pieces) and self.pieces[at].offset < end:
             yield self.pieces[at]
@@ -63,7 +63,7 @@ _NOTHING_OLD = _Old()
 
 
 class _Generation:
-    """Its log, as far as it was read."""
+    """An incremental reader of one generation's log."""
 
     def __init__(self, directory: str, number: int) -> None:
         self.number, self._path = number, directory_of(directory, number)
@@ -71,11 +71,11 @@ class _Generation:
         self.begun = pread_all(self._log, r.BEGINNING.size, 0)
         self._at = r.BEGINNING.size
         self.records: list[r.Record] = []
-        """All but old contents."""
+        """All records read so far, except those with old contents."""
         self._old: dict[int, _Old] = {}
 
     def is_there(self) -> bool:
-        """Whether it is still the same one: it begins anew when all since its mark is undone."""
+        """Return whether the generation on disk is still the one that was opened; a rollback to its mark recreates it."""
         try:
             with open(f"{self._path}/log", "rb") as f:
                 return f.read(r.BEGINNING.size) == self.begun
@@ -83,7 +83,7 @@ class _Generation:
             return False
 
     def read_on(self) -> None:
-        """What was added since."""
+        """Read the records that were appended since the last call."""
         if why := read_seen(self._path)[0]:
             raise MigError("what was changed since the checkpoint could not be noted", reasons=[why])
         while self._read_some():
@@ -107,11 +107,11 @@ class _Generation:
         self._old.setdefault(old.slot, _Old()).add(Piece(old.offset, old.size, *place))
 
     def old(self, slot: int) -> _Old:
-        """The contents that it has saved of a file."""
+        """Return the old contents saved for the file in ``slot``."""
         return self._old.get(slot, _NOTHING_OLD)
 
     def left(self, slot: int) -> r.Seen:
-        """How the guest has left a file."""
+        """Return the state of the file in ``slot`` after the guest's last change."""
         with open(f"{self._path}/seen", "rb") as f:
             return r.Seen.at(pread_all(f.fileno(), r.SLOT_SIZE, slot * r.SLOT_SIZE), 0)
 
@@ -121,37 +121,37 @@ class _Generation:
 
 
 class Past:
-    """As they were at ``mark``.  Raises :class:`MigError` when that cannot be told any more."""
+    """A view of home's files as of ``mark``.  Methods raise :class:`MigError` once the log no longer covers that mark."""
 
     def __init__(self, directory: str, mark: int) -> None:
-        """``directory``: of the undo log, which has to keep this mark."""
+        """``directory`` is that of the undo log, which must retain ``mark``."""
         self._directory, self._mark = os.path.realpath(directory), mark
         self._generations: dict[int, _Generation] = {}
         self.found: dict[Key, r.Found] = {}
-        """By file: how it was, if the guest has touched it since."""
+        """The attributes at the mark of each file that the guest has touched since."""
         self._versions: dict[Key, list[tuple[_Generation, r.Found]]] = {}
-        """How a file was when each generation touched it first; the newest last."""
+        """For each file, its attributes when each generation first touched it, oldest first."""
         self.made: set[Key] = set()
-        """What the guest has made since; the number may have been another file's at the mark."""
+        """Files that the guest has created since the mark.  Their inode numbers may have belonged to other files then."""
         self.removed: set[Key] = set()
-        """Directories that are gone."""
+        """Directories that the guest has removed since the mark."""
         self.names: dict[Key, dict[bytes, Key]] = {}
-        """By directory: to what the names that were changed since had led."""
+        """For each directory, the file at the mark behind each name that has changed since."""
         self.now: dict[Key, bytes] = {}
-        """Where files and directories are that have other names now."""
+        """The current paths of the files and directories whose names the log mentions."""
         self.kept: dict[Key, str] = {}
-        """Where files are that have no name any more."""
+        """The paths in the log at which deleted files are preserved."""
         self._read_of: dict[int, int] = {}
         self._makes, self._told = False, 0
-        """Whether the guest makes something right now, of which the number is not known yet; how often it was told since."""
+        """Whether a creation is logged whose inode is not known yet; and a count of the creations that have finished."""
 
     @property
     def began(self) -> int:
-        """When the mark was made, ns since 1970; only after :meth:`read`."""
+        """The time of the mark in ns since 1970.  Valid only after :meth:`read`."""
         return r.begun(self._generations[self._mark].begun)
 
     def read(self) -> None:
-        """Learn what was changed until now."""
+        """Read the changes that were logged up to now."""
         for number in numbers_in(self._directory):
             if number >= self._mark and number not in self._generations:
                 self._generations[number] = _Generation(self._directory, number)
@@ -166,7 +166,7 @@ class Past:
                 self._learn(g, record)
 
     def read_made(self) -> None:
-        """As :meth:`read`; :attr:`made` has all that the guest had made before the call."""
+        """Like :meth:`read`, but wait for a creation in progress, so that :attr:`made` covers everything created before the call."""
         self.read()
         told, until = self._told, time.monotonic() + _SOON
         while self._makes and self._told == told:
@@ -187,7 +187,7 @@ class Past:
             self._versions.setdefault(record.key, []).append((g, record))
 
     def read_names(self) -> None:
-        """As :meth:`read`; :attr:`names`, :attr:`now` and :attr:`kept` are of use afterwards."""
+        """Like :meth:`read`, and also compute :attr:`names`, :attr:`now` and :attr:`kept`."""
         self.read()
         history = History(os.fsencode(self._directory))
         newest = max(self._generations)
@@ -218,7 +218,9 @@ class Past:
             self.kept.setdefault(key, kept_as(self._directory, generation, kept))
 
     def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
-        """Into what was read of a file at ``offset``, before the last :meth:`read`, with zeros behind its end: what was there."""
+        """Turn ``buffer`` into the file's contents at the mark.  It must have been read at ``offset`` before the last :meth:`read`, and
+        padded with zeros.
+        """
         end = offset + len(buffer)
         for g, found in reversed(self._versions.get(key, [])):
             if found.size < end:
@@ -235,9 +237,9 @@ class Past:
                         raise MigError("the log of what was changed since the checkpoint is damaged")
 
     def changed(self, key: Key, was: tuple[int, int, int], until: int, ctime: int) -> Changed | None:
-        """Which parts of a file have changed from this mark on ``until`` a later one; None where others may have changed it, too.
+        """Return the parts of a file that changed between this mark and the mark ``until``, or None if others may have changed it too.
 
-        ``was``: its size, mtime and ctime at this mark; ``ctime``: at the later one.
+        ``was`` is its size, mtime and ctime at this mark; ``ctime`` is its ctime at the later one.
         """
         versions = [(g, found) for g, found in self._versions.get(key, []) if g.number < until]
         if key in self.made or not versions or (versions[0][1].size, versions[0][1].mtime, versions[0][1].ctime) != was:
@@ -254,14 +256,14 @@ class Past:
 
 
 class Changed:
-    """Parts of a file."""
+    """The parts of a file that changed between two marks."""
 
     def __init__(self, end: int, old: list[_Old]) -> None:
-        """``end``: from where on all has changed."""
+        """Everything from the offset ``end`` on counts as changed."""
         self._end, self._old = end, old
 
     def is_in(self, start: int, end: int) -> bool:
-        """Whether any of it is there."""
+        """Return whether anything changed in the range from ``start`` to ``end``."""
         return end > self._end or any(p.offset < end and p.offset + p.size > start for old in self._old for p in old.within(start, end))
 
 

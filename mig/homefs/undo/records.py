@@ -1,24 +1,24 @@
-"""The undo log on disk.
+"""The on-disk format of the undo log.
 
-Under the directory that the home agent gives lies one directory for each generation, named by its number, with
+The log's directory, chosen by the home agent, has one subdirectory per generation, named by its number, with
 
 * ``log``: records, in the order of the changes that they precede;
 * ``data``: old contents;
-* ``seen``: a slot of fixed size for each file that was touched: how the guest left it last;
-* ``sums``: a slot likewise for the checksum of its contents (:mod:`mig.homefs.undo.checksum`); logs of version 0.1 have none;
-* ``kept-N``: what the guest has deleted, as a hard link or a copy.
+* ``seen``: a fixed-size slot for each touched file, with its state after the guest's last change;
+* ``sums``: a similar slot with the checksum of its contents (:mod:`mig.homefs.undo.checksum`); logs of version 0.1 have none;
+* ``kept-N``: a file that the guest has deleted, as a hard link or a copy.
 
-A record is its head and a tuple in msgpack; after the last one come zeros.  Files are told by device and inode number; within one
-generation a directory in which names change is told by its slot.
+A record is a header and a msgpack tuple; zeros follow the last one.  Files are identified by device and inode number; within a
+generation, a directory whose names change is identified by its slot.
 
-All of it is with home's kernel before the change that it tells of is made, so it outlasts the file server and the home agent.  A power
-failure, or a crash of home's kernel, finds on the disk
+Everything is handed to home's kernel before the change that it describes, so it survives the file server and the home agent.  After a
+power failure or kernel crash the disk has
 
-* what undoes each change that is there: :mod:`mig.homefs.undo.writer.log` waits for it, or leaves that to the journal of the file system;
-* how the guest had left its files some seconds before (``seen``);
-* in the name of ``safe-N``, beside the generations, the last mark before which nothing is missing (:mod:`mig.homefs.undo.writer.durable`).
+* the undo records of every change that reached it: :mod:`mig.homefs.undo.writer.log` syncs them, or relies on the file system's journal;
+* the state of the guest's files some seconds earlier (``seen``);
+* the last durable mark, in the name of the file ``safe-N`` beside the generations (:mod:`mig.homefs.undo.writer.durable`).
 
-:mod:`mig.homefs.undo.rollback.crash_repair` makes of that what a killed file server leaves.
+:mod:`mig.homefs.undo.rollback.crash_repair` turns that into a log as a killed file server would have left it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MAGIC = b"mig undo log 1\n\0"
 BEGINNING = Struct("=16sQ")  # MAGIC; when it was begun, ns since 1970
 HEAD = Struct("=IQ")  # bytes of the tuple, xxh3 of it
 SLOT = Struct("=QQIIIII")  # Seen
-OTHERS = Struct("=I")  # how it ends
+OTHERS = Struct("=I")  # the last field of SLOT
 UNCHANGED_AT, SHARED_AT = SLOT.size, SLOT.size + 1  # a byte each: the rest of Seen, which is set without a lock
 CONTENTS, CHANGE, XATTRS = Struct("=7Q"), Struct("=6Q"), Struct("=Q")  # Contents, and its two parts
 LOCAL, REMOTE = 1, 2
@@ -46,17 +46,17 @@ WRITTEN = Struct("=Q")  # slot 0, from WRITTEN_AT on: bytes of the log that were
 WRITTEN_AT = 24
 SLOT_SIZE = 64
 HOLE, INLINE = -1, -2
-"""Positions of what is not in the data."""
+"""Special values of :attr:`Old.position` for contents that are not in the data file."""
 BUSY_NS = 5 * 10**9
-"""A change that was under way when the server was killed was done within this time."""
+"""Time within which a change is assumed to finish if the server was killed during it."""
 COARSE_NS = 20 * 10**6
-"""By so much a file's times may lie before the moment in which it was changed."""
+"""Maximum amount by which a file's timestamps lag behind the actual time of a change."""
 Key = tuple[int, int]
-"""st_dev, st_ino"""
+"""A file's identity: ``st_dev`` and ``st_ino``."""
 
 
 class Found(NamedTuple):
-    """A file or directory that existed when the guest was about to change it for the first time in this generation."""
+    """The attributes of an existing file or directory before the guest's first change to it in this generation."""
 
     slot: int
     key: Key
@@ -71,11 +71,15 @@ class Found(NamedTuple):
     path: bytes
     xattrs: dict[bytes, bytes]
     held: int = UNKNOWN
-    """What the guest could do only by a descriptor or working directory that it had.  ``CLOSED``: reach it; ``GRANTED``: write to it."""
+    """Access that the guest had only through an inherited descriptor or working directory: ``CLOSED`` to reach the file, ``GRANTED`` to
+    write it.
+    """
 
 
 class Old(NamedTuple):
-    """What a file had from ``offset`` on: ``size`` bytes that are at ``position`` of the data, or ``text``; a ``HOLE``."""
+    """Old contents of a file: ``size`` bytes from ``offset`` on, stored at ``position`` of the data file, inline in ``text``, or a
+    ``HOLE``.
+    """
 
     slot: int
     offset: int
@@ -87,7 +91,7 @@ class Old(NamedTuple):
 
 
 class Make(NamedTuple):
-    """The guest makes something new under a name; :class:`New` tells what it was."""
+    """The guest is about to create ``name``.  A :class:`New` record follows with the result."""
 
     directory: int
     name: bytes
@@ -95,14 +99,14 @@ class Make(NamedTuple):
 
 
 class New(NamedTuple):
-    """What the last :class:`Make` made."""
+    """The file that the preceding :class:`Make` has created."""
 
     slot: int
     key: Key
 
 
 class Link(NamedTuple):
-    """A file gets one more name."""
+    """The guest is about to add a hard link to the file ``key``."""
 
     directory: int
     name: bytes
@@ -110,7 +114,9 @@ class Link(NamedTuple):
 
 
 class Remove(NamedTuple):
-    """A name is taken away.  ``kept``: the number under which the file stays, 0 for one that did not exist at the mark."""
+    """The guest is about to remove ``name``.  ``kept`` is the number under which the file is preserved, or 0 if it did not exist at the
+    mark.
+    """
 
     directory: int
     name: bytes
@@ -120,7 +126,7 @@ class Remove(NamedTuple):
 
 
 class Rename(NamedTuple):
-    """``replaced`` is what had the new name, if anything; ``kept`` as in :class:`Remove`."""
+    """The guest is about to rename a file.  ``replaced`` is the file that had the new name, if any; ``kept`` is as in :class:`Remove`."""
 
     directory: int
     name: bytes
@@ -135,22 +141,22 @@ class Rename(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """The last change of names did not happen: home's kernel refused it."""
+    """The preceding namespace change did not happen, because home's kernel refused it."""
 
 
 Record = Found | Old | Make | New | Link | Remove | Rename | Failed
 KINDS: tuple[type[Record], ...] = (Found, Old, Make, New, Link, Remove, Rename, Failed)
 _NUMBER = {kind: n for n, kind in enumerate(KINDS)}
 NAMES = (Make, Link, Remove, Rename)
-"""Those that change names, one at a time."""
+"""The record types that change the namespace.  These changes are serialized."""
 R = TypeVar("R", bound=Record)
 
 
 class Seen(NamedTuple):
-    """How the guest has left a file; times in ns since 1970.  No ``stat`` is needed for it after each write: only what others do later
-    gives the file a later ctime.
+    """The state of a file after the guest's last change; times are ns since 1970.
 
-    ``busy``: since when the guest changes it right now, 0 if it does not; ``done``: when it last had.
+    ``busy`` is the start of a change in progress, or 0; ``done`` is the end of the last one.  No ``stat`` is needed after each write:
+    only another process can give the file a ctime later than ``done``.
     """
 
     busy: int
@@ -160,47 +166,49 @@ class Seen(NamedTuple):
     uid: int = 0
     gid: int = 0
     others: int = 0
-    """1: somebody else has changed it between two changes of the guest's."""
+    """1 if another process changed the file between two changes of the guest."""
     unchanged: int = 0
-    """1: no request has changed it: all were refused."""
+    """1 if no request has changed the file, because all were refused."""
     shared: int = 0
-    """1: somebody else may have written to it (:mod:`mig.homefs.undo.writer.other_writers`)."""
+    """1 if another process may have written to the file (:mod:`mig.homefs.undo.writer.other_writers`)."""
 
     @classmethod
     def at(cls, slots: bytes | bytearray, slot: int) -> Seen:
-        """In the file of all slots."""
+        """Decode slot number ``slot`` from the contents of the file ``seen``."""
         its = bytes(slots[slot * SLOT_SIZE : (slot + 1) * SLOT_SIZE]).ljust(SLOT_SIZE, b"\0")
         return cls._make((*SLOT.unpack_from(its), its[UNCHANGED_AT], its[SHARED_AT]))
 
     def is_changed(self, ctime: int, mtime: int, links: int) -> bool:
-        """Whether the timestamps show that somebody else has changed the file.  Another name alone does not count."""
+        """Return whether the timestamps show that another process has changed the file.  A changed link count alone does not count."""
         until = self.busy + BUSY_NS if self.busy else self.done
         return bool(self.others) or (ctime > until and (links == self.links or until < mtime <= ctime))
 
 
 class Contents(NamedTuple):
-    """How the guest has left the contents of a file."""
+    """The size and checksum of a file after the guest's last change."""
 
     state: int = 0
-    """0: not known; ``LOCAL``; ``REMOTE``: on a file system whose timestamps are another machine's."""
+    """0 if unknown, ``LOCAL``, or ``REMOTE`` for a file system whose timestamps come from another machine."""
     total: int = 0
-    """By how much the guest has changed its checksum."""
+    """The sum of the guest's changes to the file's checksum."""
     size: int = 0
     next_size: int = 0
-    """After the change that is under way, in whose blocks from ``start`` to ``end`` the total counts zeros; ``end`` 0: none is."""
+    """The size after the change in progress.  ``total`` counts its blocks, ``start`` to ``end``, as zeros; ``end`` is 0 if there is
+    none.
+    """
     start: int = 0
     end: int = 0
     xattrs: int = 0
-    """See :func:`xattr_digest`; 0: not known."""
+    """The :func:`xattr_digest` of the file, or 0 if unknown."""
 
     @classmethod
     def at(cls, slots: bytes | bytearray, slot: int) -> Contents:
-        """In the file of all slots."""
+        """Decode slot number ``slot`` from the contents of the file ``sums``."""
         return cls(*CONTENTS.unpack(slots[slot * SLOT_SIZE : slot * SLOT_SIZE + CONTENTS.size].ljust(CONTENTS.size, b"\0")))
 
 
 def xattr_digest(xattrs: dict[bytes, bytes]) -> int:
-    """Without file capabilities, which any write removes."""
+    """Return a nonzero hash of extended attributes, ignoring file capabilities, which any write removes."""
     return xxhash.xxh3_64_intdigest(msgpack.packb(sorted(item for item in xattrs.items() if item[0] != b"security.capability"))) or 1
 
 
@@ -209,16 +217,15 @@ class Damaged(Exception):
 
 
 def pack(record: Record) -> bytes:
-    """With its head."""
+    """Encode ``record`` with its header."""
     body = msgpack.packb((_NUMBER[type(record)], record))
     return HEAD.pack(len(body), xxhash.xxh3_64_intdigest(body)) + bytes(body)
 
 
 def read(log: bytes) -> Iterator[Record]:
-    """The records.
+    """Yield the records of ``log``.
 
-    A last one that is torn was about to be written when the writer was killed: its change was not done.  Raises :class:`Damaged` for
-    anything else that is not as it was written.
+    A torn last record is ignored: the writer was killed before making that change.  Any other corruption raises :class:`Damaged`.
     """
     if not log.startswith(MAGIC):
         raise Damaged("it is of another version")
@@ -237,12 +244,12 @@ def read(log: bytes) -> Iterator[Record]:
 
 
 def begun(log: bytes | bytearray) -> int:
-    """When it was, ns since 1970; 0 where that is not on the disk."""
+    """Return the creation time of ``log`` in ns since 1970, or 0 if its header did not reach the disk."""
     return int(BEGINNING.unpack(log[: BEGINNING.size].ljust(BEGINNING.size, b"\0"))[1])
 
 
 def whole(log: bytes) -> Iterator[tuple[Record, int]]:
-    """The records up to the first that is not whole, each with its end: after a power failure what comes later has not been done."""
+    """Yield each record and its end offset, up to the first torn one.  After a power failure, the changes behind that did not happen."""
     at = BEGINNING.size
     while at + HEAD.size <= len(log):
         size, digest = HEAD.unpack_from(log, at)
@@ -254,7 +261,7 @@ def whole(log: bytes) -> Iterator[tuple[Record, int]]:
 
 
 def translated(record: Record, now: Callable[[Key], Key]) -> Record:
-    """With the present numbers of its files."""
+    """Return ``record`` with its file keys mapped through ``now``."""
     if isinstance(record, (Old, Make, Failed)):
         return record
     record = record._replace(key=now(record.key))
@@ -264,7 +271,7 @@ def translated(record: Record, now: Callable[[Key], Key]) -> Record:
 
 
 def without_torn(log: bytes) -> bytes:
-    """All that :func:`read` returns, as it is in the log."""
+    """Return ``log`` cut off after its last complete record."""
     return log[: max((end for _, end in whole(log)), default=BEGINNING.size)]
 
 
@@ -278,5 +285,5 @@ def _unpack(body: bytes) -> Record:
 
 
 def is_directory(mode: int) -> bool:
-    """Of the mode of a :class:`Found`."""
+    """Return whether the ``mode`` of a :class:`Found` record is that of a directory."""
     return stat.S_ISDIR(mode)

@@ -1,4 +1,4 @@
-"""Whether others have changed what the guest has changed, so that undoing would destroy their work; and whether its user may undo it."""
+"""The check before a rollback: would it destroy changes by other processes, and does the guest's user have permission for it?"""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ _PERMISSIONS = "somebody else has changed its permissions or owner"
 
 
 class Check:
-    """Of the log in ``directory``, by a thread that acts as the guest's user.  ``data``: the descriptor of a generation's old contents.
-    ``booted``: since the guest ran, so that /tmp may have been emptied."""
+    """The conflict check for the log in ``directory``, run by a thread with the credentials of the guest's user.
+
+    ``data`` returns the descriptor of a generation's old contents.  ``booted``: home has rebooted since the guest ran, so /tmp may be
+    empty.
+    """
 
     def __init__(self, directory: str, history: History, tree: Tree, data: Callable[[int], int], *, booted: bool) -> None:
         self._directory, self._history, self._tree, self._data = directory, history, tree, data
@@ -38,11 +41,13 @@ class Check:
         self.checked: Checked = {}
 
     def made_directories(self) -> list[bytes]:
-        """Those for which it matters whether somebody has them open."""
+        """Return the paths of directories that the guest created and that must stay if another process has them open."""
         return [place.path() for place in self._may_stay]
 
     def conflicts(self, in_use: set[bytes]) -> list[str]:
-        """A line for each path, in plain words.  Fills ``busy`` and ``staying`` of the history; ``in_use``: as ``stayed.in_use``."""
+        """Return one message per conflicting path, and fill the history's ``busy`` and ``staying``.  ``in_use`` comes from
+        ``retained_dirs.in_use``.
+        """
         history, found = self._history, dict(self._history.conflicts)
         for (place, name), key in history.names.items():
             if place.is_in(history.root):  # else its directory is gone
@@ -85,7 +90,7 @@ class Check:
             return self._of_contents(key, fd) if stat.S_ISREG(st.st_mode) else ""
 
     def _of_deleted(self, key: Key, kept: str) -> str:
-        """Who had it open may have gone on writing."""
+        """Return the conflict for a deleted file, or "".  A process that had it open may have kept writing."""
         try:
             with syscalls.as_root():
                 fd = os.open(kept, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)

@@ -1,9 +1,9 @@
-"""Makes an undo log what it would be if the file server had been killed, and not all of the machine, so that it can be undone as ever.
+"""Repair an undo log after a power failure, so that it looks as if only the file server had been killed and can be rolled back as usual.
 
-A power failure leaves more to doubt.  The log may end in records that are torn, or whose changes were not begun.  Changes of names that it
-tells of may be missing on the disk: the last ones, as file systems keep their order.  How the guest has left its files is known for some
-moment before; what has changed since then is taken for the guest's, unless somebody else may have written to the file
-(:mod:`mig.homefs.undo.writer.other_writers`).  Such a file must have exactly the contents that the guest is known to have left.
+The log may end in torn records, or in records whose changes never started.  The last logged namespace changes may be missing on disk;
+file systems keep their order.  The recorded state of the guest's files is some seconds old.  Later changes are attributed to the guest,
+unless another process may have written to the file (:mod:`mig.homefs.undo.writer.other_writers`); such a file must have exactly the
+contents that the guest is known to have left.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_there, 
 
 @dataclass
 class _Torn:
-    """A generation as it was found."""
+    """A generation as found on disk after a power failure."""
 
     number: int
     path: str
     head: bytes
     records: list[r.Record]
-    """All that is whole, without what failed."""
+    """The complete records, without changes that failed."""
     slots: bytearray
     settled: int
-    """When all of ``slots`` was on the disk."""
+    """The last time at which all of ``slots`` was synced, in ns since 1970."""
     sums: bytearray = field(default_factory=bytearray)
 
 
 def mend(directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT) -> list[str]:
-    """Mend the log from mark ``to`` on, after a power failure; returns why that is not possible.  Raises ``OSError``.
+    """Repair the log from the mark ``to`` on, and return the reasons if that is impossible.  Raises ``OSError``.
 
-    ``failed``: when that was at the latest, ns since 1970.  What was changed later is not the guest's.  The rest: as in
-    :func:`mig.homefs.undo.rollback.restore.undo`.
+    ``failed`` is the latest possible time of the power failure, in ns since 1970; later changes are not the guest's.  For the other
+    arguments see :func:`mig.homefs.undo.rollback.restore.undo`.
     """
     directory = os.path.realpath(directory)
     if (begun := progress.begun(directory)) is not None:
@@ -53,7 +53,7 @@ def mend(directory: str, to: int, failed: int, *, booted: bool = False, user: ri
     try:
         torn = _read(directory, to)
         if torn:
-            _Mending(directory, torn, failed, booted).run(user)
+            _Repair(directory, torn, failed, booted).run(user)
     except r.Damaged as e:
         return [f"the log of what the job has changed since is damaged: {e}"]
     progress.begin_again(directory)
@@ -94,7 +94,7 @@ def _generation(directory: str, number: int) -> _Torn:
     return _Torn(number, path, head, without_failed(records), bytearray(slots), settled, bytearray(read_sums(path)))
 
 
-class _Mending:
+class _Repair:
     def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool) -> None:
         self._booted = booted
         self._torn, self._again = torn, progress.came_back(directory)
@@ -105,11 +105,11 @@ class _Mending:
 
     def run(self, user: rights.User) -> None:
         with rights.acting_as(user):
-            self._tell_last()
+            self._complete_last_creation()
             history = self._history()
             if (done := self._done(history)) < len(history.steps):
                 self._cut(history, done)
-            self._see(self._history())
+            self._update_slots(self._history())
         for g in reversed(self._torn):  # so that the log is only shorter if power fails in between
             if g.slots[0] != GIVEN_UP:
                 r.SETTLED.pack_into(g.slots, r.SETTLED_AT, g.settled, 0)
@@ -133,8 +133,8 @@ class _Mending:
 
     # -- names ---------------------------------------------------------------------------------------------------------------------------
 
-    def _tell_last(self) -> None:
-        """What the last change of names has made may not be told any more."""
+    def _complete_last_creation(self) -> None:
+        """Append the missing :class:`r.New` or :class:`r.Failed` record if the last namespace change is a creation without a result."""
         steps = [(step, g, n) for g, n, step in self._steps(self._history()) if isinstance(step.record, r.NAMES)]
         if not steps:
             return
@@ -144,17 +144,17 @@ class _Mending:
             g.records = without_failed(g.records)
 
     def _steps(self, history: History) -> Iterator[tuple[_Torn, int, Step]]:
-        """Each with the place of its record."""
+        """Yield each step with its generation and the index of its record."""
         steps = iter(history.steps)
         for g in self._torn:
             for n in range(len(g.records)):
                 yield g, n, next(steps)
 
     def _done(self, history: History) -> int:
-        """How many steps are on the disk: after them all names are as they are there.
+        """Return how many steps reached the disk: the number after which all names match the file system.
 
-        All, if others have changed some: that is found out later.  But if power has failed again while files were put back, one step may be
-        half undone, and is to be undone once more.
+        If no number fits, others have changed names; all steps count, and the conflict check reports it.  If power failed during a
+        rollback, one step may be half undone, and is counted so that it is undone again.
         """
         wrong = {name for name in history.names if not self._is_right(history, name)}
         steps, best, fewest = len(history.steps), len(history.steps), len(wrong)
@@ -180,7 +180,7 @@ class _Mending:
         return not name[0].is_in(history.root) or _key(*name) in (key, self._again.get(key, key))
 
     def _cut(self, history: History, done: int) -> None:
-        """Take the steps out of the log that are not on the disk.  Files that were noted later are where they were before, or nowhere."""
+        """Remove the steps after the first ``done`` from the log, and correct the paths of files that were logged later."""
         names = {key: name for name, key in history.names.items() if key != NOTHING and name[1]}
         steps, missing = enumerate(history.steps), False
         never, nobody = set[Key](), set[tuple[int, int]]()
@@ -209,8 +209,8 @@ class _Mending:
 
     # -- how files were left -------------------------------------------------------------------------------------------------------------
 
-    def _see(self, history: History) -> None:
-        """What has changed since it was noted how the guest had left its files."""
+    def _update_slots(self, history: History) -> None:
+        """Update the slots with the changes that happened after they were last synced."""
         slots, first = dict[Key, tuple[_Torn, int]](), list[tuple[_Torn, r.Found]]()
         all_slots = dict[Key, list[tuple[_Torn, int]]]()
         overwritten = {(g.number, record.slot) for g in self._torn for record in g.records if isinstance(record, r.Old)}
@@ -228,7 +228,7 @@ class _Mending:
                     slots[key] = g, slot
                     all_slots.setdefault(key, []).append((g, slot))
         for of_file in all_slots.values():
-            _distrust(of_file)
+            _discard_checksums(of_file)
         at_rest = set[Key]()
         for path in [path_of(*name) for name in history.names] + [place.path() for place in history.directories]:
             try:
@@ -243,7 +243,7 @@ class _Mending:
                 g.slots[found.slot * r.SLOT_SIZE + r.UNCHANGED_AT] = 0  # a request may have succeeded since that was on the disk
 
     def _take(self, g: _Torn, slot: int, ctime: int, mtime: int, links: int, mode: int, uid: int, gid: int) -> None:
-        """The file is like this: the guest has left it so, if it may have."""
+        """Record these attributes as the state that the guest left, if their timestamps allow that."""
         later = [r.begun(other.head) for other in self._torn if other.number > g.number]
         done = r.Seen.at(g.slots, slot).done
         if later and later[0] < mtime <= ctime and not r.is_directory(mode):
@@ -252,8 +252,8 @@ class _Mending:
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
 
 
-def _distrust(slots: list[tuple[_Torn, int]]) -> None:
-    """The checksums of a file may be older or newer than its contents.  Where nobody else can have written they are not needed."""
+def _discard_checksums(slots: list[tuple[_Torn, int]]) -> None:
+    """Discard a file's checksums, which may be older or newer than its contents, unless another process may have written to it."""
     shared = any(r.Seen.at(g.slots, slot).shared for g, slot in slots)
     for g, slot in slots:
         if (contents := r.Contents.at(g.sums, slot)).state:
@@ -276,7 +276,7 @@ def _look(path: bytes) -> os.stat_result | None:
 
 
 def _key(place: Place, name: bytes) -> Key:
-    """What a name leads to."""
+    """Return the key of the file ``name`` in ``place``, or NOTHING."""
     st = _look(path_of(place, name))
     return NOTHING if st is None else (st.st_dev, st.st_ino)
 

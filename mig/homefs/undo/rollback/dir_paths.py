@@ -1,4 +1,4 @@
-"""Directories by where they are, while they are renamed, made and removed.  No I/O."""
+"""An in-memory tree of directories that tracks their paths across renames, creations and removals.  No I/O."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from mig.homefs.undo.records import Key
 
 
 class Place:
-    """A directory.  It stays the same one wherever it is moved to."""
+    """A directory in the tree.  The object keeps its identity when the directory is renamed."""
 
     __slots__ = ("children", "closed", "key", "name", "parent")
 
@@ -14,12 +14,12 @@ class Place:
         self.parent, self.name = parent, name
         self.children: dict[bytes, Place] = {}
         self.key: Key | None = None
-        """Its inode, where that is known."""
+        """The directory's device and inode, if known."""
         self.closed: set[bytes] = set()
-        """Names in it that the guest held although its user could not reach them by path; b"": the directory itself."""
+        """Entries that the guest held although its user could not reach them by path; b"" stands for the directory itself."""
 
     def path(self) -> bytes:
-        """Where it is now; relative for one that is nowhere."""
+        """Return the directory's current path; for a detached directory, relative to the top of its subtree."""
         names, place = list[bytes](), self
         while place.parent is not None:
             names.append(place.name)
@@ -27,14 +27,14 @@ class Place:
         return b"/" + b"/".join(reversed(names))
 
     def is_in(self, top: Place) -> bool:
-        """Whether it can be reached from there."""
+        """Return whether this directory is ``top`` or lies below it."""
         place: Place | None = self
         while place is not None and place is not top:
             place = place.parent
         return place is top
 
     def at(self, path: bytes) -> Place:
-        """What is below this one."""
+        """Return the directory at ``path`` below this one, adding missing ones to the tree."""
         place = self
         for name in path.split(b"/"):
             if name:
@@ -42,13 +42,13 @@ class Place:
         return place
 
     def put(self, name: bytes, place: Place) -> Place:
-        """``place`` gets this name."""
+        """Attach ``place`` as the child ``name``, and return it."""
         place.parent, place.name = self, name
         self.children[name] = place
         return place
 
     def take(self, name: bytes) -> Place:
-        """The one with this name, which is nowhere now."""
+        """Detach the child ``name`` and return it."""
         place = self.children.pop(name, None) or Place()
         place.parent = None
         return place

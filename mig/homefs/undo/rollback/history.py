@@ -1,4 +1,6 @@
-"""What the guest has done since a mark, as its undo log tells: each step, and how it must have left home's files.  No I/O."""
+"""The guest's changes since a checkpoint mark, replayed from the undo log: each step, and the state in which it must have left the
+files.  No I/O.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +16,13 @@ from mig.homefs.undo.rollback.dir_paths import Place
 
 Name = tuple[Place, bytes]
 NOTHING: Key = (0, 0)
-"""There is no such name."""
+"""The key of a name that does not exist."""
 Look = Callable[[Place, bytes], Key]
 
 
 @dataclass(eq=False)
 class Step:
-    """A record, and the directories that it is about as objects."""
+    """One log record, with the directories that it refers to resolved."""
 
     generation: int
     record: r.Record
@@ -32,22 +34,22 @@ class Step:
     replaced: Place | None = None
     made: Key | None = None
     named: list[tuple[Name, Key]] = field(default_factory=list)
-    """What names led to before it changed them."""
+    """The names that this step changed, each with its previous file."""
     refused: bool = False
-    """Of a :class:`r.Found`: no request has changed the file, so it is none of the guest's business."""
+    """For a :class:`r.Found`: whether all requests to change the file failed, so that there is nothing to undo."""
     version: Version | None = None
-    """Of a :class:`r.Found` of a regular file."""
+    """For a :class:`r.Found` of a regular file: what this generation recorded about its contents."""
 
     @property
     def held(self) -> int:
-        """See :attr:`r.Found.held`.  Logs of version 0.1 do not tell: there the guest may have had any file that was only appended to."""
+        """The value of :attr:`r.Found.held`.  Logs of version 0.1 lack it; there any file that was only appended to counts as inherited."""
         assert isinstance(self.record, r.Found)
         if self.record.held != r.UNKNOWN:
             return self.record.held
         return r.CLOSED | r.GRANTED if self.version is not None and not self.version.old else 0
 
     def back(self) -> None:
-        """The directories are where they were before it."""
+        """Revert this step in the in-memory directory tree."""
         match self.record:
             case r.Make(is_directory=True):
                 self.place.take(self.name)
@@ -65,26 +67,26 @@ class Step:
 
 
 class History:
-    """Made of the records of each generation, oldest first."""
+    """The steps and expected file states of an undo log, built by adding its generations oldest first."""
 
     def __init__(self, log_directory: bytes, restored: Sequence[tuple[int, int]] = ()) -> None:
-        """``restored``: when files were put back, which changed them too."""
+        """``restored`` lists the time ranges of earlier rollbacks, whose changes to files are no conflicts."""
         self.root = Place()
         self.steps: list[Step] = []
         self.names: dict[Name, Key] = {}
         """What each name that the guest has touched must lead to now."""
         self.left: dict[Key, Seen] = {}
-        """How the guest has left each file that has a name."""
+        """The state after the guest's last change, for each file that has a name."""
         self.contents: dict[Key, r.Contents] = {}
-        """Likewise."""
+        """The size and checksum of each file after the guest's last change."""
         self.versions: dict[Key, list[Version]] = {}
         """What the guest has done to the contents of each file, oldest first."""
         self.kept: dict[Key, tuple[int, int, bytes]] = {}
         """Generation and number under which each deleted file is kept, and its path."""
         self.conflicts: dict[bytes, str] = {}
-        """By path: what others have changed between two changes of the guest's."""
+        """The changes that others made between two changes of the guest, as a message for each path."""
         self.directories: set[Place] = set()
-        """Those that the guest has changed, or in which it has changed names."""
+        """Directories whose attributes or entries the guest has changed."""
         self.made: set[Place] = set()
         """Directories that the guest has made."""
         self.busy: set[Place] = set()
@@ -94,9 +96,9 @@ class History:
         self.set_attributes: set[Place] = set()
         """Directories whose mode, owner or extended attributes the guest may have changed."""
         self.others_attributes: set[Place] = set()
-        """Those where only others have: they stay as they are."""
+        """Directories whose attributes only others have changed.  The rollback leaves those attributes alone."""
         self.settled: r.Record | None = None
-        """To be added to the log of the newest generation, so that its last change is known to have been done, or not."""
+        """A record to append to the newest generation, stating whether its last change took place."""
         self._new = set[Key]()
         self._own, self._restored = log_directory, restored
         self._directories: dict[int, Place] = {}
@@ -109,8 +111,11 @@ class History:
         look: Look | None,
         contents: Callable[[int], r.Contents] = lambda slot: r.Contents(),
     ) -> None:
-        """One generation.  ``seen`` and ``contents`` give the slots.  ``look``, for the newest one, tells what a name leads to: the server
-        may have been killed before it did the last change."""
+        """Add the records of one generation; ``seen`` and ``contents`` return its slots.
+
+        For the newest generation pass ``look``, which looks a name up on disk: the server may have been killed before making the last
+        change.
+        """
         self._directories, slots, versions, first = {}, dict[Key, int](), dict[int, Version](), len(self.steps)
         done = without_failed(records)
         names = [n for n, record in enumerate(done) if isinstance(record, r.NAMES)]
@@ -159,7 +164,7 @@ class History:
         self.left = {key: state for key, state in self.left.items() if key in named or r.is_directory(state.mode)}
 
     def _was_done(self, change: r.Make | r.Link | r.Remove | r.Rename, rest: list[r.Record], look: Look) -> bool:
-        """``rest``: the log from there on."""
+        """Return whether the last logged ``change`` took place.  ``rest`` is the log from that record on."""
         if is_told(rest):
             return True
         try:
@@ -205,7 +210,7 @@ class History:
         self.names[name] = key
 
     def take_back(self, step: Step) -> None:
-        """Directories and names are where they were before the last step, this one."""
+        """Revert ``step``, which must be the last one not yet reverted, in the directory tree and in :attr:`names`."""
         step.back()
         self.names.update(reversed(step.named))
 
@@ -243,7 +248,7 @@ class History:
             self._conflict(step.place, step.name, "somebody else has changed it")
 
     def names_of_files(self) -> dict[Key, set[Name]]:
-        """By which names the guest has known each."""
+        """Return, for each file, all names under which the guest has used it."""
         out: dict[Key, set[Name]] = {}
         for step in self.steps:
             match step.record:
@@ -255,8 +260,10 @@ class History:
         return out
 
     def is_changed(self, key: Key, ctime: int, mtime: int, links: int, size: int, *, found_now: bool = False) -> bool:
-        """Whether its size or timestamps show that somebody else has changed a file since the guest left it.  ``found_now``: they are of
-        the version that was added last."""
+        """Return whether size or timestamps show that another process has changed a file since the guest did.
+
+        ``found_now``: the values come from the version that was added last.
+        """
         left, contents = self.left[key], self.contents[key]
         versions = self.versions.get(key, [])[: -1 if found_now else None] if stat.S_ISREG(left.mode) else []
         if contents.state and versions:
@@ -269,8 +276,11 @@ class History:
         return left.is_changed(ctime, mtime, links) and not any(a <= ctime <= b for a, b in self._restored)
 
     def may_stay(self) -> set[Place]:
-        """Directories that the guest has made, and in which it would leave others' files alone if it did all again: neither they nor a
-        directory above them was renamed or removed, and their names were free at the mark."""
+        """Return the directories that the guest created and that can stay for others' files without harm when the guest repeats its
+        work.
+
+        Neither they nor an ancestor was renamed or removed, and their names were unused at the mark.
+        """
         changes = Counter(name for step in self.steps for name, _ in step.named)
         moved = {place for step in self.steps if not isinstance(step.record, r.Make) for place in (step.moved, step.replaced)}
 
@@ -317,12 +327,12 @@ class History:
 
 
 def path_of(place: Place, name: bytes) -> bytes:
-    """Of a name in a directory; of the directory itself where there is none."""
+    """Return the path of ``name`` in ``place``, or of ``place`` itself if ``name`` is empty."""
     return (place.path().rstrip(b"/") + b"/" + name) if name else place.path()
 
 
 def is_told(records: list[r.Record]) -> bool:
-    """Whether it is known what the first of these has made."""
+    """Return whether ``records``, which start with a creation, include its result."""
     return any(isinstance(record, r.New) for record in records)
 
 

@@ -1,4 +1,4 @@
-"""How far an undoing has come, in a file beside the generations: if its process is killed, the next one goes on from there."""
+"""The progress of a rollback, stored beside the generations so that another process can resume it after a kill."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ NOBODY: Key = (0, 1)
 
 
 class Progress:
-    """Of one undoing in ``directory``."""
+    """The progress file of one rollback in ``directory``."""
 
     def __init__(self, directory: str, to: int) -> None:
         self.fd = os.open(_path(directory), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self.steps = 0
         self.again: dict[Key, Key] = {}
-        """What could not come back as the same inode."""
+        """Maps the old key of each file that was restored as a different inode to its new key."""
         self._taken: dict[Key, Key] = {}
-        """By the inode that it has now: what came back as that one."""
+        """The inverse of :attr:`again`."""
         written = pread_all(self.fd, os.fstat(self.fd).st_size, 0)
         self.goes_on = len(written) >= _HEAD.size
-        """It was broken off."""
+        """Whether this rollback resumes an interrupted one."""
         if len(written) < _HEAD.size:
             pwrite_all(self.fd, _HEAD.pack(to, 0, time.time_ns()), 0)
             os.fsync(self.fd)
@@ -50,22 +50,22 @@ class Progress:
             self._take((a, b), (c, d))
 
     def done(self, steps: int) -> None:
-        """So many are undone, or all (``FINISHED``)."""
+        """Record that ``steps`` steps are undone, or all (``FINISHED``)."""
         self.steps = steps
         pwrite_all(self.fd, steps.to_bytes(8, sys.byteorder, signed=True), 8)
 
     def finished(self) -> None:
-        """All is undone; that is on the disk when this returns."""
+        """Record that all steps are undone, and sync that to disk."""
         self.done(FINISHED)
         os.fsync(self.fd)
 
     def came_back(self, was: Key, now: Key) -> None:
-        """As another inode."""
+        """Record that the file ``was`` has been restored as the inode ``now``."""
         if self.again.get(was, was) != now or self._taken.get(now, was) != was:
             self._note(was, now)
 
     def gone(self, was: Key) -> None:
-        """It came back only on the way, and its inode may be another file's next."""
+        """Record that the restored file ``was`` has been removed again, so that its inode may be reused."""
         if was in self.again:
             self._note(was, GONE)
 
@@ -83,23 +83,23 @@ class Progress:
             self._taken[now] = was
 
     def now(self, key: Key) -> Key:
-        """The present inode of what was this one; one that nothing has where its number is another file's."""
+        """Return the current key of the logged file ``key``, or ``NOBODY`` if its inode now belongs to another restored file."""
         now = self.again.get(key, key)
         return now if self._taken.get(now, key) == key else NOBODY
 
     def close(self) -> None:
-        """Keep the file."""
+        """Close the progress file without removing it."""
         os.close(self.fd)
 
 
 def begun(directory: str) -> int | None:
-    """The mark of an undoing that has not ended."""
+    """Return the target mark of an unfinished rollback, or None."""
     head = _head(directory)
     return None if head is None else head[0]
 
 
 def is_finished(directory: str) -> bool:
-    """Whether an undoing that has begun has only its log to remove."""
+    """Return whether an unfinished rollback has undone all steps and only has to remove its log."""
     head = _head(directory)
     return head is not None and head[1] == FINISHED
 
@@ -115,7 +115,7 @@ def _head(directory: str) -> tuple[int, int] | None:
 
 
 def begin_again(directory: str) -> None:
-    """Of what an undoing has done, if one has begun, a part may be missing."""
+    """Reset an unfinished rollback to its first step, because a power failure may have lost part of its work."""
     if begun(directory) is not None:
         _forget_checked(directory)
         steps = Progress(directory, 0)
@@ -125,18 +125,18 @@ def begin_again(directory: str) -> None:
 
 
 Checked = dict[Key, tuple[int, int]]
-"""Size and mtime that regular files had when they were found to be as the guest has left them."""
+"""The size and mtime of each regular file at the time when it passed the conflict check."""
 
 
 def note_checked(directory: str, files: Checked, stopped: str = "") -> None:
-    """For whoever goes on.  ``stopped``: why nobody may."""
+    """Store the result of the conflict check for a resumed rollback.  ``stopped`` is the reason why it must not resume."""
     fresh = Path(directory, "checked.new")
     fresh.write_bytes(msgpack.packb((list(files.items()), os.fsencode(stopped))))
     fresh.rename(f"{directory}/checked")
 
 
 def checked(directory: str) -> tuple[Checked, str]:
-    """What :func:`note_checked` was given."""
+    """Return what :func:`note_checked` has stored."""
     try:
         files, stopped = msgpack.unpackb(Path(directory, "checked").read_bytes(), use_list=False)
     except FileNotFoundError:
@@ -149,7 +149,7 @@ def _forget_checked(directory: str) -> None:
 
 
 def came_back(directory: str) -> dict[Key, Key]:
-    """See :attr:`Progress.again`."""
+    """Return :attr:`Progress.again` of the unfinished rollback, if any."""
     if begun(directory) is None:
         return {}
     steps = Progress(directory, 0)
@@ -159,7 +159,7 @@ def came_back(directory: str) -> dict[Key, Key]:
 
 @dataclass(frozen=True)
 class Undone:
-    """An undoing that has ended: its own changes are not those of others.  ``again``: see :class:`Progress`."""
+    """A completed rollback, whose changes must not be taken for conflicts later.  ``again``: see :class:`Progress`."""
 
     began: int
     ended: int
@@ -167,16 +167,16 @@ class Undone:
 
     @property
     def when(self) -> tuple[int, int]:
-        """Between which times of files it has changed them."""
+        """The range of timestamps that the rollback may have given to files."""
         return self.began - r.COARSE_NS, self.ended
 
     def now(self, key: Key) -> Key:
-        """The present inode of what was this one."""
+        """Return the key that the file ``key`` has had since this rollback."""
         return self.again.get(key, key)
 
 
 def end(directory: str) -> None:
-    """The undoing has ended."""
+    """Add the current rollback to the list of completed ones, and remove its progress file."""
     with open(_path(directory), "rb") as f:
         (_, _, began), again = _HEAD.unpack(f.read(_HEAD.size)), f.read()
     if all(u.began != began for u in undone(directory)):
@@ -193,7 +193,7 @@ def end(directory: str) -> None:
 
 
 def undone(directory: str) -> list[Undone]:
-    """All of them, in the order in which they were."""
+    """Return all completed rollbacks, oldest first."""
     try:
         with open(_undone(directory), "rb") as f:
             written = f.read()
@@ -204,27 +204,27 @@ def undone(directory: str) -> list[Undone]:
         began, ended, count = _ENDED.unpack_from(written, at)
         pairs = written[at + _ENDED.size : (at := at + _ENDED.size + count * _AGAIN.size)]
         again = {(a, b): (c, d) for a, b, c, d in _AGAIN.iter_unpack(pairs)}
-        out.append(Undone(began, ended, _exchanged({was: now for was, now in again.items() if now != GONE})))
+        out.append(Undone(began, ended, _as_permutation({was: now for was, now in again.items() if now != GONE})))
     return out
 
 
 def translated(head: bytes, log: Iterable[r.Record], earlier: list[Undone]) -> Iterable[r.Record]:
-    """The records of a log that begins with ``head``, with the inodes that came back after it was begun."""
+    """Translate the records of the log with the header ``head`` to the inodes that later rollbacks have restored its files as."""
     for u in earlier:
         if u.again and r.begun(head) < u.began:
             log = map(partial(r.translated, now=u.now), log)
     return log
 
 
-def _exchanged(again: dict[Key, Key]) -> dict[Key, Key]:
-    """So that no two files become one: a log may know the new inode as that of another file, which is gone, and gets one that is free."""
+def _as_permutation(again: dict[Key, Key]) -> dict[Key, Key]:
+    """Extend ``again`` to a permutation, so that no two files get the same key: a log may know a new inode as that of a deleted file."""
     changed = {was: now for was, now in again.items() if was != now}
     free = [was for was in changed if was not in changed.values()]
     return changed | dict(zip([now for now in changed.values() if now not in changed], free, strict=False))
 
 
 def forget(directory: str) -> None:
-    """There are no marks any more."""
+    """Remove the records of completed rollbacks, once no marks are left."""
     _forget_checked(directory)
     with contextlib.suppress(FileNotFoundError):
         os.unlink(_undone(directory))

@@ -1,7 +1,7 @@
-"""Undoes what a guest has done to home's files since a mark, by its undo log alone.
+"""Roll back a guest's changes to home's files since a checkpoint mark, using only its undo log.
 
-First it is checked whether all is as the guest has left it.  Then the steps are undone, the newest first, each so that it may be done
-again; how far it has come is written down, so that another process can go on if this one is killed.
+First all files are checked for conflicts.  Then the steps are undone, newest first.  Each is idempotent and progress is recorded, so
+another process can resume if this one is killed.
 
 Only the log itself is read and written as root.  Home's files are examined and changed as the guest's user.
 """
@@ -36,8 +36,7 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Result:
-    """``conflicts``: why nothing at all was undone.  ``files``: how many files and directories are as they were again; ``bytes``: of
-    contents written back."""
+    """The outcome of a rollback: the ``conflicts`` that prevented it, or the number of ``files`` restored and of ``bytes`` written."""
 
     conflicts: list[str] = field(default_factory=list)
     files: int = 0
@@ -47,11 +46,11 @@ class Result:
 def undo(
     directory: str, to: int, *, user: User = ROOT, root: str = "/", lasting: bool = False, trust: bool = False, booted: bool = False
 ) -> Result:
-    """Undo all since mark ``to``, whose log is empty afterwards.  Needs root.  Raises ``OSError``; when it is called again it goes on.
+    """Undo all changes since the mark ``to``, leaving its generation empty.  Needs root.  Raises ``OSError``; calling it again resumes.
 
-    ``user``: the guest's; ``root``: the tree that it sees.  ``lasting``: the log is there until all that was put back is on the disk.
-    ``trust``: what is left of a damaged log is undone.  ``booted``: since the guest ran; what the boot has removed from /tmp is left out
-    (:mod:`mig.homefs.undo.rollback.volatile_dirs`).
+    ``user`` is the guest's user, ``root`` the tree that the guest sees.  ``lasting``: keep the log until the restored files are on disk.
+    ``trust``: undo what is left of a damaged log.  ``booted``: home has rebooted since the guest ran, so skip what the boot removed from
+    /tmp (:mod:`mig.homefs.undo.rollback.volatile_dirs`).
     """
     directory = os.path.realpath(directory)
     begun = progress.begun(directory)
@@ -117,7 +116,7 @@ def _check(directory: str, check: Check, user: User) -> list[str]:
 
 
 def _lost_s(directory: str, mark: int, history: History) -> float:
-    """From the mark to the guest's last change."""
+    """Return the seconds from the mark to the guest's last change."""
     with open(f"{directory_of(directory, mark)}/log", "rb") as f:
         begun = r.begun(f.read(r.BEGINNING.size))
     return max([0, *(left.done - begun for left in history.left.values())]) / 1e9
@@ -133,7 +132,7 @@ def _damaged(directory: str, numbers: list[int]) -> list[str]:
 
 
 def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> tuple[History, list[str]]:
-    """These generations; and why they cannot be undone.  ``look``: see :meth:`History.add`."""
+    """Return the history of the generations ``numbers``, and any reasons why they cannot be undone.  ``look``: see :meth:`History.add`."""
     earlier, devices = progress.undone(directory), Devices()
     history, why = History(os.fsencode(directory), [u.when for u in earlier]), list[str]()
     for number in numbers:
@@ -156,7 +155,9 @@ def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> 
 
 
 def _split(directory: str, numbers: list[int], history: History, user: User) -> list[str]:
-    """Files that would come back without one of their names: the log is on another disk, so it has copies, and does not know that name."""
+    """Return a conflict for each deleted file that would be split from another hard link, because the log is on another disk and has
+    only a copy.
+    """
     device, copied = os.stat(directory).st_dev, set[Key]()
     for step in history.steps:
         if isinstance(step.record, (r.Remove, r.Rename)) and step.record.kept:

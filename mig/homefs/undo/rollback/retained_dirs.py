@@ -21,11 +21,11 @@ from mig.kernel import syscalls
 from mig.kernel.fullio import write_all
 
 SLOWER, MARGIN_S = 4, 60.0
-"""It is hidden for so many times as long as the guest had run since the mark, and so much more."""
+"""A retained directory stays hidden for ``SLOWER`` times the guest's lost run time, plus ``MARGIN_S`` seconds."""
 
 
 def note(directory: str, path: bytes, inode: int, lost_s: float) -> None:
-    """In the undo log's ``directory``: it stays.  ``inode`` 0: it is hidden no more."""
+    """Record in the undo log's ``directory`` that ``path`` is retained and hidden; with ``inode`` 0, that it is no longer hidden."""
     with syscalls.as_root():
         fd = os.open(f"{directory}/stayed", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     try:
@@ -41,12 +41,15 @@ def note(directory: str, path: bytes, inode: int, lost_s: float) -> None:
 
 
 def forget(directory: str) -> None:
-    """There are no marks any more."""
+    """Remove the list of retained directories, once no marks are left."""
     Path(directory, "stayed").unlink(missing_ok=True)
 
 
 def in_use(paths: Iterable[bytes]) -> set[bytes]:
-    """Those that another process has open or works in; another guest's file server has open what that guest has looked up.  Needs root."""
+    """Return those of ``paths`` that another process has open or as its working directory.  Needs root.
+
+    This includes what another guest has looked up, because its file server holds that open.
+    """
     wanted, found = set(paths), set[bytes]()
     for pid in filter(str.isdigit, os.listdir("/proc") if wanted else ()):
         if int(pid) != os.getpid():
@@ -58,12 +61,12 @@ def in_use(paths: Iterable[bytes]) -> set[bytes]:
 
 
 class Hidden:
-    """Those of the log in ``directory``, which may be "" for none.  Raises ``OSError``."""
+    """The retained directories of the log in ``directory`` ("" for none) that are hidden from the guest.  Raises ``OSError``."""
 
     def __init__(self, directory: str = "", user: rights.User = rights.ROOT) -> None:
         self._directory, self._since = directory, 0.0
         self.names: dict[Key, dict[bytes, tuple[bytes, int, float]]] = {}
-        """By parent and name: path, inode and seconds."""
+        """The path, inode and lost seconds of each hidden directory, by parent and name."""
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
         with contextlib.suppress(FileNotFoundError):
             records.feed(Path(directory, "stayed").read_bytes() if directory else b"")
@@ -76,7 +79,7 @@ class Hidden:
                         self.names.setdefault((above.st_dev, above.st_ino), {})[os.path.basename(path)] = path, inode, lost_s
 
     def within(self, parent: Key, fd: int) -> list[bytes]:
-        """The names that are hidden now in a directory, which is open as ``fd``."""
+        """Return the names that are still hidden in the directory ``parent``, which is open as ``fd``."""
         self._since = self._since or time.monotonic()
         for name, (_, inode, lost_s) in list(self.names.get(parent, {}).items()):
             try:
@@ -90,6 +93,6 @@ class Hidden:
         return list(self.names.get(parent, ()))
 
     def reveal(self, parent: Key, name: bytes) -> None:
-        """It is an ordinary directory from now on."""
+        """Stop hiding the directory ``name`` in ``parent``."""
         if entry := self.names.get(parent, {}).pop(name, None):
             note(self._directory, entry[0], 0, 0.0)

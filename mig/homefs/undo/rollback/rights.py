@@ -31,7 +31,7 @@ ROOT = User(0, 0)
 
 
 def of_guest(guest: Guest, groups: Groups) -> User:
-    """Root for a guest whose processes may be several users."""
+    """Return the credentials for rolling back a guest's changes: root if its processes may run as several users."""
     if guest.privileged and guest.uids != {guest.uid}:
         return ROOT
     return User(guest.uid, guest.gid, tuple(groups.get(guest.uid, guest.gids)))
@@ -39,7 +39,9 @@ def of_guest(guest: Guest, groups: Groups) -> User:
 
 @contextlib.contextmanager
 def acting_as(user: User) -> Iterator[None]:
-    """The calling thread, which is root's, has the user's credentials and overrides no permission.  ``syscalls.as_root`` works inside."""
+    """Give the calling root thread the user's credentials, without capabilities that override permissions.  ``syscalls.as_root`` works
+    inside.
+    """
     if not user.uid:
         yield
         return
@@ -54,9 +56,10 @@ def acting_as(user: User) -> Iterator[None]:
 
 @contextlib.contextmanager
 def permitted(*needs: tuple[int, int]) -> Iterator[None]:
-    """For an operation that needs these accesses: (descriptor, ``os.W_OK`` ...).  Raises ``PermissionError`` if one is denied.
+    """Check the accesses ``needs`` (descriptor, ``os.W_OK`` ...) for the enclosed operation.  Raises ``PermissionError`` if one is
+    denied.
 
-    An owner can give himself any access with chmod(2).  So the mode bits of the thread's own files are overridden, which unlike a temporary
+    An owner can gain any access with chmod(2).  So the mode bits of the thread's own files are overridden, which unlike a temporary
     chmod leaves nothing behind after a crash.
     """
     override = False
@@ -77,7 +80,7 @@ def owns(fd: int) -> bool:
 
 
 def reading(read: Callable[[], T]) -> T:
-    """``read()`` as the thread's user, and as root if that is denied.  The result must be for root's eyes only.
+    """Call ``read`` as the thread's user, and as root if that is denied.  The result must not be disclosed to the user.
 
     The user comes first because root is nobody on NFS with root_squash.
     """

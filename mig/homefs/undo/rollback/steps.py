@@ -1,4 +1,4 @@
-"""Undoes the steps of a history, the newest first, each so that it may be done again.  The calling thread acts as the guest's user."""
+"""Undo the steps of a history, newest first and each idempotently.  The calling thread has the credentials of the guest's user."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from mig.homefs.undo.writer.generation import kept_as
 
 
 class Overtaken(Exception):
-    """Somebody else has written to a file since it was checked."""
+    """Another process has written to a file after the conflict check."""
 
 
 class Undoing:
-    """``data``: the descriptor of a generation's old contents.  ``lost_s``: for how long the guest has run since the mark."""
+    """One run of a rollback.  ``data`` returns the descriptor of a generation's old contents; ``lost_s`` is the guest's run time since
+    the mark.
+    """
 
     def __init__(
         self, directory: str, history: History, tree: Tree, steps: Progress, data: Callable[[int], int], checked: Checked, lost_s: float
@@ -33,7 +35,7 @@ class Undoing:
         self._names: dict[Key, set[Name]] | None = None
 
     def run(self, *, booted: bool) -> None:
-        """All steps that are not undone yet.  Raises ``OSError`` and :class:`Overtaken`."""
+        """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`Overtaken`."""
         before, may_be_begun = self._progress.steps, self._progress.goes_on
         for n, step in enumerate(reversed(self._history.steps), 1):
             step.back()
@@ -56,7 +58,7 @@ class Undoing:
         return True
 
     def _check(self, key: Key, st: os.stat_result | None, step: Step) -> None:
-        """The contents of a file are about to go."""
+        """Raise :class:`Overtaken` if a file that is about to be overwritten or removed has changed since the conflict check."""
         was = self._checked.pop(key, None)
         if was is not None and st is not None and (st.st_dev, st.st_ino) == key and (st.st_size, st.st_mtime_ns) != was:
             raise Overtaken(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it while files were put back")
@@ -91,7 +93,9 @@ class Undoing:
         return self._progress.now(key)
 
     def _remove_directory(self, step: Step, key: Key) -> bool:
-        """Unless others use it; see :mod:`mig.homefs.undo.rollback.retained_dirs`."""
+        """Remove a directory that the guest created, or retain it if others use it (:mod:`.retained_dirs`).  Returns whether it was
+        removed.
+        """
         if step.moved not in self._history.staying:
             try:
                 return self._remove(step.place, step.name, key, is_directory=True)
@@ -103,7 +107,7 @@ class Undoing:
         return False
 
     def _remove(self, place: Place, name: bytes, key: Key, *, is_directory: bool) -> bool:
-        """Whether it was there."""
+        """Remove ``name`` if it is the file ``key``, and return whether it was."""
         if not self._tree.key(place, name) == self._now(key) != NOTHING:
             return False
         self._tree.remove(place, name, is_directory=is_directory)
@@ -111,7 +115,7 @@ class Undoing:
         return True
 
     def _bring_back(self, step: Step, place: Place, name: bytes, key: Key, kept: int, directory: Place | None) -> None:
-        """What the guest has deleted or replaced."""
+        """Restore a file or directory that the guest has deleted or replaced."""
         if self._tree.key(place, name) == self._now(key) or (directory is None and not kept):
             return  # it is there, or did not exist at the mark
         if directory is not None:
@@ -127,7 +131,9 @@ class Undoing:
             directory.key = now
 
     def _link(self, key: Key, place: Place, name: bytes) -> bool:
-        """Give the name to the file, if that is to be found by another one: where the log had to copy, it would come back as several."""
+        """Restore ``name`` as a hard link to another name of the file, and return whether there was one.  Restoring a copy would split
+        the file.
+        """
         if self._names is None:
             self._names = self._history.names_of_files()
         for other, its_name in self._names.get(key, ()):
@@ -149,7 +155,7 @@ class Undoing:
             self._bring_back(step, step.into, rename.new_name, rename.replaced, rename.kept, step.replaced)
 
     def _found(self, step: Step, found: r.Found) -> None:
-        """All that came after is undone: the file is where it was, and so are its old contents."""
+        """Restore the contents and attributes in ``found``.  All later steps are undone, so the file is at its old path."""
         with self._tree.opened(step.place, step.name, self._now(found.key)) as fd:
             if fd < 0:
                 return  # it had no name at the mark, and is not open any more

@@ -1,6 +1,6 @@
-"""Home's files while the guest's changes are undone: by directory and name, never through a symbolic link that somebody has put there.
+"""Access to home's files during a rollback: by directory and name, never following a symbolic link that someone may have planted.
 
-All is done with the rights of the calling thread, which acts as the guest's user.
+Everything runs with the credentials of the calling thread, which are those of the guest's user.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from mig.homefs.undo.rollback.history import NOTHING
 from mig.kernel import syscalls
 
 _OPEN = 500
-"""Directories that are kept open."""
+"""Maximum number of directories that are kept open."""
 _EXCHANGE, _NOREPLACE = 2, 1
 
 
 class Tree:
-    """Opens each directory once, as it then may be renamed."""
+    """File operations on a cache of directory descriptors, which stay valid when the directories are renamed."""
 
     def __init__(self, root: str = "/") -> None:
-        """``root``: the tree that the guest sees; its user need not be able to get there."""
+        """``root`` is the tree that the guest sees; its user need not be able to reach it."""
         self._fds: dict[Place, int] = {}
         self._root = os.fsencode(os.path.realpath(root))
 
     def fd(self, place: Place) -> int:
-        """Of a directory (O_PATH), ours.  Raises ``OSError``."""
+        """Return an O_PATH descriptor of the directory, which the caller must not close.  Raises ``OSError``."""
         fd = self._fds.pop(place, None)
         self._fds[place] = fd = self._open(place) if fd is None else fd
         if len(self._fds) > _OPEN:
@@ -64,7 +64,7 @@ class Tree:
             return os.open(name, flags, dir_fd=fd)
 
     def look(self, place: Place, name: bytes) -> os.stat_result | None:
-        """What a name leads to, if anything.  Raises ``OSError``."""
+        """Return the lstat(2) result of ``name`` in ``place``, or None if it does not exist.  Raises ``OSError``."""
         self.fd(place)
         try:
             fd = self._find(place, name)
@@ -76,18 +76,18 @@ class Tree:
             os.close(fd)
 
     def names(self, place: Place) -> list[bytes]:
-        """All in a directory."""
+        """List the directory ``place``."""
         with rights.permitted((fd := self.fd(place), os.R_OK)):
             return os.listdir(b"/proc/self/fd/%d" % fd)
 
     def key(self, place: Place, name: bytes) -> Key:
-        """Its inode."""
+        """Return the device and inode of ``name`` in ``place``, or NOTHING."""
         st = self.look(place, name)
         return NOTHING if st is None else (st.st_dev, st.st_ino)
 
     @contextlib.contextmanager
     def opened(self, place: Place, name: bytes, key: Key) -> Iterator[int]:
-        """An O_PATH descriptor of this file, or of the directory itself; -1 if it is not there."""
+        """Provide an O_PATH descriptor of ``name`` (if empty, of ``place`` itself), or -1 if that is not the file ``key``."""
         self.fd(place)
         try:
             fd = self._find(place, name)
@@ -101,7 +101,7 @@ class Tree:
             os.close(fd)
 
     def changing(self, *places: Place) -> contextlib.AbstractContextManager[None]:
-        """For a change of names in these.  Raises ``PermissionError``."""
+        """Return a context in which entries of these directories may be changed.  Raises ``PermissionError``."""
         return rights.permitted(*((self.fd(place), os.W_OK | os.X_OK) for place in places))
 
     def remove(self, place: Place, name: bytes, *, is_directory: bool) -> None:
@@ -109,7 +109,7 @@ class Tree:
             (os.rmdir if is_directory else os.unlink)(name, dir_fd=self.fd(place))
 
     def make_directory(self, place: Place, name: bytes) -> None:
-        """Unless it is there."""
+        """Create the directory ``name`` unless it exists."""
         with contextlib.suppress(FileExistsError), self.changing(place):
             os.mkdir(name, 0o700, dir_fd=self.fd(place))
 
@@ -135,7 +135,7 @@ class Tree:
             os.close(fd)
 
     def close(self) -> None:
-        """All directories."""
+        """Close all cached descriptors."""
         for fd in self._fds.values():
             os.close(fd)
         self._fds = {}

@@ -11,17 +11,19 @@ VOLATILE = (b"/tmp/", b"/dev/shm/", b"/run/user/", b"/run/lock/")
 
 
 def is_volatile(path: bytes) -> bool:
-    """Whether it is one of these directories, or lies below one."""
+    """Return whether ``path`` is in a directory that a boot empties, or is one."""
     return (path + b"/").startswith(VOLATILE)
 
 
 def is_lost(path: bytes) -> bool:
-    """After a boot: whether the log's knowledge of this path is void.  A directory may have been created again since, by anybody."""
+    """Return whether a reboot has voided what the log knows about ``path``.  Anyone may have recreated a directory there since."""
     return is_volatile(path) and (not os.path.lexists(path) or os.path.isdir(path))
 
 
 def moved_in(history: History) -> list[str]:
-    """After a boot: files that the guest had moved from a lasting directory into one that was emptied.  No copy of them exists."""
+    """Return a conflict for each file that the guest moved from a persistent directory into one that a reboot has emptied.  No copy of
+    it exists.
+    """
     made = {step.made for step in history.steps}
     now = {key: path_of(*name) for name, key in history.names.items()}
     return [

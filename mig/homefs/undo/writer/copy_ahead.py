@@ -1,7 +1,7 @@
-"""Old contents that are copied in the background, ahead of a guest that overwrites a file from one end to the other.
+"""Copy old contents in the background, ahead of a guest that overwrites a file sequentially.
 
-They count for nothing until a request is about to overwrite them, finds them not saved yet, and writes their record.  What is not saved the
-guest has not changed, so the copy is right whenever it was made.  Where there is none the request copies them itself.
+A copy becomes part of the log only when a request is about to overwrite that range, finds it unsaved, and writes its record.  The guest
+has not changed an unsaved range, so the copy is valid whenever it was made.  Without a copy, the request makes one itself.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ log = logging.getLogger(__name__)
 
 
 class Early:
-    """The pieces at ``offsets`` of the file ``source``, which has this ``slot``, go to ``position`` of ``data``, and to the disk."""
+    """A background copy of the chunks at ``offsets`` of the file ``source``, logged in ``slot``, to ``position`` in ``data``, synced to
+    disk.
+    """
 
     def __init__(self, slot: int, source: int, offsets: range, data: int, position: int) -> None:
         self.offsets = offsets
@@ -29,7 +31,7 @@ class Early:
         self._done = threading.Event()
         fds: list[int] = []
         try:
-            # anew: a duplicate would prolong the guest's locks, and take errors of the disk from others
+            # reopen: a duplicate would prolong the guest's locks, and consume I/O errors meant for others
             fds.append(files.reopen(source))
             with syscalls.as_root():
                 fds.append(os.open(f"/proc/self/fd/{data}", os.O_WRONLY | os.O_CLOEXEC))
@@ -60,7 +62,7 @@ class Early:
             os.close(fd)
 
     def piece(self, start: int, end: int) -> r.Old | None:
-        """The record of the one at ``start``, once that is on the disk; None if there is none that ends by ``end``."""
+        """Wait for the copy and return the record of the chunk at ``start``; None if there is none that ends by ``end``."""
         if start not in self.offsets or start + self.offsets.step > end:
             return None
         self._done.wait()

@@ -9,11 +9,11 @@ from mig.homefs.undo.writer.generation import CHUNK, INLINE, Generation
 from mig.homefs.undo.writer.touched import File
 
 AHEAD = 8 << 20
-"""Of a file that is overwritten from one end to the other so much at most is saved at a time, as the disk is waited for each time."""
+"""Maximum bytes saved at a time of a file that is overwritten sequentially.  Saving ahead pays because each save waits for the disk."""
 
 
 def save(file: File, noting: Generation, fd: int, start: int, end: int) -> None:
-    """What existed from ``start`` to ``end`` and was not saved yet.  Raises ``OSError``."""
+    """Save the old contents from ``start`` to ``end`` that are not saved yet.  Raises ``OSError``."""
     end = min(end, file.size)
     if start >= end or file.saved.find(0, start // BLOCK, -(-end // BLOCK)) < 0:
         return

@@ -1,6 +1,6 @@
-"""Which marks hold after a power failure: all that the guest had changed before them is on the disk as well.
+"""Make checkpoint marks durable: sync everything that the guest changed before a mark, so that the mark survives a power failure.
 
-That takes time, and the guest runs on meanwhile.  Until it is noted, the mark before is the one to go back to.
+The guest keeps running during the sync.  Until it is recorded as finished, recovery uses the previous mark.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from mig.kernel.mounts import unescape
 log = logging.getLogger(__name__)
 
 REMOTE = ("nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "afs", "gfs2", "ocfs2", "autofs", "fuse")
-"""Types of file systems that are not asked to write all: one whose server is gone might never answer."""
+"""File system types that are never synced as a whole, because that could hang forever if their server is gone."""
 
 _NOTE = "safe-"
-"""An empty file of this name and the mark's number."""
+"""Prefix of the empty file whose name records the last durable mark."""
 
 
 class Safety:
-    """Sees to it that marks become safe, in the background."""
+    """The background syncer that makes marks durable."""
 
     def __init__(self, root: str) -> None:
         """``root``: the tree that the guest sees."""
@@ -38,7 +38,7 @@ class Safety:
         self._noted = -1
 
     def made(self, mark: int, directory: str, devices: set[int]) -> None:
-        """There is a new mark, before which the guest has changed something on these devices."""
+        """Start making ``mark`` durable.  ``devices`` are those on which the guest changed something before it."""
         with self._lock:
             if self._owed is not None:
                 self._owed |= devices
@@ -48,7 +48,7 @@ class Safety:
             log.warning("mark %d would not hold after a power failure: %s", mark, e)
 
     def void(self) -> None:
-        """Files are about to be put back: nothing is known of what is on the disk."""
+        """Cancel the effect of running syncs and treat all devices as dirty, because files are about to be rolled back or logging ends."""
         with self._lock:
             self._valid, self._noted, self._owed = object(), -1, None
 
@@ -70,7 +70,7 @@ class Safety:
 
 
 def write_out(devices: set[int] | None, root: str = "/") -> None:
-    """Returns when all that was changed on these devices is on the disk; None: on any below ``root``.  Raises ``OSError``."""
+    """Sync the file systems on ``devices``, or with None all below ``root``.  Raises ``OSError``."""
     here, remote = _mounted()
     if far := (devices or set()) & remote:
         raise OSError(f"{len(far)} file system(s) with its files are on other machines")
@@ -85,12 +85,12 @@ def write_out(devices: set[int] | None, root: str = "/") -> None:
 
 
 def local(devices: set[int]) -> set[int]:
-    """Those that :func:`write_out` takes.  Files on the others have to be synced one by one."""
+    """Return those of ``devices`` that :func:`write_out` accepts.  Files on the others must be synced one by one."""
     return devices - _mounted()[1]
 
 
 def _mounted() -> tuple[dict[int, str], set[int]]:
-    """Devices of this machine, with a directory on each; and those of others."""
+    """Return the local devices, each with a directory on it, and the devices of remote file systems."""
     here, remote = dict[int, str](), set[int]()
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         about, _, kind = line.partition(b" - ")
@@ -108,7 +108,7 @@ def _mounted() -> tuple[dict[int, str], set[int]]:
 
 
 def note(directory: str, mark: int) -> None:
-    """In the undo log's ``directory``: this mark is safe, and those before it."""
+    """Record in the undo log's ``directory`` that ``mark`` and all earlier marks are durable."""
     earlier = _notes(directory)
     os.close(os.open(f"{directory}/{_NOTE}{mark}", os.O_CREAT | os.O_CLOEXEC, 0o600))
     files.sync(directory)
@@ -119,12 +119,12 @@ def note(directory: str, mark: int) -> None:
 
 
 def noted(directory: str) -> int:
-    """The last safe mark; -1: none is."""
+    """Return the last durable mark, or -1."""
     return max(_notes(directory), default=-1)
 
 
 def forget(directory: str) -> None:
-    """No mark is safe."""
+    """Record that no mark is durable."""
     notes = _notes(directory)
     for n in notes:
         os.unlink(f"{directory}/{_NOTE}{n}")

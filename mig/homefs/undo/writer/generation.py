@@ -18,39 +18,39 @@ from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
 SLOTS = 4096
-"""More slots are added at a time: 256 KiB."""
+"""Number of slots that are allocated at a time: 256 KiB."""
 ROOM = 1 << 18
-"""Bytes for records that are added at a time."""
+"""Bytes by which the log file is extended at a time."""
 CHUNK = 1 << 20
-"""The most old contents in one record."""
+"""Maximum bytes of old contents in one record."""
 INLINE = 1 << 14
-"""Up to so many bytes are in the record itself: one file less to wait for."""
+"""Old contents of up to this many bytes are stored in the record itself, which saves a sync of the data file."""
 GIVEN_UP = 1
-"""Slot 0 belongs to the generation itself: its first byte tells that the log is incomplete, the text after it why."""
+"""Value of the first byte of slot 0 that marks the generation as incomplete.  The reason follows as text."""
 
 
 def directory_of(directory: str, number: int) -> str:
-    """Where the files of a generation lie."""
+    """Return the directory of the generation ``number``."""
     return f"{directory}/{number}"
 
 
 def numbers_in(directory: str) -> list[int]:
-    """The generations of a log, oldest first."""
+    """Return the numbers of a log's generations, oldest first."""
     return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
 
 
 def kept_as(directory: str, number: int, kept: int) -> str:
-    """Where something lies that the guest has deleted."""
+    """Return the path at which the generation ``number`` preserves the deleted file ``kept``."""
     return f"{directory_of(directory, number)}/kept-{kept}"
 
 
 def remove_generation(directory: str, number: int) -> None:
-    """With all that it has kept."""
+    """Remove a generation, including the deleted files that it preserves."""
     shutil.rmtree(directory_of(directory, number), ignore_errors=True)
 
 
 def clear_generation(directory: str, number: int) -> None:
-    """It will not be undone: take no more room than needed to say so."""
+    """Free the old contents and preserved files of a generation that can no longer be undone."""
     path = directory_of(directory, number)
     for name in os.listdir(path):
         if name.startswith("kept-"):
@@ -59,29 +59,28 @@ def clear_generation(directory: str, number: int) -> None:
 
 
 class Generation:
-    """``number``, begun anew in ``directory``.  Safe to use from several threads.
+    """The writer of a new, empty generation ``number`` in ``directory``.  Thread-safe.
 
-    Records outlast this process as soon as they are written, and a power failure once they are :meth:`secured <secure>`.  How the guest has
-    left each file is in mapped memory, for which room on the disk is taken before: without it we would be killed.  All methods raise
-    ``OSError`` when there is none.
+    Records survive this process as soon as they are written, and a power failure after :meth:`secure`.  The slots are mapped memory
+    whose disk space is preallocated, to avoid SIGBUS.  All methods raise ``OSError`` when the disk is full.
     """
 
     def __init__(self, directory: str, number: int, before: Generation | None = None) -> None:
-        """``before``: the one whose end this is."""
+        """``before`` is the previous generation, which is synced before any record of this one."""
         self.number, self._path = number, f"{directory}/new"
         shutil.rmtree(self._path, ignore_errors=True)
         os.mkdir(self._path, 0o700)
         self._log, self._data, self._seen, self._sums = (self._open(name) for name in ("log", "data", "seen", "sums"))
         self.ordered = os.fstat(self._log).st_dev if write_ordering.keeps_order(self._log) else -1
-        """The device on which nothing but contents can overtake the log on its way to the disk."""
+        """The device whose journal orders metadata changes after the log's records, or -1 (:mod:`.write_ordering`)."""
         begun = time.time_ns()
         self._tail = write_ordering.Tail(self._path, begun) if self.ordered >= 0 else None
         self._loose = 0
-        """How much of the log must be on the disk before that is so."""
+        """Length of the log that must be synced before :attr:`ordered` can be relied on."""
         self._slots: list[mmap.mmap] = []
         self._checksums = [_more(self._sums, 0, SLOTS * r.SLOT_SIZE)]
         self.secured = 0
-        """Bytes of the log that are on the disk, with the old contents that they tell of."""
+        """Bytes of the log that are on disk, together with the old contents that they refer to."""
         self._next, self._kept, self._written, self._end, self._room = 1, 0, 0, 0, 0
         self._lock, self._copying, self._forcing = threading.Lock(), threading.Lock(), threading.Lock()
         self._closing = threading.Lock()
@@ -97,24 +96,24 @@ class Generation:
         return os.open(f"{self._path}/{name}", os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
 
     def append(self, record: r.Record) -> int:
-        """Write a record; returns how long the log is now."""
+        """Write a record and return the new length of the log."""
         whole = r.pack(record)
         with self._lock:
             return self._write(whole)
 
     @property
     def length(self) -> int:
-        """Of the log, in bytes."""
+        """The length of the log in bytes."""
         return self._end
 
     @property
     def in_order(self) -> bool:
-        """Whether :attr:`ordered` holds right now."""
+        """Whether :attr:`ordered` can be relied on right now."""
         return self._loose <= self.secured
 
     def _write(self, whole: bytes) -> int:
         end = self._end + len(whole)
-        if end > self._room:  # the disk has less to do for what it has written before
+        if end > self._room:  # syncing is cheaper for blocks that are already allocated
             pwrite_all(self._log, bytes(ROOM + len(whole)), self._room)
             self._room += ROOM + len(whole)
         pwrite_all(self._log, whole, self._end)
@@ -130,7 +129,7 @@ class Generation:
     # -- for a power failure -------------------------------------------------------------------------------------------------------------
 
     def secure(self, end: int) -> None:
-        """Returns when the log is on the disk up to there.  Whoever comes while another one waits for the disk shares the next turn."""
+        """Sync the log up to the offset ``end``.  Callers that arrive during a sync share the next one (group commit)."""
         if self.secured >= end:
             return
         with self._forcing:
@@ -159,7 +158,7 @@ class Generation:
                 self._tail.forget(end)
 
     def settle(self) -> None:
-        """Note on the disk how the guest has left its files until now."""
+        """Sync the log and all slots, and record the time of that sync."""
         with self._forcing:
             if not self._slots:
                 return  # it is closed
@@ -170,7 +169,7 @@ class Generation:
             r.SETTLED.pack_into(self._slots[0], r.SETTLED_AT, now, self.secured)
 
     def append_old(self, slot: int, fd: int, offset: int, size: int) -> int:
-        """Save contents of a file, ``CHUNK`` at the most; returns how many bytes there were."""
+        """Save up to ``size`` bytes (at most ``CHUNK``) of the file ``fd``, and return how many there were."""
         with self._copying:
             data, at = pread_all(fd, size, offset), self._written
             size = len(data)
@@ -187,13 +186,13 @@ class Generation:
         return size
 
     def early(self, slot: int, fd: int, offsets: range) -> Early:
-        """Begin to copy these pieces of a file."""
+        """Start copying the chunks at ``offsets`` of the file ``fd`` in the background."""
         with self._copying:
             at, self._written = self._written, self._written + len(offsets) * offsets.step
         return Early(slot, fd, offsets, self._data, at)
 
     def slot(self) -> int:
-        """A new one."""
+        """Allocate a slot and return its number."""
         with self._lock:
             number = self._next
             if number >= len(self._checksums) * SLOTS:
@@ -204,36 +203,36 @@ class Generation:
             return number
 
     def seen(self, slot: int) -> memoryview:
-        """A :class:`Seen` as it is in the slot: to change it there costs next to nothing."""
+        """Return the mapped memory of a slot's :class:`Seen`, which can be updated without a system call."""
         return memoryview(self._slots[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
 
     def contents(self, slot: int) -> memoryview:
-        """Likewise a :class:`Contents`."""
+        """Return the mapped memory of a slot's :class:`Contents`."""
         return memoryview(self._checksums[slot // SLOTS])[slot % SLOTS * r.SLOT_SIZE :][: r.SLOT_SIZE]
 
     def sync_seen(self) -> None:
-        """Returns when all slots are on the disk.  Waits for no other thread that uses the log."""
+        """Sync all :class:`Seen` slots, without waiting for threads that write or sync the log."""
         with self._closing:
             if self._slots:
                 os.fdatasync(self._seen)
 
     def keep(self) -> int:
-        """A number for something deleted."""
+        """Allocate the number under which a deleted file will be preserved."""
         self._kept += 1
         return self._kept
 
     def has_kept(self) -> None:
-        """Something lies under such a number."""
+        """Record that a deleted file was preserved, so that the next sync includes the directory."""
         self._new_names = True
 
     def give_up(self, why: str) -> None:
-        """It cannot be undone.  Needs no room."""
+        """Mark the generation as impossible to undo, for the reason ``why``.  Needs no disk space."""
         text = why.encode()[: r.SLOT_SIZE - 2].ljust(r.SLOT_SIZE - 1, b"\0")
         self._slots[0][: len(text) + 1] = bytes([GIVEN_UP]) + text
         os.fdatasync(self._seen)
 
     def close(self) -> None:
-        """Write no more."""
+        """Close the generation's files."""
         with self._forcing, self._closing:
             self._slots, self._checksums = [], []  # in use as long as somebody has the slots of a file
             for fd in (self._log, self._data, self._seen, self._sums, *self._earlier):
@@ -249,12 +248,12 @@ def _more(fd: int, at: int, size: int) -> mmap.mmap:
 
 
 def is_there(data: int, old: r.Old) -> bool:
-    """Whether these old contents are in that file as they were written."""
+    """Return whether the contents of the record ``old`` are intact in the data file ``data``."""
     return xxhash.xxh3_64_intdigest(pread_all(data, old.size, old.position)) == old.digest
 
 
 def check(path: str) -> None:
-    """Raises :class:`Damaged` where the generation at ``path`` has lost records or old contents."""
+    """Raise :class:`Damaged` if the generation at ``path`` has lost records or old contents."""
     try:
         given_up, slots = read_seen(path)
         if given_up:
@@ -272,7 +271,7 @@ def check(path: str) -> None:
 
 
 def read_sums(path: str) -> bytes:
-    """All slots of checksums of the generation at ``path``."""
+    """Return all checksum slots of the generation at ``path``."""
     try:
         with open(f"{path}/sums", "rb") as f:
             return f.read()
@@ -281,7 +280,7 @@ def read_sums(path: str) -> bytes:
 
 
 def read_seen(path: str) -> tuple[str, bytes]:
-    """Why the generation at ``path`` was given up, "" if it was not; and all slots."""
+    """Return why the generation at ``path`` was abandoned ("" if it was not), and all its :class:`Seen` slots."""
     with open(f"{path}/seen", "rb") as f:
         slots = f.read()
     return (slots[1 : r.SLOT_SIZE].rstrip(b"\0").decode(errors="replace") if slots[:1] == bytes([GIVEN_UP]) else ""), slots

@@ -1,10 +1,10 @@
-"""Notes what the guest is about to change of home's files, so that it can be undone (:mod:`mig.homefs.undo.rollback.restore`).
+"""Log what the guest is about to change in home's files, so that it can be undone (:mod:`mig.homefs.undo.rollback.restore`).
 
-What was there is saved once in each generation, before the first change to it.  Nothing here fails the guest's own operation: what cannot
-be written (no room) has the generation given up.
+The old state is saved once per generation, before the first change to it.  Logging never fails the guest's own operation: if something
+cannot be written (a full disk), the generation is abandoned.
 
-A power failure may leave a change on the disk, but never without what undoes it: a request waits for the disk if it is the first to change
-something, unless the file system keeps that order by itself (:mod:`mig.homefs.undo.writer.write_ordering`).
+This is write-ahead logging.  A power failure never leaves a change on disk without its undo record: the first request to change
+something waits for a sync, unless the file system keeps that order itself (:mod:`mig.homefs.undo.writer.write_ordering`).
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from mig.kernel import openers, syscalls
 log = logging.getLogger(__name__)
 
 SETTLE_S = 2.0
-"""Between two notes on the disk of how the guest has left its files."""
+"""Seconds between syncs of the slots, which hold the state of the guest's files."""
 
 
 class UndoLog:
-    """That of one guest.  ``names`` is held while names change, so that they are written down in the order in which they do."""
+    """The undo log of one guest.  The lock ``names`` is held during namespace changes, so that they are logged in execution order."""
 
     def __init__(self, hidden: Counter[Key], root: str = "/") -> None:
-        """``hidden``: gets links to deleted files that only the log has.  ``root``: the tree that the guest sees."""
+        """``hidden`` receives the count of the log's own links to deleted files.  ``root`` is the tree that the guest sees."""
         self.files: dict[Key, File] = {}
         self.names = threading.RLock()
         self.hidden = hidden
@@ -52,34 +52,34 @@ class UndoLog:
         self._root = root
         self._writers: Writers | None = None
         self._remote: dict[int, bool | None] = {}
-        """By device; None: it stores nothing."""
+        """Whether each device is a remote file system; None for one that stores nothing, such as sysfs."""
         self._kept: dict[int, dict[Key, int]] = {}
-        """By generation: deleted files, with the numbers of their links."""
+        """For each generation, the deleted files that it preserves as hard links, with their numbers."""
         self._generation: Generation | None = None
         self._noting: Generation | None = None
-        """The same, unless it was given up."""
+        """The current generation, or None if it was abandoned."""
         self._lock = threading.RLock()
         self._devices = set[int]()
-        """Where the guest has changed something in this generation."""
+        """Devices on which the guest has changed something in this generation."""
         self._safety = durable.Safety(root)
         self._over: list[Generation] = []
-        """To be closed, which may take until the disk has answered."""
+        """Finished generations to close in the background, because closing may wait for the disk."""
         self._end = threading.Event()
         self._settler: threading.Thread | None = None
         self._changed = False
-        """Since the last :meth:`Generation.settle`."""
+        """Whether anything has changed since the last :meth:`Generation.settle`."""
         self._settling = threading.Lock()
-        """While it is under way no generation may be removed, or it would be given up as if the disk had failed."""
+        """Keeps a rollback from removing a generation during its sync, which would look like a disk failure."""
 
     # -- generations -----------------------------------------------------------------------------------------------------------------
 
     @property
     def on(self) -> bool:
-        """Whether there is a mark."""
+        """Whether logging is on, that is, a mark has been set."""
         return self._generation is not None
 
     def mark(self, number: int, directory: str, user: User = ROOT) -> None:
-        """Changes belong to generation ``number`` from now on; the guest stands still.  Raises ``OSError``."""
+        """Set a checkpoint mark: log further changes in the generation ``number``.  The guest must be frozen.  Raises ``OSError``."""
         if self._settler is None:  # first: there may be no thread to be had
             (settler := threading.Thread(target=self._settle, name="settling", daemon=True)).start()
             self._settler = settler
@@ -90,7 +90,7 @@ class UndoLog:
             try:
                 self._writers = Writers(self._shared)
             except (OSError, RuntimeError) as e:
-                log.warning("nobody can tell who else writes to the guest's files, so it may not go on after a power failure: %s", e)
+                log.warning("nobody can tell who else writes to the guest's files, so it may not be recoverable after a power failure: %s", e)
         if self._generation is None:
             self.stayed = retained_dirs.Hidden(directory, user)
         fresh = Generation(directory, number, self._generation)
@@ -104,11 +104,11 @@ class UndoLog:
         self._devices = set()
 
     def forget(self, before: int) -> None:
-        """The marks before that one are not needed any more."""
+        """Remove the generations older than the mark ``before``."""
         self._remove([n for n in self._numbers() if n < before])
 
     def off(self) -> None:
-        """Note nothing any more, and leave ``directory`` empty."""
+        """Stop logging and empty the log's directory."""
         self._safety.void()
         if self._generation is not None:
             self._over.append(self._generation)
@@ -123,7 +123,7 @@ class UndoLog:
             durable.forget(self.directory)
 
     def close(self) -> None:
-        """Leave all as it is."""
+        """Stop the background threads, and leave the log on disk."""
         self._safety.void()
         self._end.set()
         if self._settler is not None:
@@ -152,8 +152,10 @@ class UndoLog:
                 self._over.pop().close()
 
     def undo(self, to: int, directory: str = "", user: User = ROOT) -> Result:
-        """Undo all changes since mark ``to``; the guest has no mount.  ``directory``: of the log that another process has left, where there
-        is no mark yet.  Raises ``OSError``."""
+        """Undo all changes since the mark ``to``.  The guest must have no mount.  Raises ``OSError``.
+
+        ``directory`` names a log that an earlier file server has left, and is used if this one has set no mark yet.
+        """
         self.directory = self.directory or (os.path.realpath(directory) if directory else "")
         if not self.directory:
             return Result(["nothing was noted"])
@@ -170,7 +172,7 @@ class UndoLog:
         return done
 
     def _numbers(self) -> list[int]:
-        """Those of an earlier file server, too."""
+        """Return the numbers of all generations, including those of an earlier file server."""
         return sorted({*self._kept, *(numbers_in(self.directory) if self.directory else ())})
 
     def _remove(self, generations: list[int]) -> None:
@@ -181,7 +183,7 @@ class UndoLog:
             remove_generation(self.directory, number)
 
     def _expose(self, number: int) -> None:
-        """The links of a generation go."""
+        """Stop subtracting a generation's hard links from the link counts that the guest sees."""
         kept, self._kept[number] = self._kept[number], {}
         for key in kept:
             self.hidden[key] -= 1
@@ -189,11 +191,11 @@ class UndoLog:
                 del self.hidden[key]
 
     def failed(self, e: OSError) -> None:
-        """Something could not be noted."""
+        """Abandon the current generation because of the error ``e``."""
         self.give_up("there was no room on home's disk" if e.errno in (errno.ENOSPC, errno.EDQUOT) else str(e.strerror or e))
 
     def give_up(self, why: str) -> None:
-        """This generation cannot be undone, nor can be those before it: what was saved for them makes room."""
+        """Abandon the current generation.  Neither it nor earlier ones can be undone now, so their disk space is freed."""
         with self._lock:
             noting, self._noting, self.files = self._noting, None, {}
             if noting is None:
@@ -209,8 +211,10 @@ class UndoLog:
     # -- what is there before a change ---------------------------------------------------------------------------------------------------
 
     def touch(self, key: Key, fd: int, *, writes: bool = False) -> File | None:
-        """The file, whose attributes are saved now if they were not yet; None when there is nothing to note of it.  ``writes``: ``fd`` is
-        one that the guest has open for writing."""
+        """Log a file's attributes unless this generation has them, and return its state; None if the file is not logged.
+
+        ``writes``: the guest has ``fd`` open for writing.
+        """
         known = self.files.get(key)
         if (known is not None and known.found is None) or self._noting is None:
             return known
@@ -247,7 +251,7 @@ class UndoLog:
         return self._remote[key[0]]
 
     def _held(self, path: bytes, fd: int, *, writes: bool) -> int:
-        """See :attr:`r.Found.held`; the calling thread acts as the guest."""
+        """Compute :attr:`r.Found.held` for a file.  The calling thread must have the guest's credentials."""
         held = r.GRANTED if writes and not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True) else 0
         with syscalls.as_root():
             root = os.open(self._root, os.O_PATH | os.O_CLOEXEC)
@@ -262,7 +266,7 @@ class UndoLog:
         return held
 
     def _path(self, key: Key, fd: int) -> bytes:
-        """By which the file is found again.  What is open by a name that is gone has a link of ours."""
+        """Return the path by which a rollback finds the file.  A file opened by a name that is now deleted gets a link in the log."""
         path = os.readlink(os.fsencode(f"/proc/self/fd/{fd}"))
         if not path.endswith(b" (deleted)"):
             return path
@@ -272,7 +276,7 @@ class UndoLog:
         return os.fsencode(kept_as(self.directory, *self._keep(key, lambda path: files.link(fd, path))))
 
     def _file(self, noting: Generation, key: Key, slot: int, seen: Seen, size: int, xattrs: int, *, new: bool = False) -> File:
-        """Fill its slots: before its record is written, as we may be killed in between."""
+        """Create a file's state and fill its slots.  This precedes its record, because the server may be killed in between."""
         self._devices.add(key[0])
         its, contents = noting.seen(slot), Checksum(noting.contents(slot), size, xattrs, remote=bool(self._remote.get(key[0])))
         its[: r.SLOT.size] = r.SLOT.pack(*seen[:7])
@@ -289,7 +293,7 @@ class UndoLog:
         file.seen[r.SHARED_AT] = 1
 
     def writes(self, key: Key, file: File, fd: int, *, shared: bool) -> None:
-        """The guest is about to write; ``shared``: somebody else may have the file open."""
+        """Update the watch for other writers before the guest writes.  ``shared``: another process may have the file open."""
         was, file.shared = file.shared, shared
         if self._writers is not None and not file.seen[r.SHARED_AT] and (shared or was or not file.new):
             try:
@@ -298,18 +302,18 @@ class UndoLog:
                 self._shared(key)
 
     def _shared(self, key: Key) -> None:
-        """Takes no lock; see :class:`Writers`."""
+        """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`Writers`."""
         if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._noting) is not None:
             file.seen[r.SHARED_AT] = 1
             try:
                 noting.sync_seen()
             except OSError as e:
-                log.error("that somebody else writes to a file of the guest's is not on the disk: %s", e)
+                log.error("cannot record on disk that another process writes to a file of the guest: %s", e)
 
     # -- around a change -----------------------------------------------------------------------------------------------------------------
 
     def save(self, file: File, fd: int, start: int, end: int) -> None:
-        """The contents from ``start`` to ``end`` are about to go."""
+        """Save the contents from ``start`` to ``end``, which are about to be overwritten."""
         try:
             if (noting := self._noting) is not None:
                 copy_on_write.save(file, noting, fd, start, end)
@@ -317,10 +321,10 @@ class UndoLog:
             self.failed(e)
 
     def begins(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
-        """A request is about to change the file; returns when the disk has what undoes it.
+        """Begin a change of the file, and wait until its undo records are safe on disk.
 
-        ``peace``: see :attr:`File.peace`; what others do in a directory does not matter.  ``empties``: it takes all contents away, and
-        overwrites none.
+        ``peace``: see :attr:`File.peace`; others' changes in a directory do not matter.  ``empties``: the change truncates the file to
+        zero and overwrites nothing.
         """
         if (noting := self._noting) is not None:
             is_ordered = file.ordered and noting.in_order
@@ -346,7 +350,7 @@ class UndoLog:
             self._others(noting, file)
 
     def look_at_attributes(self, file: File, fd: int) -> None:
-        """A request is about to change them, after which all would be taken for the guest's."""
+        """Detect attribute changes by other processes before the guest's own change masks them."""
         if (noting := self._noting) is not None and file.attributes[0] and not file.others:
             st = os.stat(fd)
             if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):
@@ -361,7 +365,7 @@ class UndoLog:
             self.failed(e)
 
     def ended(self, file: File, *, refused: bool = False) -> None:
-        """Its contents, or names in it, have changed; or, if the request was ``refused``, nothing."""
+        """End a change of the file's contents or entries.  ``refused``: the request failed and changed nothing."""
         self._changed = True
         with file.lock:
             if file.found is not None and not refused:
@@ -373,7 +377,9 @@ class UndoLog:
             file.times[0] = now if file.changing else 0
 
     def ended_all(self, file: File, fd: int, *, refused: bool = False, attributes: bool = True) -> None:
-        """The number of its names may have changed as well, and its ``attributes``."""
+        """End a change that may also have altered the file's link count and, with ``attributes``, its mode, owner and extended
+        attributes.
+        """
         with file.lock:  # before it is said that nothing changes any more: we may be killed in between
             try:
                 if self._noting is not None and not (refused and file.found is not None):
@@ -389,7 +395,7 @@ class UndoLog:
 
     @contextlib.contextmanager
     def own_change(self, key: Key, fd: int) -> Iterator[None]:
-        """The file server changes a file in a way that need not be undone, and must not look like somebody else's change."""
+        """Bracket a change by the file server itself, which need not be undone and must not look like a conflict."""
         if (file := self.files.get(key)) is None:
             yield
             return
@@ -402,7 +408,7 @@ class UndoLog:
     # -- names, while `names` is held ------------------------------------------------------------------------------------------------------
 
     def note(self, record: r.Record, directory: File) -> None:
-        """A change of names, before it is done, or that it failed."""
+        """Log a namespace change in ``directory`` before it is made, or its failure afterwards."""
         try:
             if self._noting is not None:
                 directory.noted = self._noting.append(record)
@@ -410,7 +416,7 @@ class UndoLog:
             self.failed(e)
 
     def made(self, key: Key, fd: int) -> None:
-        """What the guest has just made."""
+        """Log the file that the guest has just created."""
         with self._lock:
             noting = self._noting
             if noting is None:
@@ -428,7 +434,7 @@ class UndoLog:
                 self.failed(e)
 
     def keep(self, fd: int, st: os.stat_result) -> int:
-        """A name that is about to be taken away: keep its file, if it existed at the mark; returns the number for the record."""
+        """Preserve a file that is about to lose a name, if it existed at the mark.  Returns its number for the record, or 0."""
         key = st.st_dev, st.st_ino
         known = self.files.get(key)
         if self._noting is None or stat.S_ISDIR(st.st_mode) or (known is not None and known.new):
@@ -444,7 +450,9 @@ class UndoLog:
             return 0
 
     def _keep(self, key: Key, keep: Callable[[str], bool]) -> tuple[int, int]:
-        """In which generation, and under which number.  ``keep`` tells whether it is a link."""
+        """Preserve a file by calling ``keep``, which returns whether it made a link.  Returns the generation and the file's number in
+        it.
+        """
         noting = self._noting
         if noting is None:
             return 0, 0
@@ -461,6 +469,6 @@ class UndoLog:
         return generation, links[key]
 
     def gone(self, key: Key, links: int) -> None:
-        """A name was taken away; ``links``: how many names the file had before.  Its number may be another file's soon."""
+        """Forget a file that had ``links`` names if its last one was just removed, because its inode number may be reused."""
         if links <= 1 and key not in self.hidden:
             self.files.pop(key, None)

@@ -1,8 +1,8 @@
-"""Hears of other processes that may write to the files which the guest has changed.
+"""Detect other processes that may write to files that the guest has changed.
 
 After a power failure any part of the guest's last writes may be missing, so neither timestamps nor checksums tell them from another's.
-That nobody else had the file must be known from before: a process that opens it for writing waits until that is noted on the disk.  One
-that had it open already is noted when it writes, or is found to have it mapped.
+It must be known beforehand that nobody else had the file: a process that opens it for writing is blocked until that is recorded on disk.
+One that already had it open is recorded when it writes, or when a scan finds its mapping.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ log = logging.getLogger(__name__)
 
 _FAN_MODIFY, _FAN_MARK_FLUSH = 0x2, 0x80
 _BETWEEN_S = 0.1
-"""Between two passes over /proc."""
+"""Minimum seconds between scans of /proc."""
 _MAPPING = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) .w.s \S+ \S+ (\d+) ", re.M)
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
 
 
 class Writers:
-    """Made by a thread with root's privileges.  Raises ``OSError`` and ``RuntimeError``.
+    """A fanotify watcher for other writers.  Must be created with root's privileges; raises ``OSError`` and ``RuntimeError``.
 
-    ``found`` is called in a thread for which all who open these files wait, our own threads too: it must take none of their locks.
+    ``found`` runs in a thread that every open of a watched file waits for, including the server's own.  It must take none of their
+    locks.
     """
 
     def __init__(self, found: Callable[[Key], None]) -> None:
@@ -52,23 +53,23 @@ class Writers:
             raise
 
     def watch(self, fd: int, *, shared: bool) -> None:
-        """``shared``: somebody may have it open already.  Raises ``OSError``."""
+        """Watch the file ``fd``.  ``shared``: another process may already have it open.  Raises ``OSError``."""
         self._mark(openers.FAN_MARK_ADD, openers.FAN_OPEN_PERM | (_FAN_MODIFY if shared else 0), fd)
 
     def shared(self, key: Key, fd: int, *, shared: bool) -> None:
-        """It has become known whether somebody else has it open.  Each of the guest's writes is an event too while it is ``shared``."""
+        """Watch for writes and mappings only while the file is ``shared``, because each of the guest's own writes causes an event too."""
         self._mark(openers.FAN_MARK_ADD if shared else openers.FAN_MARK_REMOVE, _FAN_MODIFY, fd)
         if shared:
             self._suspects.add(key)
             self._asked.set()
 
     def forget(self) -> None:
-        """All files."""
+        """Stop watching all files."""
         if _libc.fanotify_mark(self._events.fd, _FAN_MARK_FLUSH, 0, openers.AT_FDCWD, None) < 0:
             libc.oserror("fanotify_mark")
 
     def close(self) -> None:
-        """Whoever waits goes on."""
+        """Stop the threads and unblock all waiting opens."""
         self._over.set()
         self._asked.set()
         os.eventfd_write(self._end, 1)
@@ -100,7 +101,9 @@ class Writers:
             self._events.close()
 
     def _scan(self) -> None:
-        """In a thread of its own: reading a process's maps waits while it is in a page fault, which may wait for an open of ours."""
+        """Scan for mappings in a separate thread: reading a process's maps blocks during its page faults, which may wait for an open of
+        ours.
+        """
         while self._asked.wait() and not self._over.is_set():
             self._asked.clear()
             keys = {self._suspects.pop() for _ in range(len(self._suspects))}
@@ -110,7 +113,7 @@ class Writers:
 
 
 def _mapped(keys: set[Key]) -> set[Key]:
-    """Those that a process has mapped shared and writable."""
+    """Return those of ``keys`` that some process has mapped shared and writable."""
     found, inodes = set[Key](), {inode for _, inode in keys}
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:  # it has ended, or unmapped the file

@@ -1,7 +1,7 @@
-"""What each request of a host changes in home's files, noted before it is done.
+"""The FUSE handlers that log each change in the undo log before making it.
 
-While the undo log is on, these methods stand in the place of those of :class:`Operations` and call them.  They run as the guest.  What
-home's kernel refuses counts for nothing; where a refusal can be foreseen it is raised here, before root has saved anything.
+While the log is on, they wrap those of :class:`Operations`, and run with the guest's credentials.  A request that home's kernel refuses
+is not undone.  Foreseeable refusals are raised here, before root has saved anything.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from mig.homefs.undo.writer.touched import PARTIAL, File, Unreadable
 from mig.kernel import syscalls
 
 _EVER = 1 << 62
-"""No file is longer."""
+"""An offset beyond the end of any file."""
 _RENAME_NOREPLACE, _RENAME_WHITEOUT = 1 << 0, 1 << 2
 _KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 0x1, 0x2, 0x10
 _SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class Noted:
-    """The requests of one mount that change something."""
+    """The layer of a mount's dispatch table that writes the undo log."""
 
     def __init__(self, operations: Operations, log: UndoLog, peace: Callable[[Key], int]) -> None:
         """``peace``: see :meth:`Sharing.peace`."""
@@ -53,7 +53,7 @@ class Noted:
         self._table = operations.table | noted
 
     def switch(self, *, on: bool) -> None:
-        """Note changes from now on, or no more."""
+        """Reset the mount's dispatch table to the logging handlers or the plain ones."""
         self.on = on
         self._o.table = self._table if on else self._plain
 
@@ -91,7 +91,7 @@ class Noted:
                     log.ended(file, refused=refused)
 
     def _reader(self, f: OpenFile) -> int:
-        """A descriptor by which an open file can be read, for as long as it is open."""
+        """Return a readable descriptor for the open file ``f``, valid until that is closed."""
         if f.flags & os.O_ACCMODE == os.O_RDWR:
             return f.fd
         if f not in self._readers:
@@ -130,7 +130,7 @@ class Noted:
         return self._truncate(node, size, do, writes=writes, attributes=bool(valid & _RIGHTS))
 
     def xattr(self, do: Callable[[Request], bytes]) -> Callable[[Request], bytes]:
-        """SETXATTR or REMOVEXATTR."""
+        """Wrap the SETXATTR or REMOVEXATTR handler ``do``."""
         return lambda q: self._attributes(self._o.nodes.own(q.node), lambda: do(q), attributes=True)
 
     def _is_writable(self, fh: int, key: Key) -> bool:
@@ -152,7 +152,7 @@ class Noted:
             return self._clear(file, o.fd, size, _EVER, size, do, attributes=attributes)
 
     def _clear(self, file: File, fd: int, start: int, end: int, size: int, do: Callable[[], T], *, attributes: bool = False) -> T:
-        """``do`` leaves zeros or nothing from ``start`` to ``end``, and the file with ``size`` bytes."""
+        """Log and run ``do``, which zeroes or cuts off the range from ``start`` to ``end`` and leaves the file with ``size`` bytes."""
         self._log.save(file, fd, start, end)
         attributes = attributes or bool(file.attributes[0] & _SET_ID)
         with self._changing(file, fd, attributes=attributes, empties=not size), contextlib.ExitStack() as held:
@@ -195,7 +195,7 @@ class Noted:
         return self._log.stayed.within(above.key, above.fd)
 
     def _take_over(self, q: Request) -> bytes:
-        """MKDIR of one."""
+        """Answer a MKDIR with the retained directory of that name."""
         self._o.nodes.changed(q.node)
         return self._o.nodes.lookup(q.node, p.name_at(q.body, p.MKDIR_IN.size))
 
@@ -214,7 +214,7 @@ class Noted:
             return self._create_existing(q, name)
 
     def _create_existing(self, q: Request, name: bytes) -> bytes:
-        """Somebody at home has made it just now."""
+        """Handle a CREATE whose name a process at home has just created."""
         with contextlib.ExitStack() as held:
             there = _Entry.of(self._o.nodes.own(q.node).fd, name, held)
             if there is None:
@@ -332,7 +332,7 @@ class Noted:
             return reply
 
     def _going(self, directory: int, name: bytes, held: contextlib.ExitStack) -> _Entry | None:
-        """What is about to lose this name."""
+        """Return the file that is about to lose ``name``, or None."""
         st = _look(directory, name)
         if st is None:
             return None
@@ -342,7 +342,9 @@ class Noted:
         return _Entry.of(directory, name, held)
 
     def _names(self, do: Callable[[], bytes], record: Callable[[list[int]], r.Record], above: _Open, *others: _Open) -> bytes:
-        """Have names in ``above`` changed.  ``record`` gets the slots of all."""
+        """Log and run ``do``, a namespace change in ``above`` that also affects ``others``.  ``record`` builds the record from all their
+        slots.
+        """
         log, touched = self._log, list[tuple[File, int]]()
         for o in (above, *others):
             if (file := log.touch(o.key, o.fd)) is None:
@@ -366,7 +368,7 @@ class Noted:
 
 
 class _Open(Protocol):
-    """A file with a descriptor of it."""
+    """A file's key and a descriptor for it."""
 
     @property
     def key(self) -> Key: ...
@@ -376,7 +378,7 @@ class _Open(Protocol):
 
 @dataclass(frozen=True)
 class _Entry:
-    """What a name leads to; ``fd`` is O_PATH, -1 where it is of no interest any more."""
+    """The file behind a directory entry.  ``fd`` is O_PATH, or -1 for a file that will vanish without needing a record."""
 
     key: Key
     fd: int
@@ -384,7 +386,7 @@ class _Entry:
 
     @classmethod
     def of(cls, directory: int, name: bytes, held: contextlib.ExitStack) -> _Entry | None:
-        """``held`` closes it."""
+        """Open ``name`` in ``directory``, or return None.  ``held`` closes the descriptor."""
         try:
             fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
         except OSError:
@@ -403,12 +405,12 @@ class _Entry:
 
     @property
     def tracked(self) -> tuple[_Entry, ...]:
-        """Itself, unless nothing will be left of it."""
+        """This entry as a tuple, which is empty if the file needs no record."""
         return () if self.fd < 0 else (self,)
 
 
 def _may_change(directory: int, going: os.stat_result | None = None) -> None:
-    """Raises as the kernel would if the guest may not change names in a directory, or not remove that of this file."""
+    """Raise the kernel's error if the guest may not change entries in ``directory``, or may not remove the file ``going`` from it."""
     syscalls.access(f"/proc/self/fd/{directory}", os.W_OK | os.X_OK)
     if going is None:
         return

@@ -18,65 +18,66 @@ from mig.kernel.fullio import pread_all
 
 T = TypeVar("T")
 PARTIAL = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EFBIG, errno.EINTR, errno.ENOMEM)
-"""A request that fails with one of these may have changed something."""
+"""Errors after which a request may have been executed in part."""
 
 
 class Unreadable(Exception):
-    """The contents that a request is about to change cannot be read; the request was not done.  Its cause says why."""
+    """The contents that a request was about to change cannot be read, so it was not executed.  ``__cause__`` says why."""
 
 
 @dataclass(slots=True, eq=False)
 class File:
-    """A file or directory."""
+    """The undo log's state for one file or directory in the current generation."""
 
     slot: int
     size: int
     """Bytes of contents that existed at the mark."""
     new: bool
-    """It did not."""
+    """Whether the guest created the file after the mark."""
     seen: memoryview
-    """Its :class:`r.Seen`, as it is on the disk."""
+    """The mapped slot with the file's :class:`r.Seen`."""
     times: memoryview
-    """``busy`` and ``done`` in there."""
+    """The fields ``busy`` and ``done`` within that slot."""
     contents: Checksum
     links: int
     attributes: tuple[int, int, int]
-    """Mode, uid and gid, as the guest has left them; zeros where they were not looked at."""
+    """Mode, uid and gid after the guest's last change; zeros if unknown."""
     found: tuple[int, ...] | None = None
-    """What :func:`state` was when it was touched, as long as no request has changed it."""
+    """The :func:`state` of the file when it was first touched; None once a request has changed it."""
     others: int = 0
     saved: bytearray = field(default_factory=bytearray)
-    """By block: 1 when it was saved."""
+    """One byte per block: 1 if its old contents are saved."""
     peace: int = 0
-    """When the guest changed it last; see :meth:`mig.homefs.coherence.contents.Sharing.peace`."""
+    """The value of :meth:`mig.homefs.coherence.contents.Sharing.peace` at the guest's last change."""
     shared: bool | None = None
     """Whether somebody else may have had it open for writing at the guest's last write; None before the first."""
     changing: int = 0
-    """Requests that change it right now."""
+    """The number of requests that are changing the file right now."""
     ordered: bool = False
-    """Whether nothing but contents can overtake the log on its way to the disk."""
+    """Whether the file system's journal orders this file's metadata changes after the log's records."""
     noted: int = 0
-    """How much of the log tells of it: what must be on the disk before it changes, unless that is ordered."""
+    """Length of the log that must be synced before the file changes, unless it is :attr:`ordered`."""
     text: int = 0
-    """Likewise, before old contents are overwritten in place."""
+    """Length of the log that must be synced before old contents are overwritten in place."""
     beside: int = 0
-    """Likewise, before it changes at all: old contents are not in the log itself."""
+    """Length of the log that must be synced before any change, because it refers to old contents in the data file."""
     ahead: int = 0
-    """Bytes that were saved at a time, as it is overwritten from one end to the other."""
+    """Bytes saved at a time while the file is overwritten sequentially."""
     early: Early | None = None
-    """What comes after them."""
+    """The background copy of the range that follows those bytes."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 def state(st: os.stat_result) -> tuple[int, ...]:
-    """All that a change of the file may show in."""
+    """Return all attributes in which a change of the file can show."""
     return st.st_ctime_ns, st.st_mtime_ns, st.st_size, st.st_mode, st.st_uid, st.st_gid, st.st_nlink
 
 
 class Checksum:
-    """Keeps the :class:`r.Contents` of a file up to date in ``slot``; see :mod:`mig.homefs.undo.checksum`.
+    """The running checksum of a file, kept as :class:`r.Contents` in ``slot``; see :mod:`mig.homefs.undo.checksum`.
 
-    Whoever changes contents holds ``lock``.  ``reader`` gives a readable descriptor, and is called only if there is something to read.
+    Callers hold ``lock`` while they change contents.  ``reader`` returns a readable descriptor, and is called only if something must be
+    read.
     """
 
     __slots__ = ("_slot", "_total", "lock", "remote", "size", "xattrs")
@@ -88,12 +89,12 @@ class Checksum:
         self.has_xattrs(xattrs)
 
     def has_xattrs(self, digest: int) -> None:
-        """The guest has left them so."""
+        """Record the digest of the extended attributes after the guest's change."""
         self.xattrs = digest
         self._slot[r.CHANGE.size : r.CONTENTS.size] = r.XATTRS.pack(digest)
 
     def write(self, reader: Callable[[], int], offset: int, data: memoryview, do: Callable[[], int]) -> int:
-        """``do`` writes ``data`` at ``offset``, and returns how much of it."""
+        """Run ``do``, which writes ``data`` at ``offset`` and returns the count, and update the checksum."""
         start, end = down(offset), up(offset + len(data))
         try:
             old = pread_all(reader(), min(end, self.size) - start, start) if start < self.size else b""
@@ -116,7 +117,7 @@ class Checksum:
             self._store(self._total)
 
     def clear(self, reader: Callable[[], int], first: int, last: int, size: int, do: Callable[[], T]) -> T:
-        """``do`` leaves zeros or nothing from ``first`` up to ``last``, and the file with ``size`` bytes."""
+        """Run ``do``, which zeroes or cuts off ``first`` to ``last`` and leaves the file with ``size`` bytes, and update the checksum."""
         last = min(last, self.size)
         start, end, old, new = 0, checksum.BLOCK, 0, 0
         try:
@@ -147,7 +148,7 @@ class Checksum:
             self._store(self._total)
 
     def _read_again(self, reader: Callable[[], int], rest: int, start: int, end: int) -> None:
-        """A part of a change was done.  ``rest``: the total without these blocks."""
+        """Recompute the checksum of a range after a partial change.  ``rest`` is the total without that range."""
         with contextlib.suppress(OSError):  # the guest gets the request's own error, and an undo will refuse the file
             size = os.stat(fd := reader()).st_size
             self._total, self.size = rest + checksum.of_file(fd, start, min(end, size)), size

@@ -1,8 +1,8 @@
-"""File systems that keep the undo log and what it tells of in order by themselves.
+"""Use the file system's journal to order undo records before the changes that they describe, which avoids a sync.
 
-The journals of ext4 and XFS take changes of names, sizes and attributes to the disk in the order in which they were made; contents go there
-at any time.  So what was last written to the log is in extended attributes as well.  None of the guest's changes of that kind on the same
-file system can then be on the disk without the record that precedes it, and they need not wait for the disk.
+The journals of ext4 and XFS commit changes of names, sizes and attributes in order, while file contents reach the disk at any time.  So
+the tail of the log is also written to extended attributes.  No metadata change of the guest on the same file system can then reach the
+disk before its record.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from mig.homefs.undo import records as r
 from mig.kernel import openers, syscalls
 
 MOST = 20_000
-"""Bytes of a record: it is quicker to wait for the disk with a longer one."""
+"""Maximum bytes of a record in the tail; for a longer one a sync is faster."""
 _PIECE = 3000
-"""Bytes in one attribute, which must be in one block with its names."""
+"""Bytes in one extended attribute, which must fit into one block together with its name."""
 _NAME = "user.mig"
 _PREFIX = "tail-"
 _AT = Struct("=QQ")  # when the log was begun, place in it
@@ -26,17 +26,17 @@ _EXT4, _XFS = 0xEF53, 0x58465342
 
 
 class Tail:
-    """The end of the log in ``directory``, in files without contents.  ``begun``: which log that is."""
+    """The unsynced end of the log in ``directory``, stored in extended attributes of empty files.  ``begun`` identifies the log."""
 
     def __init__(self, directory: str, begun: int) -> None:
         self._directory, self._log = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), begun
         self._pieces: list[tuple[int, int]] = []
-        """Number and end of each."""
+        """The number and the end offset of each completed piece."""
         self._number, self._at, self._piece = 0, 0, b""
         self._fd = -1
 
     def write(self, whole: bytes, at: int) -> None:
-        """``at``: where it begins in the log, which is where the last one has ended, or behind what is on the disk."""
+        """Store the record ``whole``, which starts at the offset ``at`` in the log."""
         with syscalls.as_root():
             if self._fd < 0 or at != self._at + len(self._piece):
                 self._next(at)
@@ -55,20 +55,20 @@ class Tail:
         self._fd = os.open(f"{_PREFIX}{self._number}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=self._directory)
 
     def forget(self, end: int) -> None:
-        """The log is on the disk up to there."""
+        """Remove the pieces up to the offset ``end``, to which the log has been synced."""
         with syscalls.as_root():
             while self._pieces and self._pieces[0][1] <= end:
                 os.unlink(f"{_PREFIX}{self._pieces.pop(0)[0]}", dir_fd=self._directory)
 
     def close(self) -> None:
-        """Leave all as it is."""
+        """Close the descriptors, and leave the pieces on disk."""
         for fd in (self._fd, self._directory):
             if fd >= 0:
                 os.close(fd)
 
 
 def keeps_order(fd: int) -> bool:
-    """Whether the file system of this file does, and has attributes of the size that is needed."""
+    """Return whether the file system of ``fd`` journals metadata in order and supports large enough extended attributes."""
     kind = openers.filesystem(fd)
     if kind != _XFS and not (kind == _EXT4 and _has_journal(os.fstat(fd).st_dev)):
         return False
@@ -81,7 +81,7 @@ def keeps_order(fd: int) -> bool:
 
 
 def _has_journal(device: int) -> bool:
-    """ext4 can be made without one."""
+    """Return whether the ext4 file system on ``device`` has a journal, which is optional."""
     try:
         name = os.path.basename(os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"))
     except OSError:
@@ -90,7 +90,7 @@ def _has_journal(device: int) -> bool:
 
 
 def with_tail(directory: str) -> bytes:
-    """The log that is found in ``directory``, with what its tail has of it."""
+    """Return the log in ``directory``, completed from its tail."""
     log, pieces = bytearray(Path(directory, "log").read_bytes()), dict[tuple[int, int], bytes]()
     for file in Path(directory).glob(f"{_PREFIX}*"):
         with contextlib.suppress(OSError):  # nothing was written there yet
