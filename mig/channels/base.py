@@ -1,8 +1,8 @@
-"""What all channels are made of: a framed connection, a descriptor that is read, a descriptor that is written.
+"""The building blocks of all channels: a framed connection, a descriptor that is read, and a descriptor that is written.
 
-Everything is driven by callbacks of the running asyncio loop, without tasks: nothing can be cancelled between reading a byte and passing it
-on.  Descriptors must be non-blocking and must be open file descriptions of our own (see :func:`reopen`): O_NONBLOCK on a description that
-the shell shares would reach the shell.
+Everything runs in callbacks of the asyncio loop, not in tasks, so nothing can be cancelled between reading a byte and forwarding it.
+Descriptors must be non-blocking and must have their own open file description (see :func:`reopen`): setting O_NONBLOCK on a description
+that the shell shares would affect the shell.
 """
 
 from __future__ import annotations
@@ -17,22 +17,24 @@ from collections.abc import Callable
 from mig.channels.frames import MAX_PAYLOAD, Decoder, Frame, FrameError, Kind, encode, number
 
 WINDOW = 256 << 10
-"""Bytes of a pipe that may be on their way or wait in the receiver's memory.  More lets a fast writer run on over a long link; each byte
-costs memory at the receiver, and is lost to other readers when the guest ends without having read it."""
+"""The flow control window of a pipe: bytes that may be in flight or buffered at the receiver. A larger window helps a fast writer on a
+high-latency link, but costs memory, and buffered input is lost to other readers if the guest exits without reading it.
+"""
 
 
 def reopen(fd: int, flags: int) -> int:
-    """A new open file description, non-blocking, of the pipe or terminal behind ``fd``.
+    """Open a new, non-blocking open file description of the pipe or terminal behind ``fd``.
 
-    Raises ``OSError``: ``ENXIO`` for the writing end of a pipe without readers, ``EIO`` for a terminal that was hung up.
+    Raises ``OSError``: ``ENXIO`` for the write end of a pipe without readers, ``EIO`` for a terminal that was hung up.
     """
     return os.open(f"/proc/self/fd/{fd}", flags | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC)
 
 
 class Link:
-    """Frames over a connected socket.  Order is kept; what is sent must be bounded by the peer's credit, as it waits in memory.
+    """A connected socket that carries frames in order. Unsent frames are buffered, so callers must stay within the peer's credit.
 
-    ``on_frame`` gets every frame but ACK; ``on_lost`` is called once, when the peer is gone or talks nonsense, not after :meth:`close`.
+    ``on_frame`` receives every frame except ACK. ``on_lost`` is called once if the peer disconnects or violates the protocol, but not
+    after :meth:`close`.
     """
 
     def __init__(self, sock: socket.socket, on_frame: Callable[[Frame], None], on_lost: Callable[[Exception], None]) -> None:
@@ -48,7 +50,7 @@ class Link:
         self.open = True
 
     def start(self) -> None:
-        """Take frames from now on; until then they wait in the socket."""
+        """Start receiving frames; until then they wait in the socket."""
         if self.open:
             self._loop.add_reader(self._fd, self._readable)
 
@@ -100,7 +102,7 @@ class Link:
             self._loop.add_writer(self._fd, self._flush)
             return
         except OSError as e:
-            # Not from within the caller's send(): it may stand in the middle of a change of its own.
+            # Deferred, because the caller of send() may be in the middle of changing its own state.
             self._out.clear()
             self._loop.call_soon(self._lose, e)
         self._loop.remove_writer(self._fd)
@@ -134,7 +136,7 @@ class Link:
 
 
 class Source:
-    """A descriptor that is read as far as the receiver gave credit; it owns ``fd``."""
+    """A descriptor that is read only as far as the receiver has granted credit. The source owns ``fd``."""
 
     def __init__(self, fd: int, on_data: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         self.fd = fd
@@ -146,12 +148,12 @@ class Source:
         self.open = True
 
     def allow(self, n: int) -> None:
-        """``n`` bytes more may be read."""
+        """Add ``n`` bytes of credit."""
         self._credit += n
         self._watch()
 
     def set_credit(self, n: int) -> None:
-        """``n`` bytes may be read: the receiver is another one now."""
+        """Reset the credit to ``n`` bytes, for a new receiver."""
         self._credit = n
         self._watch()
 
@@ -161,12 +163,12 @@ class Source:
         self._watch()
 
     def resume(self) -> None:
-        """Go on reading."""
+        """Resume reading."""
         self._paused = False
         self._watch()
 
     def take_all(self, limit: int) -> None:
-        """Read what is there now, whatever the credit, up to ``limit`` bytes (writers that still run could go on for ever)."""
+        """Read all available data regardless of credit, up to ``limit`` bytes, because writers that still run might never stop."""
         while self.open and limit > 0:
             n = self._read(min(limit, MAX_PAYLOAD))
             if not n:
@@ -192,7 +194,7 @@ class Source:
         self._read(min(self._credit, MAX_PAYLOAD))
 
     def read_some(self, n: int) -> bytes:
-        """One non-blocking read; raises ``BlockingIOError`` when there is nothing now."""
+        """Do one non-blocking read; raise ``BlockingIOError`` if no data is available."""
         return os.read(self.fd, n)
 
     def _read(self, n: int) -> int:
@@ -211,10 +213,10 @@ class Source:
 
 
 class DemandedSource:
-    """A descriptor that others read too: only as much is taken as the receiver asked for, and only when it asked; it owns ``fd``.
+    """A descriptor that other processes read too, so it is read only when, and as far as, the receiver asks. The source owns ``fd``.
 
-    ``ask()``: there is something; :meth:`grant` answers it, sooner or later, and is good for one read.  ``on_end()``: a read gave nothing;
-    it closes the source where that is final.
+    ``ask()`` is called when data is available; the receiver eventually answers with :meth:`grant`, which allows one read. ``on_end()``
+    is called when a read returns nothing, and closes the source if that is final.
     """
 
     def __init__(self, fd: int, ask: Callable[[], None], on_data: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
@@ -227,28 +229,28 @@ class DemandedSource:
         self.open = True
 
     def pause(self) -> None:
-        """Take nothing and ask for nothing until :meth:`resume`; a grant under way is void."""
+        """Stop reading and offering data until :meth:`resume`. A grant in flight is ignored."""
         self._paused, self._asked = True, False
         self._watch()
 
     def resume(self) -> None:
-        """Ask again as soon as there is something: the receiver may be another one now, who does not know of an earlier question."""
+        """Offer data again as soon as some is available, because a new receiver would not know of an earlier offer."""
         self._paused, self._asked = False, False
         self._watch()
 
     @property
     def asked(self) -> bool:
-        """A question is open."""
+        """Whether an offer of data awaits its grant."""
         return self._asked
 
     def ask_again(self) -> None:
-        """The question was answered in another way, or is moot: ask as soon as there is something."""
+        """Cancel the pending offer, and make a new one as soon as data is available."""
         self._asked = False
         if self.open:
             self._watch()
 
     def grant(self, n: int) -> None:
-        """Somebody waits for up to ``n`` bytes: one read."""
+        """Answer the pending offer with one read of up to ``n`` bytes, for which the guest waits."""
         if not self._asked or not self.open:
             return
         self._asked = False
@@ -289,24 +291,24 @@ class DemandedSource:
 
 
 class Allowance:
-    """The receiver's side of credit: never more than ``window`` bytes on their way or in memory, but for what a drain brought at once."""
+    """The receiver's side of flow control: keeps at most ``window`` bytes in flight or buffered, apart from what a drain delivers."""
 
     def __init__(self, window: int, give: Callable[[int], None]) -> None:
         self._window, self._give = window, give
         self._debt = 0
 
     def open(self, pending: int) -> None:
-        """A new sender, without credit, while ``pending`` bytes of the one before wait in memory."""
+        """Grant a new sender its initial credit, while ``pending`` bytes from the previous sender are still buffered."""
         self._debt = max(0, pending - self._window)
         if pending < self._window:
             self._give(self._window - pending)
 
     def owe(self, n: int) -> None:
-        """The next ``n`` bytes that leave memory came without credit."""
+        """Record that ``n`` buffered bytes arrived without credit, so that writing them returns none."""
         self._debt += n
 
     def written(self, n: int) -> None:
-        """``n`` bytes have left memory."""
+        """Return the credit for ``n`` bytes that have left the buffer."""
         paid = min(self._debt, n)
         self._debt -= paid
         if n > paid:
@@ -314,10 +316,10 @@ class Allowance:
 
 
 class Sink:
-    """A descriptor that is written in order, as fast as its reader takes it; it owns ``fd``.
+    """A buffered descriptor that is written in order, as fast as its reader allows. The sink owns ``fd``.
 
-    ``on_written(n)``: so many bytes more have left our memory (also when they were dropped, as the reader is gone).
-    ``on_broken()``: called once, when the reader is gone (``EPIPE``; a terminal: ``EIO``); the sink is closed then.
+    ``on_written(n)`` is called when ``n`` more bytes have left the buffer, even if they were dropped because the reader is gone.
+    ``on_broken()`` is called once when the reader is gone (``EPIPE``, or ``EIO`` for a terminal); the sink is closed by then.
     """
 
     def __init__(self, fd: int, on_written: Callable[[int], None], on_broken: Callable[[], None]) -> None:
@@ -331,11 +333,11 @@ class Sink:
 
     @property
     def pending(self) -> int:
-        """Bytes in our memory."""
+        """The number of buffered bytes."""
         return len(self._buffer)
 
     def put(self, data: bytes) -> None:
-        """Write, now or as soon as there is room."""
+        """Write ``data`` now, or buffer it until the descriptor is writable."""
         if not self.open:
             self._loop.call_soon(self._on_written, len(data))  # nobody will ever read it: as good as written
             return
@@ -345,20 +347,20 @@ class Sink:
             self._write()
 
     def close_when_flushed(self) -> None:
-        """Close the descriptor after what is in memory: the reader sees the end of the file."""
+        """Close the descriptor once the buffer is written, so that the reader sees EOF."""
         self._then_close = True
         if not self._buffer:
             self.close()
 
     async def flushed(self) -> None:
-        """Return when nothing is in memory, or the reader is gone."""
+        """Wait until the buffer is empty or the reader is gone."""
         if self._buffer and self.open:
             f = self._loop.create_future()
             self._flushed.append(f)
             await f
 
     def take(self) -> bytes:
-        """What was not written yet, which is forgotten here."""
+        """Remove and return the buffered bytes."""
         data = bytes(self._buffer)
         self._buffer.clear()
         if self.open:
@@ -366,7 +368,7 @@ class Sink:
         return data
 
     def close(self) -> None:
-        """Close the descriptor and drop what is in memory; idempotent."""
+        """Close the descriptor and drop the buffer; idempotent."""
         if self.open:
             self.open = False
             self._loop.remove_writer(self.fd)
@@ -384,7 +386,7 @@ class Sink:
         self._flushed.clear()
 
     def write_some(self, data: bytes) -> int:
-        """One non-blocking write; returns how many of the bytes of ``data`` are done with."""
+        """Do one non-blocking write; return how many bytes of ``data`` it consumed."""
         return os.write(self.fd, data)
 
     def _write(self) -> None:
@@ -411,9 +413,10 @@ class Sink:
 
 
 class HangupWatch:
-    """Calls back once when the other end of a pipe's writing end is gone, although nobody writes: epoll reports EPOLLERR unasked.
+    """A watch that calls back once when the peer of a pipe's write end or of a socket closes, even if nothing is written.
 
-    asyncio can only watch for reading or writing, so the descriptor sits in an epoll of its own, which becomes readable.
+    epoll always reports EPOLLERR and EPOLLHUP. asyncio can watch only for reading or writing, so the descriptor is registered in an
+    epoll instance of its own, which becomes readable.
     """
 
     def __init__(self, fd: int, on_hangup: Callable[[], None]) -> None:

@@ -13,20 +13,20 @@ from mig.channels import demand
 from mig.channels.base import WINDOW, Allowance, HangupWatch, Link, Sink, Source
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
-from mig.channels.preview import EAGER, PATIENCE, SIZE, CellPreview, empty_pipe
+from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
 from mig.channels.tty_modes import unread
 
 
 def _nothing(*_: object) -> None:
-    """A callback that nobody asked for."""
+    """Do nothing; the default callback."""
 
 
 class CellPipe:
-    """What both directions have in common; :func:`cell_pipe` makes one.
+    """The base class for both directions of the keeper's end of a pipe; :func:`cell_pipe` creates one.
 
-    ``fd`` is the keeper's end, owned from now on and made non-blocking (the guest's end is another description).  No other process may hold
-    a copy of it.  ``ends()``: whether the guest is ending, which tells by itself that its end of the pipe is closed; or is lost, and may be
-    started again with an open one.  ``on_lost(error)``: the connection to the home agent is gone.
+    The object owns ``fd``, the keeper's end, and makes it non-blocking (the guest's end is another description). No other process may
+    hold a copy. ``ends()`` returns whether the guest is exiting or lost; the closing of its end is then not reported, because the exit
+    implies it or a restart reopens it. ``on_lost(error)`` is called when the connection to the home agent is lost.
     """
 
     def __init__(self, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
@@ -34,26 +34,26 @@ class CellPipe:
         self._ends = ends
 
     def start(self) -> None:
-        """The guest runs here from now on: pass data."""
+        """Start forwarding data, because the guest runs in this cell now."""
         self._link.start()
 
     async def drain(self) -> None:
-        """The guest stands still, for a move: when it returns, all that it wrote is with the home agent.
+        """Send the frozen guest's remaining output, and wait until the home agent has all of it.
 
-        Raises ``ConnectionError`` when the connection is lost.
+        Raises ``ConnectionError`` if the connection is lost.
         """
 
     def rest(self) -> bytes:
-        """The guest stands still: the input that it has not read, for the next cell's ``prefix``.  :meth:`resume` puts it back."""
+        """Remove and return the frozen guest's unread input, for the next cell's ``prefix``. :meth:`resume` puts it back."""
         return b""
 
     def resume(self) -> None:
-        """The move was given up, the guest runs on here."""
+        """Resume forwarding after an aborted move."""
 
     async def finish(self) -> None:
-        """The guest has ended: when it returns, all that it wrote is with the home agent, who knows that there is no more.
+        """Send the exited guest's remaining output, and wait until the home agent has acknowledged the end of the stream.
 
-        Raises ``ConnectionError`` when the connection is lost.
+        Raises ``ConnectionError`` if the connection is lost.
         """
         await self._link.request(Kind.FIN)
 
@@ -76,27 +76,27 @@ class CellOutput(CellPipe):
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
     def start(self) -> None:
-        """As :meth:`CellPipe.start`."""
+        """Start forwarding the guest's output."""
         super().start()
         self._source.resume()
 
     async def drain(self) -> None:
-        """As :meth:`CellPipe.drain`."""
+        """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
         self._take_all()
         await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
-        """As :meth:`CellPipe.resume`."""
+        """Resume reading the guest's output after an aborted move."""
         if self._source.open:
             self._source.resume()
 
     async def finish(self) -> None:
-        """As :meth:`CellPipe.finish`."""
+        """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
         self._take_all()
         await self._link.request(Kind.FIN)
 
     def close(self) -> None:
-        """As :meth:`CellPipe.close`."""
+        """Close the connection and the pipe; idempotent."""
         super().close()
         self._source.close()
 
@@ -124,7 +124,7 @@ class CellOutput(CellPipe):
 
 
 class CellInput(CellPipe):
-    """A pipe that the guest reads; ``fd`` is its writing end.  ``prefix`` comes first: what the guest had not read where it was before."""
+    """A pipe that the guest reads; ``fd`` is its write end. ``prefix``, the unread input from the previous cell, is delivered first."""
 
     def __init__(
         self,
@@ -146,12 +146,12 @@ class CellInput(CellPipe):
         self._prefix, self._shared = prefix, shared
         self._eof = self._reader_gone = self._closed = False
         pipe = demand.pipe(os.fstat(fd).st_ino)
-        self._gate = Gate(pids, pipe, self._empty, self._grant, PATIENCE, lambda: self._link.send(Kind.PEEK, number(SIZE)))
+        self._gate = Gate(pids, pipe, self._empty, self._grant, WAIT_TIMEOUT, lambda: self._link.send(Kind.PEEK, number(SIZE)))
         self._preview = CellPreview(self._consumed)
         self._unconfirmed = False  # home may not know yet what was read of a preview
 
     def start(self) -> None:
-        """As :meth:`CellPipe.start`."""
+        """Deliver the prefix, and start accepting input from home."""
         super().start()
         self._watch = HangupWatch(self._sink.fd, self._broken)
         if not self._shared:
@@ -160,7 +160,7 @@ class CellInput(CellPipe):
         self._put_back(self._prefix)
 
     async def drain(self) -> None:
-        """As :meth:`CellPipe.drain`; and home has taken what the guest read of a preview: the next to read home's pipe finds the rest."""
+        """Withdraw any preview, and wait until home has consumed from its pipe the part that the guest has read."""
         self._gate.forget()
         self._withdraw()
         if self._unconfirmed:
@@ -169,11 +169,11 @@ class CellInput(CellPipe):
 
     @property
     def ended(self) -> bool:
-        """Whether all has come that ever will."""
+        """Whether home has sent EOF."""
         return self._eof
 
     def rest(self) -> bytes:
-        """As :meth:`CellPipe.rest`."""
+        """Remove and return the frozen guest's unread input, for the next cell's ``prefix``."""
         self._gate.forget()
         if self._reader_gone:
             return b""
@@ -184,7 +184,7 @@ class CellInput(CellPipe):
         return self._prefix
 
     def resume(self) -> None:
-        """As :meth:`CellPipe.resume`."""
+        """Put the unread input back into the pipe after an aborted move."""
         if self._prefix and not self._sink.open and not self._reader_gone:
             try:
                 writer = os.open(f"/proc/self/fd/{self._path}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -197,13 +197,13 @@ class CellInput(CellPipe):
         self._put_back(self._prefix)
 
     async def finish(self) -> None:
-        """As :meth:`CellPipe.finish`."""
+        """Report how much of a preview the exited guest has read, and wait for the home agent's acknowledgment."""
         self._gate.forget()
         self._preview.settle()
         await super().finish()
 
     def close(self) -> None:
-        """As :meth:`CellPipe.close`."""
+        """Close the connection and the pipe; idempotent."""
         super().close()
         self._gate.forget()
         self._preview.forget()
@@ -229,7 +229,7 @@ class CellInput(CellPipe):
         return not unread(self._sink.fd)
 
     def _grant(self, n: int) -> None:
-        self._gate.patience = PATIENCE
+        self._gate.timeout = WAIT_TIMEOUT
         self._link.send(Kind.CREDIT, number(n))
 
     def _show(self, data: bytes) -> None:
@@ -241,12 +241,12 @@ class CellInput(CellPipe):
             self._preview.show(self._sink.fd, len(data))
 
     def _consumed(self, n: int) -> None:
-        self._gate.patience = EAGER
+        self._gate.timeout = EAGER
         self._unconfirmed = True
         self._link.send(Kind.CONSUMED, number(n))
 
     def _withdraw(self) -> None:
-        """Out of the guest's pipe with what it has not read of a preview; a guest that runs may read meanwhile."""
+        """Remove the unread part of a preview from the guest's pipe. A running guest may read concurrently."""
         if not self._preview.shown:
             return
         left = len(empty_pipe(self._path))
@@ -284,7 +284,7 @@ class CellInput(CellPipe):
         self._sink.close()
 
     def _broken(self) -> None:
-        """The guest has closed its last reading descriptor."""
+        """Handle the guest's closing of its last read descriptor."""
         if not self._reader_gone:
             self._reader_gone = True
             self._preview.settle()
@@ -304,10 +304,11 @@ def cell_pipe(
     ends: Callable[[], bool] = lambda: False,
     on_lost: Callable[[Exception], None] = _nothing,
 ) -> CellPipe:
-    """The keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"); nothing passes before :meth:`CellPipe.start`.
+    """Create the keeper's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after
+    :meth:`CellPipe.start`.
 
-    ``sock``: the connection to the home agent.  ``prefix``, ``shared``, ``pids`` (the guest's processes as this node numbers them) matter
-    for "r" only.  ``ends``: see :class:`CellPipe`.  Must be called in the keeper's running loop.
+    ``sock`` is the connection to the home agent. ``prefix``, ``shared`` and ``pids`` (the guest's PIDs on this node) matter only for
+    "r". For ``ends``, see :class:`CellPipe`. Must be called in the keeper's running loop.
     """
     asyncio.get_running_loop()
     if direction == "r":

@@ -12,10 +12,11 @@ _LENGTH = struct.Struct("<I")
 
 
 class CellSocket:
-    """``end``: what the guest's socket, ``key`` as in /proc/PID/fd, is connected to; ``connection``: to the home agent.
+    """The keeper's end of one proxied unix socket connection.
 
-    ``prefix``: what the guest had not read where it was before, as :meth:`rest` gave it.  ``pids``: the guest's processes as this node
-    numbers them.  ``on_closed``, ``on_lost``: as of :class:`SocketEnd`.
+    ``end`` is the peer of the guest's socket, whose link in /proc/PID/fd is ``key``. ``connection`` leads to the home agent. ``prefix``
+    is the unread input from the previous cell's :meth:`rest`. ``pids`` returns the guest's PIDs on this node. For ``on_closed`` and
+    ``on_lost``, see :class:`SocketEnd`.
     """
 
     def __init__(
@@ -33,32 +34,32 @@ class CellSocket:
         self._unread = _unpack(prefix)
 
     def start(self) -> None:
-        """The guest runs here from now on."""
+        """Deliver the prefix and start forwarding, because the guest runs in this cell now."""
         self._end.put_back(self._unread)
         self._end.attach(self._connection)
         self._unread = []
 
     async def drain(self) -> None:
-        """As :meth:`SocketEnd.drain`."""
+        """Wait until the home agent has everything that the frozen guest has sent."""
         await self._end.drain()
 
     def rest(self) -> bytes:
-        """The guest stands still: the input that it has not read.  :meth:`resume` puts it back."""
+        """Remove and return the frozen guest's unread input. :meth:`resume` puts it back."""
         self._unread = self._end.take_back(find(self._pids(), self._key))
         return b"".join(_LENGTH.pack(len(m)) + m for m in self._unread)
 
     def resume(self) -> None:
-        """The move was given up, the guest runs on here."""
+        """Put the unread input back and resume forwarding after an aborted move."""
         self._end.put_back(self._unread)
         self._unread = []
         self._end.resume()
 
     async def finish(self) -> None:
-        """As :meth:`SocketEnd.finish`."""
+        """Wait until the home agent has everything that the exited guest has sent."""
         await self._end.finish()
 
     def hang_up(self) -> None:
-        """As :meth:`SocketEnd.hang_up`."""
+        """Close the connection at both ends."""
         self._end.hang_up()
 
     def close(self) -> None:

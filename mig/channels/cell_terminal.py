@@ -30,23 +30,26 @@ from mig.channels.tty_modes import (
 )
 
 QUEUE = 256 << 10
-"""Bytes that a pseudo-terminal can hold and more: when so many were read, all that was written before has been."""
+"""An upper bound for the bytes that a pseudoterminal buffers: after reading this many, all earlier output has been read."""
 NEWLINE_WAIT = 0.005
 """Seconds that a carriage return at the end of all output waits for its newline, which the kernel's buffers may bring a moment later."""
 
 
 RENEWAL = 0.05
-"""Seconds until EXTPROC is set again after the guest has cleared it: `stty` looks whether the modes are those that it has set."""
+"""Seconds to wait before setting EXTPROC again after the guest cleared it, because `stty` verifies the modes that it has set."""
 WINSIZE = 8
 """Bytes of struct winsize."""
 
 
 def _nothing(*_: object) -> None:
-    """A callback that nobody asked for."""
+    """Do nothing; the default callback."""
 
 
 class PacketSource(Source):
-    """A master in packet mode.  ``on_status(byte)``: something was set, before the data that follows; ``on_empty()``: all was read."""
+    """A source that reads a pseudoterminal master in packet mode.
+
+    ``on_status(byte)`` reports a status change ahead of the data that follows it. ``on_empty()`` is called when all data has been read.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,7 @@ class PacketSource(Source):
                 return
 
     def read_some(self, n: int) -> bytes:
-        """As :meth:`Source.read_some`."""
+        """Read the next data packet, passing any status packets before it to ``on_status``."""
         while True:
             try:
                 data = os.read(self.fd, n + 1)
@@ -82,10 +85,10 @@ class PacketSource(Source):
 
 
 class CellTerminal:
-    """The guest's terminal in its cell.
+    """The keeper's end of the guest's terminal.
 
-    ``master``: owned from now on; no other process may hold a copy.  ``sock``: the connection to the home agent.  ``prefix``: input that
-    the guest had not read where it was before.  ``pids``: the guest's processes as this node numbers them.
+    The object owns ``master``; no other process may hold a copy. ``sock`` is the connection to the home agent. ``prefix`` is the unread
+    input from the previous cell. ``pids`` returns the guest's PIDs on this node.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class CellTerminal:
         self._modes = get_modes(master)
         self._late_modes: Modes | None = None
         self._late_after = 0
-        self._told = 0  # frames of modes that were sent
+        self._modes_sent = 0  # frames of modes that were sent
         self._return = b""  # a carriage return that waits for its newline
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.TimerHandle | None = None
@@ -121,7 +124,9 @@ class CellTerminal:
     # -- epochs ------------------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Pass data.  To be called when CRIU has set the terminal as it was and before the guest runs: modes set later are the guest's."""
+        """Start forwarding. Call this after CRIU has restored the terminal and before the guest runs: later mode changes are the
+        guest's.
+        """
         self._modes = get_modes(self._master)
         set_modes(self._master, self._modes, extproc=True)
         self._link.start()
@@ -129,26 +134,26 @@ class CellTerminal:
         self._put_back()
 
     async def drain(self) -> None:
-        """The guest stands still, for a move: when it returns, all that it wrote is with the home agent.  Raises ``ConnectionError``."""
+        """Send the frozen guest's remaining output, and wait until the home agent has it. Raises ``ConnectionError``."""
         self._source.pause()
         self._take_all()
         await self._link.request(Kind.STOP)
 
     def rest(self) -> bytes:
-        """The guest stands still: the input that it has not read, for the next cell's ``prefix``.  :meth:`resume` puts it back."""
+        """Remove and return the frozen guest's unread input, for the next cell's ``prefix``. :meth:`resume` puts it back."""
         self._gate.forget()
         if self.open:
             self._prefix += self._unread_input() + self._sink.take()
         return self._prefix
 
     def resume(self) -> None:
-        """The move was given up, the guest runs on here."""
+        """Resume forwarding after an aborted move."""
         if self.open:
             self._source.resume()
             self._put_back()
 
     async def finish(self) -> None:
-        """The guest has ended: when it returns, all that it wrote is with the home agent, and what it did not read too.
+        """Send the exited guest's remaining output and unread input, and wait until the home agent has both.
 
         Raises ``ConnectionError``.
         """
@@ -164,7 +169,7 @@ class CellTerminal:
         self._hang_up()
 
     def _hang_up(self) -> None:
-        """Without its master the slave is hung up: reads give the end of file, writes EIO."""
+        """Hang up the slave by closing the master: reads then return EOF, and writes fail with EIO."""
         self._gate.forget()
         for timer in (self._timer, self._renewal):
             if timer is not None:
@@ -181,7 +186,7 @@ class CellTerminal:
 
     def _output(self, data: bytes) -> None:
         if self._renewal is not None:
-            self._modes_changed()  # without EXTPROC nobody tells of a change, such as no echo from the prompt on that is in this data
+            self._modes_changed()  # without EXTPROC, changes go unreported, such as echo off for a prompt in this data
         data = self._return + data
         self._return = b""
         if self._timer is not None:
@@ -214,8 +219,8 @@ class CellTerminal:
             self._renewal = self._loop.call_later(RENEWAL, self._renew_extproc)
         if now == self._modes:
             return
-        # The kernel tells of new modes before it gives the output that was written before them.  Home undoes the processing of what it gets
-        # by its own modes, which works under less processing than was done, not under more: then the output goes first.
+        # The kernel reports new modes ahead of output that was written earlier. Home undoes output processing according to its own modes,
+        # which works if they process less than was applied, but not if they process more. In that case the output is sent first.
         more = now.adds_cr and not self._modes.adds_cr
         self._modes = now
         self._late_modes, self._late_after = now, QUEUE
@@ -223,7 +228,7 @@ class CellTerminal:
             self._send_late_modes()
 
     def _renew_extproc(self) -> None:
-        """The guest made its modes from nothing (`stty sane`).  Meanwhile the kernel told of no further change."""
+        """Set EXTPROC again after the guest reset its modes (`stty sane`), and pick up changes that went unreported meanwhile."""
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -234,7 +239,7 @@ class CellTerminal:
     def _send_late_modes(self) -> None:
         if self._late_modes is not None:
             self._link.send(Kind.TERMIOS, self._late_modes.pack())
-            self._told += 1
+            self._modes_sent += 1
             self._late_modes = None
 
     def _all_read(self) -> None:
@@ -266,7 +271,7 @@ class CellTerminal:
         elif frame.kind is Kind.WANT:
             self._gate.ask()
         elif frame.kind is Kind.TERMIOS:
-            self._home_set(*Modes.unpack_heard(frame.payload))
+            self._home_set(*Modes.unpack_from_home(frame.payload))
         elif frame.kind is Kind.WINSIZE and len(frame.payload) == WINSIZE:
             fcntl.ioctl(self._master, termios.TIOCSWINSZ, frame.payload)  # SIGWINCH arises here
         elif frame.kind is Kind.BROKEN:
@@ -281,9 +286,9 @@ class CellTerminal:
         else:
             raise FrameError(f"{frame.kind.name} from a terminal's home")
 
-    def _home_set(self, modes: Modes, heard: int | None) -> None:
-        if get_modes(self._master) != self._modes or self._late_modes is not None or heard not in (None, self._told):
-            return  # the guest was faster; home will hear of its modes, or they are on their way, and they hold
+    def _home_set(self, modes: Modes, modes_received: int | None) -> None:
+        if get_modes(self._master) != self._modes or self._late_modes is not None or modes_received not in (None, self._modes_sent):
+            return  # the guest changed its modes first; they win, and home will receive them
         self._modes = modes
         set_modes(self._master, modes, extproc=True)
 

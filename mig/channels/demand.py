@@ -1,6 +1,6 @@
-"""Does a thread of the guest wait to read a certain pipe or terminal?  Answered from /proc, without touching the guest.
+"""Detect through /proc, without touching the guest, whether one of its threads waits to read a given pipe or terminal.
 
-A blocked thread's system call stands in /proc/TID/syscall.  x86-64 numbers only: a 32-bit guest is taken for one that never waits.
+/proc/TID/syscall shows a blocked thread's system call. Only x86-64 numbers are known, so a 32-bit guest never appears to wait.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 SOME = 4096
-"""Bytes to pass on when the guest waits in poll or the like and does not say how much it will read: what a terminal's line can hold."""
+"""Bytes to forward when the guest waits in a call such as poll that gives no size: the capacity of a terminal line."""
 O_NONBLOCK, O_ASYNC, O_ACCMODE = 0o4000, 0o20000, 3
 _POLLIN = 0x001 | 0x040  # POLLIN, POLLRDNORM; EPOLL's bits are the same
 _MAX_POLLED = 1024  # descriptors of one poll or select that we look at
@@ -24,13 +24,16 @@ _GONE = (FileNotFoundError, ProcessLookupError, PermissionError)
 
 
 Matches = Callable[[int, int, str], bool]
-"""Is descriptor ``fd`` of ``pid``, whose link in /proc says ``target``, the one in question?  Made by :func:`pipe` and :func:`tty`."""
+"""A predicate: whether descriptor ``fd`` of ``pid``, with link ``target`` in /proc, is the wanted one. See :func:`pipe` and :func:`tty`."""
 
 
 @dataclass(frozen=True)
 class Demand:
-    """Somebody waits.  ``tid`` and ``sleeps`` (its voluntary context switches) tell one wait from the next; both are 0 for a descriptor
-    that is read without waiting (O_NONBLOCK, O_ASYNC)."""
+    """One wait of the guest for up to ``count`` bytes of input.
+
+    ``tid`` and ``sleeps`` (the thread's voluntary context switches) distinguish one wait from the next. Both are 0 for a descriptor that
+    is read without blocking (O_NONBLOCK, O_ASYNC).
+    """
 
     count: int
     tid: int = 0
@@ -38,15 +41,15 @@ class Demand:
 
 
 def pipe(inode: int) -> Matches:
-    """Matches the descriptors of the pipe with this inode number."""
+    """Return a predicate that matches the descriptors of the pipe with this inode number."""
     name = f"pipe:[{inode}]"
     return lambda pid, fd, target: target == name
 
 
 def tty(device: int) -> Matches:
-    """Matches the descriptors of the terminal with this device number, and of /dev/tty.
+    """Return a predicate that matches the descriptors of the terminal with this device number, and of /dev/tty.
 
-    The link is looked at first: ``stat`` on a file of the guest could be a request to its home.
+    The link is checked first, because ``stat`` on a file of the guest could cause a request to home.
     """
     looks = re.compile(r"(^|/)pts/\d+$|/dev/(tty\w*|console)$")
 
@@ -60,7 +63,7 @@ def tty(device: int) -> Matches:
 
 
 def waiting(pids: Iterable[int], matches: Matches) -> Iterator[Demand]:
-    """Every wait of a thread of ``pids`` for one of the matching descriptors; processes that end meanwhile are passed over."""
+    """Yield each wait of a thread of ``pids`` on a matching descriptor, skipping processes that exit meanwhile."""
     for pid in pids:
         with contextlib.suppress(*_GONE):
             fds = _descriptors(pid, matches)
@@ -76,7 +79,7 @@ def waiting(pids: Iterable[int], matches: Matches) -> Iterator[Demand]:
 
 
 def _descriptors(pid: int, matches: Matches) -> dict[int, int]:
-    """Number and flags of the matching descriptors that can be read."""
+    """Return the flags of the matching readable descriptors, by descriptor number."""
     found = {}
     for name in os.listdir(f"/proc/{pid}/fd"):
         with contextlib.suppress(*_GONE):
@@ -104,7 +107,7 @@ def _sleeps(pid: int, tid: int) -> int:
 
 
 def _waits(pid: int, tid: int, fds: set[int]) -> int:
-    """How many bytes thread ``tid`` waits to read from one of ``fds``; 0: it does something else."""
+    """Return how many bytes thread ``tid`` waits to read from one of ``fds``, or 0 if it is doing something else."""
     with open(f"/proc/{pid}/task/{tid}/syscall") as f:
         words = f.read().split()
     if len(words) < 7:  # "running", or blocked outside a system call
@@ -128,7 +131,7 @@ def _waits(pid: int, tid: int, fds: set[int]) -> int:
 
 
 def _fd(word: int) -> int:
-    """Descriptors are 32 bits wide; the upper half of the register is not defined."""
+    """Extract a descriptor from a register, whose upper 32 bits are undefined."""
     return word & 0xFFFFFFFF
 
 

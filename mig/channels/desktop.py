@@ -1,7 +1,7 @@
-"""The services of a desktop, which share descriptors and memory with their clients.  Neither can go to another machine.
+"""Desktop services share descriptors and memory with their clients, and neither can cross to another machine.
 
-X11 and D-Bus also work without, as over ssh, and a client asks first.  On a connection that a guest makes elsewhere one letter of that
-question is changed, so the server says no.  Nothing is done here.
+X11 and D-Bus also work without sharing, as over ssh, and their clients ask before they share. On a connection from a remote guest, one
+byte of that query is corrupted, so the server declines. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,29 +15,31 @@ BUS = re.compile(r"/(system_bus_socket|bus|bus_\d+|dbus-[^/]+)$")
 BUS_PROGRAMS = ("dbus-daemon", "dbus-broker")
 WAYLAND = re.compile(r"/wayland-\d+$")
 ONLY_NEAR = re.compile(rf"{WAYLAND.pattern}|/pipewire-\d+$|/pulse/native$")
-"""Those to which a client that is connected sends descriptors as a matter of course."""
+"""The socket names of services to which clients routinely pass descriptors, and which therefore work only locally."""
 
 _SHARING = (b"MIT-SHM", b"DRI2", b"DRI3")
-"""Extensions of X11.  The first names System V memory by its number, which is that of somebody else's at home."""
+"""The X11 extensions that share memory. MIT-SHM names System V segments by ID, which would denote another segment at home."""
 _QUERY_EXTENSION = 98
 _LONGEST_LINE = 1 << 14
 _KEPT = 16
 
 _Reader = Generator[int, bytes, None]
-"""Yields how many bytes it wants and is sent the first :data:`_KEPT` of them; or :data:`_SPOIL`.  Ends when the rest does not matter."""
+"""A protocol parser. It yields a byte count and is sent the first :data:`_KEPT` of those bytes, or it yields :data:`_SPOIL`. It returns
+when the rest of the stream needs no changes.
+"""
 _SPOIL = -1
-"""Change the last byte that was read."""
+"""A parser's request to corrupt the last byte that it read."""
 
 
-class FromAfar:
-    """Changes what a client says on a stream to the service of this ``name``, from its first byte on.  Lengths stay, and nothing waits."""
+class RemoteClientFilter:
+    """A filter for a remote client's whole stream to the service ``name``. It preserves lengths and buffers nothing."""
 
     def __init__(self, name: str) -> None:
         self._reader = _x11() if X11.search(name) else _dbus()
         self._wanted, self._got = next(self._reader), b""
 
     def __call__(self, data: bytes) -> bytes:
-        """The next piece, as the service is to get it."""
+        """Return the next chunk of the stream as the service should receive it."""
         at = 0
         while self._wanted and at < len(data):
             n = min(self._wanted, len(data) - at)
@@ -72,7 +74,7 @@ def _x11() -> _Reader:
 
 
 def _dbus() -> _Reader:
-    """A bus may have any name: it is known by how its clients begin."""
+    """Parse a D-Bus handshake. A bus socket may have any name, so the protocol is recognized by the client's first bytes."""
     if (yield 5) != b"\0AUTH":
         return
     line = b"AUTH"

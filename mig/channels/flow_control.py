@@ -1,14 +1,14 @@
-"""How much a guest may send us: pure."""
+"""Credit-based flow control for a guest's output. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 
-class Room:
-    """Gives credit so that never more than ``window`` bytes are on their way or kept in memory, but for what a drain brought at once.
+class CreditWindow:
+    """A window that grants credit so that at most ``window`` bytes are in flight or buffered, apart from what a drain delivers.
 
-    What a guest only repeats takes no room, so it goes on although the reader at home is slow: it did so before.
+    Output that a restarted guest merely repeats is not buffered, so the guest catches up even if the reader at home is slow.
     """
 
     def __init__(self, window: int, give: Callable[[int], None]) -> None:
@@ -16,15 +16,15 @@ class Room:
         self._due = 0  # credit that was given and not used
 
     def open(self) -> None:
-        """A new sender, without credit."""
+        """Start over with a new sender, which has no credit."""
         self._due = 0
 
     def received(self, n: int) -> None:
-        """``n`` bytes have come."""
+        """Account for ``n`` received bytes."""
         self._due -= n
 
-    def make(self, kept: int, repeated: int) -> None:
-        """``kept`` bytes are in memory, and the next ``repeated`` ones that come will not be kept."""
+    def replenish(self, kept: int, repeated: int) -> None:
+        """Grant more credit, given that ``kept`` bytes are buffered and the next ``repeated`` bytes will be dropped."""
         credit = min(self._window, repeated + max(0, self._window - kept)) - self._due
         if credit > 0:
             self._due += credit

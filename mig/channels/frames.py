@@ -17,30 +17,30 @@ _NUMBER = struct.Struct("<I")
 
 
 class FrameError(ConnectionError):
-    """The peer sent something that is no frame of ours."""
+    """The peer sent an invalid frame."""
 
 
 class Kind(IntEnum):
-    """What a frame says.  *Sender* and *receiver* are those of the data."""
+    """The type of a frame. *Sender* and *receiver* refer to the direction of the data."""
 
     DATA = 1  # bytes that were written on the sender's side
     EOF = 2  # nobody can write any more (pipe); an end-of-file character was typed (terminal)
-    STOP = 3  # u32 serial: nothing more is on its way; the receiver answers ACK at once
+    STOP = 3  # u32 serial: no more data is in flight; the receiver replies ACK at once
     ACK = 4  # u32 serial of a STOP, FIN or SYNC
-    CREDIT = 5  # u32: the receiver takes so many bytes more
-    WANT = 6  # the sender has something: tell me when somebody waits for it
-    BROKEN = 7  # the receiver's side is gone: pipe without reader, terminal hung up; of a socket with a word for why, if we end it
-    FIN = 8  # u32 serial: the guest has ended and this was all
+    CREDIT = 5  # u32: the receiver accepts this many more bytes
+    WANT = 6  # the sender has data, and wants CREDIT once a reader waits for it
+    BROKEN = 7  # the receiver's side is closed (no pipe reader, terminal hung up); for a socket that we end, with a reason
+    FIN = 8  # u32 serial: the guest has exited, and all data was sent
     SYNC = 9  # u32 serial: send all that there is now, then ACK
-    TERMIOS = 10  # modes of the terminal, see mig.channels.tty_modes; from home with the u32 number of these that it has had
+    TERMIOS = 10  # terminal modes (mig.channels.tty_modes); from home, plus a u32 count of the TERMIOS frames that it has received
     WINSIZE = 11  # struct winsize
-    FLUSH = 12  # the guest threw away what was typed and not yet read
-    REST = 13  # typed, passed on, and not read by the guest before it stopped or ended
-    PEEK = 14  # u32: nobody is seen waiting; show me up to so many bytes of what you have (see mig.channels.preview)
+    FLUSH = 12  # the guest flushed its unread input
+    REST = 13  # terminal input that the guest had not read when it stopped or exited
+    PEEK = 14  # u32: no reader is seen waiting; preview up to this many bytes (see mig.channels.preview)
     PREVIEW = 15  # bytes that the sender has and keeps
     CONSUMED = 16  # u32: so many bytes of the PREVIEW were read by the guest
-    PART = 18  # of a message of a socket: the next DATA is its end
-    RETRACT = 17  # from the sender: the PREVIEW does not hold any more; from the receiver, always: the guest has it no more
+    PART = 18  # a fragment of a socket message, which the next DATA completes
+    RETRACT = 17  # from the sender: the PREVIEW is stale; from the receiver, always: the guest no longer has it
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Frame:
 
     @property
     def number(self) -> int:
-        """The u32 of STOP, ACK, CREDIT, FIN, SYNC, PEEK, CONSUMED; raises :class:`FrameError` when the payload is not one."""
+        """The u32 payload of STOP, ACK, CREDIT, FIN, SYNC, PEEK or CONSUMED. Raises :class:`FrameError` if its length is wrong."""
         if len(self.payload) != _NUMBER.size:
             raise FrameError(f"{self.kind.name} with {len(self.payload)} bytes")
         n: int = _NUMBER.unpack(self.payload)[0]
@@ -60,25 +60,25 @@ class Frame:
 
 
 def encode(kind: Kind, payload: bytes = b"") -> bytes:
-    """The bytes of one frame; raises ``ValueError`` above :data:`MAX_PAYLOAD`."""
+    """Return the bytes of one frame; raise ``ValueError`` if the payload exceeds :data:`MAX_PAYLOAD`."""
     if len(payload) > MAX_PAYLOAD:
         raise ValueError(f"payload of {len(payload)} bytes")
     return _HEAD.pack(kind, len(payload)) + payload
 
 
 def number(n: int) -> bytes:
-    """The payload of a frame that carries a number."""
+    """Encode ``n`` as a frame's u32 payload."""
     return _NUMBER.pack(n)
 
 
 class Decoder:
-    """Cuts a byte stream into frames, whatever the pieces it arrives in."""
+    """An incremental parser that splits a byte stream into frames."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The frames completed by ``data``; raises :class:`FrameError` on an unknown kind or a length above the limit."""
+        """Return the frames that ``data`` completes; raise :class:`FrameError` on an unknown kind or an excessive length."""
         buffer = self._buffer
         buffer += data
         frames, at = [], 0

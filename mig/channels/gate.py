@@ -1,4 +1,4 @@
-"""On the host: answers home's question WANT when the guest waits to read; when it is long not seen waiting, something else is tried."""
+"""The host's side of input on demand: answers home's WANT once the guest waits to read, with a fallback if it never seems to wait."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from collections.abc import Callable, Iterable
 
 from mig.channels.demand import Demand, Matches, waiting
 
-FIRST_LOOK, LAST_LOOK = 0.002, 0.05
-"""Seconds between looks at the guest while a question is open: twice as long each time.  Shorter finds the guest waiting sooner (its
-delay per keystroke or line when it was busy), and costs a walk through /proc each time."""
+FIRST_POLL, LAST_POLL = 0.002, 0.05
+"""The first and the longest interval, in seconds, between polls of the guest while a WANT is pending; the interval doubles. Shorter
+intervals reduce the input latency of a guest that was busy, but each poll costs a walk through /proc.
+"""
 
 
 class Gate:
-    """Looks at the guest from the moment home asks until a thread waits for more than it was already given.
+    """A poller that watches the guest from home's WANT until a thread waits for more input than it was already given.
 
-    ``pids``: the guest's processes, as this node sees them.  ``empty``: whether all that was passed on has been read.  ``grant(n)``: called
-    once for each question, unless ``impatient()`` is, after :attr:`patience` seconds in which nobody waited and all was read.
+    ``pids`` returns the guest's PIDs on this node, and ``empty`` whether all forwarded input has been read. Each WANT ends in one call
+    of ``grant(n)``, or of ``on_timeout()`` if all input was read and no thread has waited for :attr:`timeout` seconds.
     """
 
     def __init__(
@@ -26,8 +27,8 @@ class Gate:
         matches: Matches,
         empty: Callable[[], bool],
         grant: Callable[[int], None],
-        patience: float,
-        impatient: Callable[[], None],
+        timeout: float,
+        on_timeout: Callable[[], None],
     ) -> None:
         self._pids, self._matches, self._empty, self._grant = pids, matches, empty, grant
         self._loop = asyncio.get_running_loop()
@@ -35,37 +36,37 @@ class Gate:
         self._granted: Demand | None = None
         self._served: Demand | None = None
         self._asked_at = 0.0
-        self.patience, self._impatient = patience, impatient
+        self.timeout, self._on_timeout = timeout, on_timeout
 
     def ask(self) -> None:
-        """Home has something."""
+        """Start polling the guest, because home has input."""
         self.forget()
         self._asked_at = self._loop.time()
         # Not at once: we are called for a frame of a connection, on which more frames may wait.
-        self._timer = self._loop.call_later(0, self._look, FIRST_LOOK)
+        self._timer = self._loop.call_later(0, self._poll, FIRST_POLL)
 
     def delivered(self) -> None:
-        """The bytes of the last grant were written.
+        """Record that the bytes of the last grant were written.
 
-        A terminal passes them on a moment later; until then the thread still seems to wait.
+        A terminal delivers them a moment later; until then the thread still seems to wait.
         """
         self._served, self._granted = self._granted, None
 
     def forget(self) -> None:
-        """The question is void."""
+        """Cancel the pending WANT, and stop polling."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _look(self, pause: float) -> None:
+    def _poll(self, pause: float) -> None:
         self._timer = None
         empty = self._empty()
         demand = self._demand() if empty else None
         if demand is None:
-            if empty and self._loop.time() - self._asked_at >= self.patience:
-                self._impatient()
+            if empty and self._loop.time() - self._asked_at >= self.timeout:
+                self._on_timeout()
                 return
-            self._timer = self._loop.call_later(pause, self._look, min(pause * 2, LAST_LOOK))
+            self._timer = self._loop.call_later(pause, self._poll, min(pause * 2, LAST_POLL))
             return
         self._granted = demand
         self._grant(demand.count)

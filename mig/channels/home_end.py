@@ -1,7 +1,8 @@
-"""What the home agent's ends of the pipes of a guest have in common.
+"""The base class of the home agent's ends of a guest's pipes.
 
-The agent keeps home's real descriptor for as long as the guest lives, and gets a new connection for every cell that the guest comes to run
-in (an epoch).  A guest whose host has died goes on from a mark: :meth:`HomePipe.rewind`.
+The agent keeps home's real descriptor for the guest's whole life, and gets a new connection for each cell in which the guest runs (each
+epoch). If the host dies, the guest restarts from a checkpoint mark, the position of a checkpoint in the stream: see
+:meth:`HomePipe.rewind`.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ from mig.channels.frames import Kind
 
 
 def nothing(*_: object) -> None:
-    """A callback that nobody asked for."""
+    """Do nothing; the default callback."""
 
 
 class HomePipe:
-    """One direction; :func:`mig.channels.home_pipe.home_pipe` makes one.
+    """The home agent's end of one direction of a pipe; :func:`mig.channels.home_pipe.home_pipe` creates one.
 
-    ``fd`` is a copy of the guest's descriptor (``pidfd_getfd``), owned from now on; its description is shared with others at home, so that
-    reading and writing go through a description of our own.
-    ``on_closed()``: the guest has closed its last descriptor of the pipe: the deputy must close its own, or the world at home never knows.
-    ``on_lost(error)``: the connection of the current epoch is gone, though the guest did not end.
+    The object owns ``fd``, a copy of the guest's descriptor (``pidfd_getfd``). Other processes at home share its open file description,
+    so I/O goes through a separate one.
+
+    ``on_closed()`` is called when the guest has closed its last descriptor of the pipe; the deputy must then close its own, or processes
+    at home would never notice. ``on_lost(error)`` is called when the current epoch's connection is lost although the guest did not exit.
     """
 
     def __init__(self, fd: int, on_closed: Callable[[], None], on_lost: Callable[[Exception], None]) -> None:
@@ -34,53 +36,53 @@ class HomePipe:
         self._link: Link | None = None
         self._gone: asyncio.Event = asyncio.Event()
         self.closed = False
-        """The guest has closed it, or the world at home has: nothing passes any more."""
+        """Whether the guest or the processes at home have closed the pipe, so that no more data flows."""
 
     def attach(self, sock: socket.socket) -> None:
-        """The guest runs in a new cell, whose keeper is at the other end of ``sock``; undoes :meth:`hold`."""
+        """Connect the pipe to the guest's new cell, whose keeper is at the other end of ``sock``. Undoes :meth:`hold`."""
         raise NotImplementedError
 
     async def hold(self) -> None:
-        """Pass no more input on; when it returns, all that was passed on has reached the keeper.  Output goes on.
+        """Stop forwarding input, and wait until all forwarded input has reached the keeper. Output continues.
 
-        Raises ``ConnectionError`` when the connection is lost.
+        Raises ``ConnectionError`` if the connection is lost.
         """
 
     def resume(self) -> None:
-        """The move was given up: go on with the same cell."""
+        """Resume forwarding to the same cell after an aborted move."""
 
     def mark(self, number: int) -> None:
-        """The guest stands still, input is held, and all that it wrote has reached us: it may be put back to this moment."""
+        """Set checkpoint mark ``number`` at the current position. The guest must be frozen, its input held and its output drained."""
         raise NotImplementedError
 
     def forget(self, before: int) -> None:
-        """Marks with smaller numbers are not needed any more; -1: none is."""
+        """Discard the checkpoint marks with numbers below ``before``; -1 discards all."""
         raise NotImplementedError
 
     def has(self, mark: int) -> bool:
-        """Whether the guest can be put back there."""
+        """Return whether the stream can be rewound to this checkpoint mark."""
         raise NotImplementedError
 
     def rewind(self, to: int) -> None:
-        """The cell is gone for good, and its guest goes on elsewhere from this mark: the next :meth:`attach` brings it.
+        """Rewind to checkpoint mark ``to`` after the cell was lost; the next :meth:`attach` connects the restarted guest.
 
-        It is given the same input again, and what it repeats of its output goes nowhere.  Later marks are void.
+        Input since the mark is replayed, and repeated output is dropped. Later marks are discarded.
         """
         raise NotImplementedError
 
     def detach(self) -> None:
-        """The guest uses the real descriptor now (a cell at home without a proxy); :meth:`attach` takes over again."""
+        """Stop proxying, because a cell at home uses the real descriptor. :meth:`attach` takes over again."""
         if self._link is not None:
             self._link.close()
             self._link = None
 
     @property
     def idle(self) -> bool:
-        """Nothing waits in memory: a guest that comes home may be given the real descriptor."""
+        """Whether nothing is buffered, so that a guest that comes home may get the real descriptor."""
         return True
 
     async def finished(self) -> None:
-        """The guest has ended: return when all that it wrote has reached home's descriptor, or has no reader there any more."""
+        """Wait until all output of the exited guest has reached home's descriptor, or that has no reader left."""
 
     def close(self) -> None:
         """Close everything, at once; idempotent."""
@@ -97,13 +99,13 @@ class HomePipe:
             self._link.send(kind, payload)
 
     def _lost(self, e: Exception) -> None:
-        if not self._gone.is_set():  # else the guest has ended and its keeper goes
+        if not self._gone.is_set():  # otherwise the guest has exited, and its keeper is exiting too
             self._gone.set()
             self._on_lost_cb(e)
 
 
-def stand_in(direction: str) -> int:
-    """A descriptor for a pipe that the guest has closed, and has again where it goes on: nobody is at its other end."""
+def placeholder_pipe(direction: str) -> int:
+    """Return a pipe descriptor without a peer, for a pipe that the guest had closed but has open again after a restart."""
     r, w = os.pipe2(os.O_CLOEXEC)
     mine, others = (r, w) if direction == "r" else (w, r)
     os.close(others)

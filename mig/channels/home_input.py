@@ -8,15 +8,15 @@ from collections.abc import Callable
 
 from mig.channels.base import DemandedSource, Link, Source, reopen
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind
-from mig.channels.home_end import HomePipe, stand_in
-from mig.channels.input_replay import Given
+from mig.channels.home_end import HomePipe, placeholder_pipe
+from mig.channels.input_replay import InputLog
 from mig.channels.preview import HomePreview
 
 
 class HomeInput(HomePipe):
-    """A pipe that the guest reads: home's descriptor → cell.
+    """A pipe that the guest reads: data flows from home's descriptor to the cell.
 
-    With ``shared``, others at home read it too, and only what the guest waits for is taken from it, or what it read of a preview.
+    With ``shared``, other processes at home read it too, so only what the guest waits for, or has read of a preview, is taken from it.
     """
 
     def __init__(self, fd: int, shared: bool, on_closed: Callable[[], None], on_lost: Callable[[Exception], None]) -> None:
@@ -30,11 +30,11 @@ class HomeInput(HomePipe):
         self._preview = HomePreview(own, lambda: self._send(Kind.RETRACT))
         self._eof = self._eof_sent = False
         self._held = False
-        self._given: Given | None = None
-        self._credit = 0  # for what is given again
+        self._log: InputLog | None = None
+        self._credit = 0  # for replayed input
 
     def attach(self, sock: socket.socket) -> None:
-        """As :meth:`HomePipe.attach`."""
+        """Start forwarding input to the new cell whose keeper is behind ``sock``."""
         self.detach()
         self._gone.clear()
         self._link = Link(sock, self._frame, self._lost)
@@ -42,10 +42,10 @@ class HomeInput(HomePipe):
         self._credit, self._eof_sent = 0, False
         if isinstance(self._source, Source) and self._source.open:
             self._source.set_credit(0)
-        self._go_on()
+        self._resume_input()
 
     async def hold(self) -> None:
-        """As :meth:`HomePipe.hold`."""
+        """Stop forwarding input, and wait until all forwarded input has reached the keeper."""
         self._held = True
         if self._source.open:
             self._source.pause()
@@ -53,80 +53,80 @@ class HomeInput(HomePipe):
             await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
-        """As :meth:`HomePipe.resume`; a cell that uses the real descriptor has nobody read it in between."""
+        """Resume forwarding after an aborted move, unless the cell reads the real descriptor itself."""
         if self._link is not None:
-            self._go_on()
+            self._resume_input()
 
     def detach(self) -> None:
-        """As :meth:`HomePipe.detach`."""
+        """Stop reading home's pipe, and close the connection to the cell."""
         if self._source.open:
             self._source.pause()
         self._preview.forget()
         super().detach()
 
     def close(self) -> None:
-        """As :meth:`HomePipe.close`."""
+        """Close the pipe, the connection and the replay log; idempotent."""
         super().close()
         self._preview.close()
         self._source.close()
-        if self._given is not None:
-            self._given.close()
-            self._given = None
+        if self._log is not None:
+            self._log.close()
+            self._log = None
 
     @property
     def idle(self) -> bool:
-        """As :attr:`HomePipe.idle`."""
+        """Whether no input remains to be replayed."""
         return not self._left
 
     def mark(self, number: int) -> None:
-        """As :meth:`HomePipe.mark`."""
-        if self._given is None:
-            self._given = Given()
-        self._given.mark(number)
+        """Set a checkpoint mark, and log all input from now on for replay."""
+        if self._log is None:
+            self._log = InputLog()
+        self._log.mark(number)
 
     def forget(self, before: int) -> None:
-        """As :meth:`HomePipe.forget`."""
-        if self._given is not None:
-            self._given.forget(before)
+        """Discard the checkpoint marks below ``before`` (-1: all), and the input that only they need."""
+        if self._log is not None:
+            self._log.forget(before)
             self._forget_all()
 
     def has(self, mark: int) -> bool:
-        """As :meth:`HomePipe.has`."""
-        return self._given is not None and self._given.has(mark)
+        """Return whether input can be replayed from this checkpoint mark."""
+        return self._log is not None and self._log.has(mark)
 
     def rewind(self, to: int) -> None:
-        """As :meth:`HomePipe.rewind`."""
+        """Detach from the lost cell, and prepare to replay the input since checkpoint mark ``to``."""
         self.detach()
-        if self._given is not None:
-            self._given.rewind(to)
+        if self._log is not None:
+            self._log.rewind(to)
         if self.closed:  # the guest had closed it: there is nothing after what it had been given
             self._eof = True
             if self.fd < 0:
-                self.fd = stand_in("r")
+                self.fd = placeholder_pipe("r")
 
-    # -- what is given again ---------------------------------------------------------------------------------------------------
+    # -- replay ----------------------------------------------------------------------------------------------------------------
 
     @property
     def _left(self) -> int:
-        return self._given.left if self._given is not None else 0
+        return self._log.left if self._log is not None else 0
 
-    def _go_on(self) -> None:
-        """Input flows: first what is given again, then what home has."""
+    def _resume_input(self) -> None:
+        """Let input flow: first the input to replay, then new input from home."""
         self._held = False
         if self._left:
             if isinstance(self._source, DemandedSource):
                 self._send(Kind.WANT)
             else:
-                self._give_again(0)
+                self._replay(0)
         elif self._source.open:
             self._source.resume()
         elif self._eof:
             self._send_end()
 
-    def _give_again(self, credit: int) -> None:
+    def _replay(self, credit: int) -> None:
         self._credit += credit
-        while not self._held and self._credit > 0 and self._given is not None and self._given.left:
-            data = self._given.again(min(self._credit, MAX_PAYLOAD))
+        while not self._held and self._credit > 0 and self._log is not None and self._log.left:
+            data = self._log.replay(min(self._credit, MAX_PAYLOAD))
             self._credit -= len(data)
             self._send(Kind.DATA, data)
         if self._held:
@@ -138,12 +138,12 @@ class HomeInput(HomePipe):
             if isinstance(self._source, Source) and self._source.open:
                 self._source.set_credit(self._credit)
             self._forget_all()
-            self._go_on()
+            self._resume_input()
 
     def _forget_all(self) -> None:
-        if self._given is not None and not self._given.needed:
-            self._given.close()
-            self._given = None
+        if self._log is not None and not self._log.needed:
+            self._log.close()
+            self._log = None
 
     # -- from home's pipe ------------------------------------------------------------------------------------------------------
 
@@ -154,8 +154,8 @@ class HomeInput(HomePipe):
         super()._lost(e)
 
     def _data(self, data: bytes) -> None:
-        if self._given is not None:
-            self._given.add(data)
+        if self._log is not None:
+            self._log.add(data)
         self._send(Kind.DATA, data)
 
     def _end(self) -> None:
@@ -171,7 +171,7 @@ class HomeInput(HomePipe):
 
     def _show(self, source: DemandedSource, n: int) -> None:
         if not source.asked:
-            return  # a move began meanwhile; whoever goes on will be asked again
+            return  # a move began meanwhile; the next cell gets a new offer
         data = self._preview.take(n)
         if data:
             self._send(Kind.PREVIEW, data)
@@ -182,19 +182,19 @@ class HomeInput(HomePipe):
 
     def _read_ahead(self, source: DemandedSource, n: int) -> None:
         read = self._preview.consumed(n)
-        if self._given is not None:
-            self._given.add(read)
+        if self._log is not None:
+            self._log.add(read)
         if not self._preview.shown:
             self._preview.forget()
             source.ask_again()
 
     def _frame(self, frame: Frame) -> None:
         if self._left and frame.kind in (Kind.CREDIT, Kind.PEEK):
-            # of a shared pipe this is the guest's alone: it may have more than it asked for
-            self._give_again(frame.number if isinstance(self._source, Source) else MAX_PAYLOAD)
+            # replayed input belongs to the guest alone, even on a shared pipe, so it may get more than it asked for
+            self._replay(frame.number if isinstance(self._source, Source) else MAX_PAYLOAD)
             return
         if frame.kind is Kind.PEEK and not self._source.open:
-            return  # asked before it heard of the end
+            return  # the cell asked before it received EOF
         if isinstance(self._source, DemandedSource) and self._source.open:
             if frame.kind is Kind.PEEK:
                 self._show(self._source, frame.number)
@@ -223,7 +223,7 @@ class HomeInput(HomePipe):
             raise FrameError(f"{frame.kind.name} from the reader of a pipe")
 
     def _closed_by_guest(self) -> None:
-        if self.closed:  # it did so before, too
+        if self.closed:  # a restarted guest repeats its close
             return
         self.closed = True
         self._preview.close()

@@ -8,16 +8,16 @@ import socket
 from collections.abc import Callable
 
 from mig.channels.base import WINDOW, HangupWatch, Link, Sink, reopen
-from mig.channels.flow_control import Room
+from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
-from mig.channels.home_end import HomePipe, stand_in
-from mig.channels.output_dedup import Delivered
+from mig.channels.home_end import HomePipe, placeholder_pipe
+from mig.channels.output_dedup import OutputDedup
 
 
 class HomeOutput(HomePipe):
-    """A pipe that the guest writes: cell → home's descriptor.
+    """A pipe that the guest writes: data flows from the cell to home's descriptor.
 
-    ``on_differs(at, text)``: what the guest repeats after a rewind is not what was delivered, from ``at`` bytes after the mark on.
+    ``on_differs(at, text)`` is called if the output repeated after a rewind differs from the original, ``at`` bytes after the mark.
     """
 
     def __init__(
@@ -26,9 +26,9 @@ class HomeOutput(HomePipe):
         super().__init__(fd, on_closed, on_lost)
         self._next: list[socket.socket] = []
         self._over = True  # the current connection brings nothing more, as far as we know
-        self._room = Room(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
+        self._window = CreditWindow(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
         self._on_differs = on_differs
-        self._delivered: Delivered | None = None
+        self._dedup: OutputDedup | None = None
         self._ended = False  # the guest had closed it, which its reader has seen
         self._sink: Sink | None = None
         self._watch: HangupWatch | None = None
@@ -39,21 +39,21 @@ class HomeOutput(HomePipe):
                 raise
             self.closed = True
         else:
-            self._sink = Sink(own, lambda _: self._make_room(), self._broken)
+            self._sink = Sink(own, lambda _: self._grant_credit(), self._broken)
             self._watch = HangupWatch(own, self._broken)
 
     @property
     def idle(self) -> bool:
-        """As :attr:`HomePipe.idle`."""
+        """Whether no output is buffered or remains to be repeated."""
         return not self._left and (self._sink is None or not self._sink.pending)
 
     def attach(self, sock: socket.socket) -> None:
-        """As :meth:`HomePipe.attach`; frames of ``sock`` wait until the connection before has said STOP."""
+        """Connect to a new cell. Frames from ``sock`` are not read until the previous connection has sent STOP."""
         self._next.append(sock)
         self._switch()
 
     def detach(self) -> None:
-        """As :meth:`HomePipe.detach`."""
+        """Close the current connection and all queued ones."""
         super().detach()
         self._over = True
         for sock in self._next:
@@ -61,14 +61,14 @@ class HomeOutput(HomePipe):
         self._next.clear()
 
     async def finished(self) -> None:
-        """As :meth:`HomePipe.finished`."""
+        """Wait until all output of the exited guest has been written to home's pipe."""
         if self._link is not None:
             await self._gone.wait()
         if self._sink is not None:
             await self._sink.flushed()
 
     def close(self) -> None:
-        """As :meth:`HomePipe.close`."""
+        """Close the pipe and all connections; idempotent."""
         super().close()
         if self._watch is not None:
             self._watch.close()
@@ -78,54 +78,54 @@ class HomeOutput(HomePipe):
     # -- marks -----------------------------------------------------------------------------------------------------------------
 
     def mark(self, number: int) -> None:
-        """As :meth:`HomePipe.mark`."""
-        if self._delivered is None:
-            self._delivered = Delivered(self._on_differs)
-        self._delivered.mark(number)
+        """Set a checkpoint mark, and hash all output from now on so that repeats can be verified and dropped."""
+        if self._dedup is None:
+            self._dedup = OutputDedup(self._on_differs)
+        self._dedup.mark(number)
 
     def forget(self, before: int) -> None:
-        """As :meth:`HomePipe.forget`."""
-        if self._delivered is not None:
-            self._delivered.forget(before)
+        """Discard the checkpoint marks below ``before``; -1 discards all."""
+        if self._dedup is not None:
+            self._dedup.forget(before)
             self._forget_all()
 
     def _forget_all(self) -> None:
-        if self._delivered is not None and not self._delivered.needed:
-            self._delivered = None
+        if self._dedup is not None and not self._dedup.needed:
+            self._dedup = None
 
     def has(self, mark: int) -> bool:
-        """As :meth:`HomePipe.has`."""
-        return self._delivered is not None and self._delivered.has(mark)
+        """Return whether the output can be rewound to this checkpoint mark."""
+        return self._dedup is not None and self._dedup.has(mark)
 
     def rewind(self, to: int) -> None:
-        """As :meth:`HomePipe.rewind`."""
+        """Detach from the lost cell, and prepare to drop the output that the guest repeats from checkpoint mark ``to``."""
         self.detach()
-        if self._delivered is not None:
-            self._delivered.rewind(to)
+        if self._dedup is not None:
+            self._dedup.rewind(to)
         if self.fd < 0:
-            self.fd = stand_in("w")
+            self.fd = placeholder_pipe("w")
 
     @property
     def _left(self) -> int:
         """Bytes that the guest has still to repeat."""
-        return self._delivered.left if self._delivered is not None else 0
+        return self._dedup.left if self._dedup is not None else 0
 
-    def _says_all(self) -> None:
-        """The guest will write no more here."""
-        if self._left and self._delivered is not None:
-            self._delivered.differs("it writes less")
+    def _end_of_output(self) -> None:
+        """Handle the end of the guest's output: report a divergence if it has not repeated everything."""
+        if self._left and self._dedup is not None:
+            self._dedup.differs("it writes less")
 
     # -- the cell's connection -------------------------------------------------------------------------------------------------
 
-    def _go_on(self) -> None:
-        """Let the guest write on, or know that nobody reads it any more: not before it has repeated what somebody has read."""
+    def _resume_output(self) -> None:
+        """Grant more credit, or report a broken pipe, but only after the guest has repeated all output that was delivered."""
         if self.closed and not self._ended and not self._left:
             self._send(Kind.BROKEN)
         else:
-            self._make_room()
+            self._grant_credit()
 
-    def _make_room(self) -> None:
-        self._room.make(self._sink.pending if self._sink is not None else 0, self._left)
+    def _grant_credit(self) -> None:
+        self._window.replenish(self._sink.pending if self._sink is not None else 0, self._left)
 
     def _switch(self) -> None:
         if not self._over or not self._next:
@@ -136,8 +136,8 @@ class HomeOutput(HomePipe):
         self._gone.clear()
         self._link = Link(self._next.pop(0), self._frame, self._lost)
         self._link.start()
-        self._room.open()
-        self._go_on()
+        self._window.open()
+        self._resume_output()
 
     def _lost(self, e: Exception) -> None:
         self._over = True
@@ -151,35 +151,35 @@ class HomeOutput(HomePipe):
         elif frame.kind is Kind.EOF:
             self._over = True
             self._gone.set()
-            self._says_all()
+            self._end_of_output()
             self._all_closed()
         elif frame.kind in (Kind.STOP, Kind.FIN):
             self._over = True
             if frame.kind is Kind.FIN:
                 self._gone.set()
-                self._says_all()
+                self._end_of_output()
             self._send(Kind.ACK, frame.payload)
             self._switch()
         else:
             raise FrameError(f"{frame.kind.name} from the writer of a pipe")
 
     def _data(self, data: bytes) -> None:
-        self._room.received(len(data))
+        self._window.received(len(data))
         repeats = False
-        if (delivered := self._delivered) is not None:
-            repeats = delivered.left > 0
-            data = delivered.write(data)
+        if (dedup := self._dedup) is not None:
+            repeats = dedup.left > 0
+            data = dedup.write(data)
             if data and self._ended:
-                delivered.differs("it writes more than before it closed this", delivered.at - len(data))
+                dedup.differs("it writes more than before it closed this", dedup.at - len(data))
                 self._ended, repeats = False, True  # and nobody is there to read it
         if data and self._sink is not None and not self.closed:
             self._sink.put(data)
         if repeats:
-            self._go_on()
+            self._resume_output()
             self._forget_all()
 
     def _all_closed(self) -> None:
-        """The guest's last writer is gone: the reader at home sees the end after what is still in memory."""
+        """Handle the close of the guest's last write descriptor: the reader at home sees EOF after the buffered data."""
         if self.closed:
             return
         self.closed = self._ended = True
@@ -191,7 +191,7 @@ class HomeOutput(HomePipe):
         self._on_closed()
 
     def _broken(self) -> None:
-        """Home's last reader is gone."""
+        """Handle the close of the last read descriptor at home."""
         if self.closed:
             return
         self.closed = True
@@ -199,4 +199,4 @@ class HomeOutput(HomePipe):
             self._watch.close()
         if self._sink is not None:
             self._sink.close()
-        self._go_on()
+        self._resume_output()

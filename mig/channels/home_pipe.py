@@ -24,10 +24,10 @@ def home_pipe(
     on_lost: Callable[[Exception], None] = nothing,
     on_differs: Callable[[int, str], None] = nothing,
 ) -> HomePipe:
-    """The home end of a pipe that the guest reads (``direction`` "r") or writes ("w"); nothing passes before :meth:`HomePipe.attach`.
+    """Create home's end of a pipe that the guest reads (``direction`` "r") or writes ("w"). Data flows after :meth:`HomePipe.attach`.
 
-    ``on_differs(at, text)``: see :class:`HomeOutput`.
-    Must be called in the agent's running loop.  Raises ``OSError`` when the pipe cannot be opened anew.
+    For ``on_differs(at, text)``, see :class:`HomeOutput`. Must be called in the agent's running loop. Raises ``OSError`` if the pipe
+    cannot be reopened.
     """
     if direction == "r":
         return HomeInput(fd, shared, on_closed, on_lost)

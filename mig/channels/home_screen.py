@@ -1,4 +1,4 @@
-"""Home's terminal of a guest, as its user sees it: what the guest writes and sets, whether it is still there."""
+"""The user's real terminal at home: applies the guest's output and mode changes to it, and detects hangups."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from mig.channels.tty_modes import (
 )
 
 _MOST = 16 << 10
-"""Bytes that are taken out of the terminal to put others before them."""
+"""The maximum number of bytes removed from the terminal's input queue in order to push others back in front of them."""
 
 
 class TerminalSink(Sink):
-    """Writes bytes that one terminal (the cell's) has processed already through another (home's), so that they come out as given.
+    """A sink that writes output already processed by the cell's terminal through home's terminal, without processing it twice.
 
-    Only ONLCR matters.  Where home has it on, the carriage return before each newline is left to home.
+    Only ONLCR matters. If home has it set, the carriage return before each newline is stripped, because home adds it again.
     """
 
     def write_some(self, data: bytes) -> int:
-        """As :meth:`Sink.write_some`."""
+        """Do one non-blocking write, stripping the carriage returns that home's terminal will add."""
         if not get_modes(self.fd).adds_cr:
             return os.write(self.fd, data)
         if len(data) > 1 and data.endswith(b"\r"):
@@ -44,8 +44,11 @@ class TerminalSink(Sink):
 
 
 class Screen:
-    """``fd``: any descriptor of the terminal, which stays the caller's.  ``on_written()``: there is room for more output.  ``on_hangup()``:
-    called once, when the terminal is gone.  Raises ``OSError`` (``EIO``) when it is gone already."""
+    """The output side and the settings of the user's terminal at home.
+
+    ``fd`` is any descriptor of the terminal and remains the caller's. ``on_written()`` is called when there is space for more output,
+    and ``on_hangup()`` once on a hangup. Raises ``OSError`` (``EIO``) if the terminal is already hung up.
+    """
 
     def __init__(self, fd: int, on_written: Callable[[], None], on_hangup: Callable[[], None]) -> None:
         self.fd = open_terminal(fd)
@@ -53,18 +56,18 @@ class Screen:
         self._on_written, self._on_hangup = on_written, on_hangup
         self.sink = TerminalSink(os.dup(self.fd), lambda _: self._written(), self.hang_up)
         self.modes, self.size = get_modes(self.fd), get_winsize(self.fd)
-        """As both sides know them."""
+        """The terminal's modes and window size, as both home and the cell last knew them."""
         self._late_modes: Modes | None = None
         self.hung_up = False
 
-    def look(self) -> bool:
-        """Whether the terminal is still there; else it is hung up now."""
+    def is_alive(self) -> bool:
+        """Return whether the terminal still exists; if not, handle the hangup."""
         if not self.hung_up and is_hung_up(self.fd):
             self.hang_up()
         return not self.hung_up
 
     def hang_up(self) -> None:
-        """The terminal is gone; idempotent."""
+        """Handle a hangup of the terminal; idempotent."""
         if not self.hung_up:
             self.hung_up = True
             self.sink.close()
@@ -79,7 +82,7 @@ class Screen:
 
     @contextlib.contextmanager
     def _unless_hung_up(self) -> Iterator[None]:
-        """Every call on a terminal that is gone gives EIO."""
+        """Treat EIO in the block as a hangup, because every call on a hung-up terminal fails with it."""
         try:
             yield
         except OSError as e:
@@ -90,7 +93,7 @@ class Screen:
     # -- what others set -----------------------------------------------------------------------------------------------------------
 
     def new_modes(self) -> bool:
-        """Somebody at home (the shell, stty) has set other modes than the guest: :attr:`modes` has them now."""
+        """Refresh :attr:`modes`, and return whether a process at home (the shell, stty) has changed them."""
         then = self.modes
         if not self.hung_up and self._late_modes is None:
             with self._unless_hung_up():
@@ -98,7 +101,7 @@ class Screen:
         return self.modes != then
 
     def new_size(self) -> bool:
-        """The window has another size: :attr:`size` has it now."""
+        """Refresh :attr:`size`, and return whether the window size has changed."""
         then = self.size
         if not self.hung_up:
             with self._unless_hung_up():
@@ -106,7 +109,7 @@ class Screen:
         return self.size != then
 
     def end_of_file(self) -> bytes:
-        """The character that ends the input; empty: there is none, as input does not come by lines."""
+        """Return the EOF character, or nothing if the terminal is not in canonical mode."""
         with self._unless_hung_up():
             if (modes := get_modes(self.fd)).canonical:
                 return modes.eof
@@ -115,14 +118,14 @@ class Screen:
     # -- what the guest sets and leaves --------------------------------------------------------------------------------------------
 
     def set(self, modes: Modes) -> None:
-        """The guest changed the modes, after what it wrote before and before what it writes next."""
+        """Apply the guest's new modes, in order with its output."""
         self._late_modes = modes
         # Newlines waiting to be written were processed, or not, by the modes before.  They come out right under less processing, not more.
         if not self.sink.pending or not modes.adds_cr:
             self.set_late_modes()
 
     def set_late_modes(self) -> None:
-        """Set now what waits for output."""
+        """Apply now any modes that were deferred until buffered output is written."""
         modes, self._late_modes = self._late_modes, None
         if modes is not None and not self.hung_up:
             with self._unless_hung_up():
@@ -131,17 +134,17 @@ class Screen:
 
     @property
     def guests_modes(self) -> Modes:
-        """Those that the guest has set last, as far as nobody else did."""
+        """The modes that the guest set last, unless another process has changed them since."""
         return self._late_modes or self.modes
 
     def flush(self) -> None:
-        """The guest threw away what was typed and not read."""
+        """Discard the terminal's unread input, as the guest requested."""
         if not self.hung_up:
             with self._unless_hung_up():
                 fcntl.ioctl(self.fd, TCFLSH, termios.TCIFLUSH)
 
     def give_back(self, unread: bytes) -> None:
-        """The guest did not read this: it goes back into the terminal's queue, before what was typed since, for the shell."""
+        """Push input that the guest did not read back into the terminal's queue for the shell, ahead of anything typed since."""
         if not self.hung_up:
             with self._unless_hung_up():
                 self._give_back(unread)

@@ -1,12 +1,12 @@
 """The home agent's end of the guest's terminal.
 
-Home's line discipline stays the authority: it echoes, edits lines, makes signals out of Ctrl-C, for the guest as for the shell.  What
-it has ready is read only while the guest is in the foreground and waits for input, so that type-ahead stays for whom it was typed.
+Home's line discipline stays in charge: it echoes, edits lines and turns Ctrl-C into a signal, for the guest as for the shell. Input is
+read only while the guest is in the foreground and waits for it, so that type-ahead reaches the program for which it was typed.
 
-A terminal cannot be looked into without reading it.  A guest that polls without ever waiting is therefore given a line, or what there is,
-after a second (PEEK), unless another process of its job at home could have been meant (`guest | less`).  What it leaves unread comes back
-(REST) when it stops or ends.  What stays racy: a guest that loses the terminal and runs on keeps an unread line; and such a line is in the
-guest's hands while its host or the link may be lost.
+Terminal input cannot be peeked at. A guest that polls without ever blocking therefore gets a line, or whatever is available, after a
+second (PEEK), unless the input could be meant for another process of its job at home (`guest | less`). Unread input comes back (REST)
+when the guest stops or exits. Two races remain: a guest that loses the terminal but continues to run keeps an unread line, and such a
+line is lost if the host or the link fails.
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ from collections.abc import Callable
 
 from mig.channels import terminal_readers as readers
 from mig.channels.base import DemandedSource, Link
-from mig.channels.flow_control import Room
+from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_screen import Screen
-from mig.channels.terminal_replay import TerminalPast, Typed
+from mig.channels.terminal_replay import TerminalReplay, Typed
 from mig.channels.tty_modes import (
     Modes,
 )
 
 WINDOW = 16 << 10
-"""Bytes of output on their way to the terminal: what still appears after Ctrl-C."""
+"""Bytes of output that may be in flight to the terminal, and so can still appear after Ctrl-C."""
 POLL = 0.1
-"""Seconds between looks at who has the terminal, at its size and its modes (nobody tells: the agent is not of this session)."""
+"""Seconds between polls of the terminal's foreground group, size and modes. The agent is outside the session, so it is not notified."""
 
 
 def _nothing(*_: object) -> None:
-    """A callback that nobody asked for."""
+    """Do nothing; the default callback."""
 
 
 class HomeTerminal:
-    """The guest's terminal at home.
+    """The home agent's end of the guest's terminal.
 
-    ``fd``: any copy of a descriptor of the guest's for it; stays the caller's.  ``deputy``: pid of the guest at home.
-    ``on_foreground(bool)``: the guest's process group got or lost the terminal; called for the first time by the first :meth:`attach`.
-    ``on_hangup()``: the terminal is gone.  ``on_lost(error)``, ``on_differs(at, text)``: as for :func:`mig.channels.home_pipe.home_pipe`.
-    Raises ``OSError`` (``EIO``) when the terminal is hung up already.
+    ``fd`` is a copy of any of the guest's descriptors for the terminal, and remains the caller's. ``deputy`` is the guest's PID at home.
+    ``on_foreground(bool)`` is called when the guest's process group gains or loses the terminal, first by the first :meth:`attach`.
+    ``on_hangup()`` is called on a hangup. For ``on_lost`` and ``on_differs``, see :func:`mig.channels.home_pipe.home_pipe`. Raises
+    ``OSError`` (``EIO``) if the terminal is already hung up.
     """
 
     def __init__(
@@ -55,37 +55,37 @@ class HomeTerminal:
         on_lost: Callable[[Exception], None] = _nothing,
         on_differs: Callable[[int, str], None] = _nothing,
     ) -> None:
-        self._screen = Screen(fd, lambda: self._make_room(), self._hung_up)
+        self._screen = Screen(fd, lambda: self._grant_credit(), self._hung_up)
         self._deputy = deputy
         self._on_foreground, self._on_hangup, self._on_lost = on_foreground, on_hangup, on_lost
         self._source = DemandedSource(os.dup(self._screen.fd), lambda: self._send(Kind.WANT), self._data, self._end)
-        self._room = Room(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
+        self._window = CreditWindow(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
         self._link: Link | None = None
         self._next: list[socket.socket] = []
         self._over, self._held = True, False
         self._gone = asyncio.Event()
-        self._heard = 0  # frames of modes from the present cell
+        self._modes_received = 0  # frames of modes from the present cell
         self._on_differs = on_differs
-        self._past: TerminalPast | None = None
-        self._guests: Modes | None = None  # the modes of a guest that repeats: home has those that it will set
+        self._replay: TerminalReplay | None = None
+        self._replay_modes: Modes | None = None  # a replaying guest's modes; the real terminal already has later ones
         self._rewound = False
         self._timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self.foreground: bool | None = None
-        """Whether the guest has the terminal; None before the first look."""
+        """Whether the guest is in the terminal's foreground; None before the first check."""
 
     # -- epochs ------------------------------------------------------------------------------------------------------------------
 
     def attach(self, sock: socket.socket) -> None:
-        """The guest runs in a new cell, whose keeper is at the other end of ``sock``; undoes :meth:`hold`.
+        """Connect the terminal to the guest's new cell, whose keeper is at the other end of ``sock``. Undoes :meth:`hold`.
 
-        Nothing passes before the connection of the cell before has said STOP.
+        No data flows until the previous cell's connection has sent STOP.
         """
         self._next.append(sock)
         self._switch()
 
     def detach(self) -> None:
-        """The guest runs nowhere, or in a cell that lacks this terminal, which was hung up before; :meth:`attach` takes over again."""
+        """Close all connections, because the guest runs nowhere or in a cell without this hung-up terminal. See :meth:`attach`."""
         self._source.pause()
         if self._link is not None:
             self._link.close()
@@ -96,22 +96,22 @@ class HomeTerminal:
         self._next.clear()
 
     async def hold(self) -> None:
-        """Pass no more input on; when it returns, all that was passed on has reached the keeper.  Raises ``ConnectionError``."""
+        """Stop forwarding input, and wait until all forwarded input has reached the keeper. Raises ``ConnectionError``."""
         self._held = True
         self._source.pause()
         if self._link is not None:
             await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
-        """The move was given up: go on with the same cell."""
+        """Resume forwarding to the same cell after an aborted move."""
         self._held = False
         self._let_input()
 
     async def sync(self) -> None:
-        """All that the guest wrote and set until now has reached the terminal, but for output that the user has stopped (Ctrl-S).
+        """Wait until the guest's output and mode changes so far have reached the terminal, except output stopped by Ctrl-S.
 
-        To be awaited before the deputy stops (Ctrl-Z): then the shell takes the terminal and sets modes of its own.
-        Raises ``ConnectionError``.
+        Await this before the deputy stops (Ctrl-Z), because the shell then takes the terminal and sets its own modes. Raises
+        ``ConnectionError``.
         """
         if self._link is not None and self._link.open:
             await self._link.request(Kind.SYNC)
@@ -119,7 +119,7 @@ class HomeTerminal:
         self._screen.set_late_modes()
 
     async def finished(self) -> None:
-        """The guest has ended: return when all that it wrote has reached the terminal."""
+        """Wait until all output of the exited guest has reached the terminal."""
         if self._link is not None:
             await self._gone.wait()
         await self._screen.sink.flushed()
@@ -145,24 +145,24 @@ class HomeTerminal:
         if self._link is not None:
             self._link.close()
         self._over = self._held = False
-        self._heard = 0
+        self._modes_received = 0
         self._gone.clear()
         self._link = Link(self._next.pop(0), self._frame, self._lost)
         self._link.start()
-        if not self._screen.look():
+        if not self._screen.is_alive():
             self._send(Kind.BROKEN)
             return
-        self._room.open()
-        self._make_room()
-        if self._guests is None:
-            self._tell_size(self._screen.new_size())
-            self._tell_modes(self._screen.new_modes())
+        self._window.open()
+        self._grant_credit()
+        if self._replay_modes is None:
+            self._send_size(self._screen.new_size())
+            self._send_modes(self._screen.new_modes())
         if self._rewound:
             self._rewound, self.foreground = False, None  # the new cell knows what was at the mark
         self.check_foreground()
         self._let_input()
         if self._timer is None:
-            self._timer = self._loop.call_later(POLL, self._look)
+            self._timer = self._loop.call_later(POLL, self._poll)
 
     def _lost(self, e: Exception) -> None:
         self._over = True
@@ -179,9 +179,9 @@ class HomeTerminal:
     # -- who has the terminal ------------------------------------------------------------------------------------------------------
 
     def check_foreground(self) -> bool:
-        """Look now, call ``on_foreground`` on a change, and tell.
+        """Return whether the guest is in the foreground now, and call ``on_foreground`` if that has changed.
 
-        To be called before a SIGCONT is sent on: a guest that reads before its cell knows would be stopped again (SIGTTIN).
+        Call this before forwarding a SIGCONT: a guest that reads before its cell knows would be stopped again by SIGTTIN.
         """
         now = readers.has_terminal(self._deputy, self._screen.device)
         if now != self.foreground:
@@ -193,13 +193,13 @@ class HomeTerminal:
         return now
 
     def winsize_changed(self) -> None:
-        """The deputy got SIGWINCH, which must not be sent on: the new size makes one in the cell."""
+        """Forward the new window size after the deputy got SIGWINCH. The signal itself is not forwarded: the cell's pty raises one."""
         self._compare_size()
 
     def _let_input(self) -> None:
         if not self._may_read():
             self._source.pause()
-        elif self._past is not None and self._past.typed.left:
+        elif self._replay is not None and self._replay.typed.left:
             self._source.pause()
             self._send(Kind.WANT)
         else:
@@ -208,30 +208,32 @@ class HomeTerminal:
     def _may_read(self) -> bool:
         return bool(self.foreground) and not self._held and not self._screen.hung_up and self._link is not None and self._link.open
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(POLL, self._look)
-        if self._screen.look():
+    def _poll(self) -> None:
+        self._timer = self._loop.call_later(POLL, self._poll)
+        if self._screen.is_alive():
             if self.check_foreground():
                 self._compare()
             self._compare_size()
 
     def _compare(self) -> None:
-        """Somebody else at home may have set other modes.  In the background they are the shell's affair."""
-        if self._guests is None and self._screen.new_modes():
-            self._tell_modes(True)
+        """Forward mode changes that another process at home has made. Called only in the foreground; otherwise the modes are the
+        shell's.
+        """
+        if self._replay_modes is None and self._screen.new_modes():
+            self._send_modes(True)
 
     def _compare_size(self) -> None:
-        if (self._past is None or not self._past.busy) and self._screen.new_size():
-            self._tell_size(True)
+        if (self._replay is None or not self._replay.busy) and self._screen.new_size():
+            self._send_size(True)
 
-    def _tell_modes(self, new: bool) -> None:
-        if new and self._past is not None:  # else they are the guest's own, which it will set again by itself
-            self._past.tell(Kind.TERMIOS, self._screen.guests_modes.pack())
-        self._send(Kind.TERMIOS, self._screen.guests_modes.pack() + number(self._heard))
+    def _send_modes(self, new: bool) -> None:
+        if new and self._replay is not None:  # else they are the guest's own, which it will set again by itself
+            self._replay.record(Kind.TERMIOS, self._screen.guests_modes.pack())
+        self._send(Kind.TERMIOS, self._screen.guests_modes.pack() + number(self._modes_received))
 
-    def _tell_size(self, new: bool) -> None:
-        if new and self._past is not None:
-            self._past.tell(Kind.WINSIZE, self._screen.size)
+    def _send_size(self, new: bool) -> None:
+        if new and self._replay is not None:
+            self._replay.record(Kind.WINSIZE, self._screen.size)
         self._send(Kind.WINSIZE, self._screen.size)
 
     def _hung_up(self) -> None:
@@ -245,26 +247,26 @@ class HomeTerminal:
         self._give(Kind.DATA, data, data)
 
     def _give(self, kind: Kind, text: bytes, payload: bytes = b"") -> None:
-        """The guest gets what was typed and nobody has read yet."""
-        if self._past is not None:
-            self._past.typed.add(Typed(kind, text))
+        """Send newly typed input to the guest, and log it for replay."""
+        if self._replay is not None:
+            self._replay.typed.add(Typed(kind, text))
         self._settle()
         self._send(kind, payload)
 
     def _end(self) -> None:
-        if self._screen.look() and (character := self._screen.end_of_file()):  # else VMIN is 0 and somebody else was faster
+        if self._screen.is_alive() and (character := self._screen.end_of_file()):  # else VMIN is 0 and somebody else was faster
             self._give(Kind.EOF, character)
 
-    def _make_room(self) -> None:
-        self._room.make(self._screen.sink.pending, self._past.output.left if self._past is not None else 0)
+    def _grant_credit(self) -> None:
+        self._window.replenish(self._screen.sink.pending, self._replay.output.left if self._replay is not None else 0)
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.DATA:
             self._over = False
-            self._room.received(len(frame.payload))
-            self._screen.sink.put(self._new(frame.payload) if self._past is not None else frame.payload)
-        elif frame.kind in (Kind.CREDIT, Kind.PEEK) and self._past is not None and self._past.typed.left:
-            self._give_again(self._past)
+            self._window.received(len(frame.payload))
+            self._screen.sink.put(self._new(frame.payload) if self._replay is not None else frame.payload)
+        elif frame.kind in (Kind.CREDIT, Kind.PEEK) and self._replay is not None and self._replay.typed.left:
+            self._replay_input(self._replay)
         elif frame.kind is Kind.CREDIT:
             if self.check_foreground():
                 self._source.grant(frame.number)
@@ -275,13 +277,13 @@ class HomeTerminal:
                 else:
                     self._source.grant(frame.number)
         elif frame.kind is Kind.TERMIOS:
-            self._heard += 1
+            self._modes_received += 1
             self._guest_sets(Modes.unpack(frame.payload))
         elif frame.kind is Kind.FLUSH:
-            if self.check_foreground() and self._guests is None:
+            if self.check_foreground() and self._replay_modes is None:
                 self._screen.flush()
         elif frame.kind is Kind.REST:
-            unread = self._past.unread(frame.payload) if self._past is not None else frame.payload
+            unread = self._replay.unread(frame.payload) if self._replay is not None else frame.payload
             if unread and self.check_foreground():
                 self._screen.give_back(unread)
         elif frame.kind in (Kind.STOP, Kind.FIN):
@@ -297,83 +299,83 @@ class HomeTerminal:
     # -- from a mark -----------------------------------------------------------------------------------------------------------------
 
     def mark(self, number: int) -> None:
-        """As :meth:`mig.channels.home_end.HomePipe.mark`."""
-        if self._past is None:
-            self._past = TerminalPast(self._on_differs)
-        self._past.mark(number, self._guests or self._screen.guests_modes, self._screen.size)
+        """Set checkpoint mark ``number``, recording the terminal's modes and size. The guest must be frozen and drained."""
+        if self._replay is None:
+            self._replay = TerminalReplay(self._on_differs)
+        self._replay.mark(number, self._replay_modes or self._screen.guests_modes, self._screen.size)
 
     def forget(self, before: int) -> None:
-        """As :meth:`mig.channels.home_end.HomePipe.forget`."""
-        if self._past is not None:
-            self._past.forget(before)
-            if not self._past.needed:
-                self._past = None
+        """Discard the checkpoint marks below ``before``; -1 discards all."""
+        if self._replay is not None:
+            self._replay.forget(before)
+            if not self._replay.needed:
+                self._replay = None
 
     def has(self, mark: int) -> bool:
-        """As :meth:`mig.channels.home_end.HomePipe.has`."""
-        return self._past is not None and self._past.has(mark)
+        """Return whether the terminal can be rewound to this checkpoint mark."""
+        return self._replay is not None and self._replay.has(mark)
 
     def rewind(self, to: int) -> None:
-        """As :meth:`mig.channels.home_end.HomePipe.rewind`.  The terminal stays as its user sees it, until the guest does something new."""
+        """Prepare to replay from checkpoint mark ``to``. The user's terminal stays unchanged until the guest does something new."""
         self.detach()
-        if self._past is not None:
-            modes, self._screen.size = self._past.rewind(to)
-            self._guests = modes if self._past.repeats else None
+        if self._replay is not None:
+            modes, self._screen.size = self._replay.rewind(to)
+            self._replay_modes = modes if self._replay.replaying else None
         self._rewound = True
 
     def _new(self, data: bytes) -> bytes:
-        """What of the guest's output is to be shown."""
-        assert self._past is not None
-        past = self._past
-        data = past.output.write(data)
-        for _, kind, payload in past.due():
+        """Return the part of the guest's output that is not a repeat, and replay the size and mode changes that are due."""
+        assert self._replay is not None
+        replay = self._replay
+        data = replay.output.write(data)
+        for _, kind, payload in replay.due():
             if kind is Kind.WINSIZE:
                 self._screen.size = payload
                 self._send(kind, payload)
-            elif self._guests is not None:
-                self._guests = Modes.unpack(payload)
-                self._send(kind, payload + number(self._heard))
-        if data or not past.repeats:
+            elif self._replay_modes is not None:
+                self._replay_modes = Modes.unpack(payload)
+                self._send(kind, payload + number(self._modes_received))
+        if data or not replay.replaying:
             self._settle()
-        self._make_room()
+        self._grant_credit()
         return data
 
-    def _give_again(self, past: TerminalPast) -> None:
-        """The guest waits for what it had been given before."""
+    def _replay_input(self, replay: TerminalReplay) -> None:
+        """Replay the next piece of input, for which the restarted guest waits."""
         if self.check_foreground() and self._may_read():
-            kind, text = past.typed.next()
+            kind, text = replay.typed.next()
             self._send(kind, text if kind is Kind.DATA else b"")
-            if not past.repeats:
+            if not replay.replaying:
                 self._settle()
             self._let_input()
 
     def _guest_sets(self, modes: Modes) -> None:
-        past = self._past
-        if self._guests is None or past is None:
-            if past is not None:
-                past.modes.add(modes)
+        replay = self._replay
+        if self._replay_modes is None or replay is None:
+            if replay is not None:
+                replay.modes.add(modes)
             self._set(modes)
             return
-        self._guests = modes
-        if past.modes.left:
-            past.modes.next()
-        if not past.repeats:
+        self._replay_modes = modes
+        if replay.modes.left:
+            replay.modes.next()
+        if not replay.replaying:
             self._settle()
 
     def _settle(self) -> None:
-        """The guest has come to where it was, or does something new: its modes are the terminal's again."""
-        modes, self._guests = self._guests, None
+        """Apply the guest's modes to the real terminal again, because its replay has caught up or diverged."""
+        modes, self._replay_modes = self._replay_modes, None
         if modes is not None:
             self._set(modes)
             self._compare_size()
-        if self._past is not None:
-            self._past.modes.drop()
-            if not self._past.needed:
-                self._past = None
+        if self._replay is not None:
+            self._replay.modes.drop()
+            if not self._replay.needed:
+                self._replay = None
 
     def _ends(self) -> None:
-        if self._past is not None and self._past.output.left:
-            self._past.output.differs("it writes less")
+        if self._replay is not None and self._replay.output.left:
+            self._replay.output.differs("it writes less")
         self._settle()
 
     def _set(self, modes: Modes) -> None:

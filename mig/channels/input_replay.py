@@ -1,7 +1,7 @@
-"""What a guest has been given to read since a mark, so that it can be given it once more.
+"""Replay of input: logs what a guest has read from a pipe since a checkpoint mark, to deliver it again after a restart.
 
-Kept are :data:`IN_MEMORY` bytes in memory and the rest in a temporary file without a name, whose space is used again when marks are
-forgotten: writing to new pages costs several times as much.
+A checkpoint mark is the position of a checkpoint in the log. The first :data:`IN_MEMORY` bytes are kept in memory, and the rest in an
+unnamed temporary file. The file's space is reused when marks are discarded, because writing to new pages costs several times as much.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ log = logging.getLogger(__name__)
 
 CHUNK = 256 << 10
 IN_MEMORY = 1 << 20
-"""Bytes for each pipe.  Most guests read less between two marks, and need no file."""
+"""Bytes of each pipe's log that are kept in memory. Most guests read less between two marks, and need no file."""
 MOST = 8 << 30
-"""Bytes for each pipe, which a file may take on home's disk.  Above it no mark holds any more, until the next is made."""
+"""The maximum size of each pipe's log file, in bytes. Beyond it, all existing marks become invalid."""
 SPARE = 0.1
-"""Part of that disk that stays free for others."""
+"""The fraction of the log's disk that is left free for others."""
 
 
-class Given:
-    """All positions are bytes since the first mark."""
+class InputLog:
+    """The log of one pipe's input since the oldest checkpoint mark. Positions are in bytes since the first mark."""
 
     def __init__(self) -> None:
         self._chunks: dict[int, bytearray | int] = {}  # in memory, or where in the file, counted in chunks
@@ -36,39 +36,39 @@ class Given:
 
     @property
     def left(self) -> int:
-        """How much the guest has still to be given again."""
+        """Bytes that remain to be replayed."""
         return self.end - self._at
 
     @property
     def needed(self) -> bool:
-        """There is a mark, or something to be given again."""
+        """Whether the log has a mark, or input to replay."""
         return bool(self._marks) or self.left > 0
 
     @property
     def kept(self) -> int:
-        """Bytes that are kept."""
+        """Bytes that the log occupies in memory and on disk."""
         return len(self._chunks) * CHUNK
 
     def mark(self, number: int) -> None:
-        """The guest can be put back to where it is now."""
+        """Set checkpoint mark ``number`` at the guest's current position."""
         self._marks[number] = self._at
 
     def forget(self, before: int) -> None:
-        """Marks with smaller numbers are not needed any more; -1: none is."""
+        """Discard the checkpoint marks below ``before`` (-1: all), and the input that only they need."""
         self._marks = {n: at for n, at in self._marks.items() if n >= before >= 0}
         self._drop(min([self._at, *self._marks.values()]))
 
     def has(self, mark: int) -> bool:
-        """Whether :meth:`rewind` can go there."""
+        """Return whether :meth:`rewind` can go to this mark."""
         return mark in self._marks
 
     def rewind(self, to: int) -> None:
-        """The guest is back at this mark; later ones are void.  Raises ``KeyError`` when there is none."""
+        """Go back to mark ``to`` and discard later marks. Raises ``KeyError`` if there is no such mark."""
         self._at = self._marks[to]
         self._marks = {n: at for n, at in self._marks.items() if n <= to}
 
     def add(self, data: bytes) -> None:
-        """The guest was given ``data``, for the first time, when nothing was left."""
+        """Append input that the guest has received for the first time. No input may be left to replay."""
         if not self._marks:
             return
         rest = memoryview(data)
@@ -79,14 +79,14 @@ class Given:
                 self._keep(number, offset, piece)
                 self.end += len(piece)
         except OSError as e:
-            log.warning("what a guest reads cannot be kept, so that it could not go on from its last checkpoint: %s", e)
+            log.warning("cannot log the guest's input, so it could not restart from its last checkpoint: %s", e)
             self._marks.clear()
             self.end += CHUNK - self.end % CHUNK
             self._drop(self.end)
         self._at = self.end
 
-    def again(self, most: int) -> bytes:
-        """The next bytes of what is left, which the guest gets now."""
+    def replay(self, most: int) -> bytes:
+        """Return the next bytes to replay, at most ``most``, and advance past them."""
         number, offset = divmod(self._at, CHUNK)
         n = min(most, self.left, CHUNK - offset)
         where = self._chunks[number]
@@ -99,7 +99,7 @@ class Given:
         return data
 
     def close(self) -> None:
-        """Forget all; idempotent."""
+        """Discard the whole log; idempotent."""
         self._marks.clear()
         self._chunks.clear()
         self._free.clear()
@@ -110,13 +110,13 @@ class Given:
 
     def _keep(self, number: int, offset: int, piece: memoryview) -> None:
         if (where := self._chunks.get(number)) is None:
-            where = self._chunks[number] = self._room()
+            where = self._chunks[number] = self._allocate()
         if isinstance(where, bytearray):
             where += piece
             return
         pwrite_all(self._file, piece, where * CHUNK + offset)
 
-    def _room(self) -> bytearray | int:
+    def _allocate(self) -> bytearray | int:
         if sum(isinstance(c, bytearray) for c in self._chunks.values()) < IN_MEMORY // CHUNK:
             return bytearray()
         if self._free:
@@ -133,7 +133,7 @@ class Given:
         return self._size - 1
 
     def _drop(self, before: int) -> None:
-        """Nobody needs what stands before this position."""
+        """Free the chunks that lie wholly before this position."""
         for number in [n for n in self._chunks if (n + 1) * CHUNK <= before]:
             where = self._chunks.pop(number)
             if isinstance(where, int):

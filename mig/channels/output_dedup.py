@@ -1,6 +1,7 @@
-"""What a guest has written since a mark, so that it can write it again without anybody at home reading it twice.  Pure.
+"""Output deduplication: drops the output that a guest repeats after a restart from a checkpoint, and verifies it. No I/O.
 
-Gigabytes may lie between two marks.  Kept are a hash of each whole block and the text of the last one: 8 bytes for 64 KiB.
+Gigabytes may lie between two checkpoint marks (the positions of checkpoints in the stream). So only a hash of each complete block is
+kept, 8 bytes for 64 KiB, and the contents of the last block.
 """
 
 from __future__ import annotations
@@ -11,14 +12,17 @@ from collections.abc import Callable
 import xxhash
 
 BLOCK = 64 << 10
-"""Bytes of a block.  A difference in one that is complete is noticed at its end, and not told more exactly; a smaller one costs memory."""
+"""The block size in bytes. A difference in a complete block is detected only at the block's end; smaller blocks cost more memory."""
 
 _OTHER = "it writes something else"
 
 
-class Delivered:
-    """``on_differs(at, text)``: ``at`` bytes after the mark, or within a block from there, the guest writes something else than was
-    delivered; called once after each :meth:`rewind`."""
+class OutputDedup:
+    """The hashes of the output that one channel has delivered since the oldest checkpoint mark.
+
+    ``on_differs(at, text)`` is called at most once after each :meth:`rewind`, if the repeated output differs ``at`` bytes after the
+    mark, or within one block from there.
+    """
 
     def __init__(self, on_differs: Callable[[int, str], None]) -> None:
         self._on_differs = on_differs
@@ -26,25 +30,25 @@ class Delivered:
         self._hashes = array("Q")
         self._last, self._filled = bytearray(BLOCK), 0  # the block that is not complete, and how much of it there is
         self.at = 0
-        """Where the guest is, in bytes since the first mark."""
+        """The guest's position in its output, in bytes since the first mark."""
         self.left = 0
-        """How much of what was delivered it has still to repeat."""
+        """Bytes of delivered output that the guest has yet to repeat."""
         self._again = bytearray()  # what it has repeated of the block in which it is
         self._marks: dict[int, tuple[int, bytes]] = {}  # position, and the text of its block before it
-        self._told = False
+        self._reported = False
         self._rewound = 0  # position of the mark to which the guest was put back
 
     @property
     def needed(self) -> bool:
-        """There is a mark, or something to be repeated."""
+        """Whether there is a mark, or output to be repeated."""
         return bool(self._marks) or self.left > 0
 
     def mark(self, number: int) -> None:
-        """The guest can be put back to where it is now."""
+        """Set checkpoint mark ``number`` at the guest's current position."""
         self._marks[number] = self.at, bytes(self._again if self.left else self._last[: self._filled])
 
     def forget(self, before: int) -> None:
-        """Marks with smaller numbers are not needed any more; -1: none is."""
+        """Discard the checkpoint marks below ``before``; -1 discards all."""
         self._marks = {n: m for n, m in self._marks.items() if n >= before >= 0}
         first = min([self.at, *(at for at, _ in self._marks.values())]) // BLOCK
         if first > self._dropped:
@@ -52,20 +56,20 @@ class Delivered:
             self._dropped = first
 
     def has(self, mark: int) -> bool:
-        """Whether :meth:`rewind` can go there."""
+        """Return whether :meth:`rewind` can go to this mark."""
         return mark in self._marks
 
     def rewind(self, to: int) -> None:
-        """The guest is back at this mark; later ones are void.  Raises ``KeyError`` when there is none."""
+        """Go back to mark ``to`` and discard later marks. Raises ``KeyError`` if there is no such mark."""
         self._rewound, before = self._marks[to]
         self.left += self.at - self._rewound
         self.at = self._rewound
         self._again = bytearray(before)
         self._marks = {n: m for n, m in self._marks.items() if n <= to}
-        self._told = False
+        self._reported = False
 
     def write(self, data: bytes) -> bytes:
-        """The guest has written ``data``: returns what of it is to be delivered."""
+        """Account for the guest's output ``data``, and return the part that is new and must be delivered."""
         if left := self.left:
             self._repeat(data[:left])
             data = data[left:]
@@ -75,9 +79,9 @@ class Delivered:
         return data
 
     def differs(self, text: str, at: int | None = None) -> None:
-        """What the guest does is different, from here on or from position ``at``."""
-        if not self._told:
-            self._told = True
+        """Report, once, that the guest diverges from its earlier run at position ``at`` (default: the current one)."""
+        if not self._reported:
+            self._reported = True
             self._on_differs((self.at if at is None else at) - self._rewound, text)
 
     def _add(self, data: bytes) -> None:
@@ -85,7 +89,7 @@ class Delivered:
         if not self._filled and len(data) == BLOCK:
             self._hashes.append(xxhash.xxh3_64_intdigest(data))
             return
-        rest = memoryview(data)  # copied: to keep what came would cost new memory for what comes
+        rest = memoryview(data)  # copied, because holding on to the received buffer would force new allocations
         while rest:
             end = min(BLOCK, self._filled + len(rest))
             n = end - self._filled

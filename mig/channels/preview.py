@@ -1,13 +1,13 @@
-"""Input for a guest that never waits for it: shown to the guest while home still has it, and taken from home as the guest reads.
+"""Input for a guest that never blocks on it: copied to the guest while home still has it, and consumed at home as the guest reads.
 
-A guest that only polls (``poll(..., 0)`` between computing) is never seen waiting, so that input that others at home read too is never
-granted to it.  After a while home duplicates what its pipe holds with tee(2), which consumes nothing, and the cell writes that into the
-guest's pipe: the *preview*.  The cell looks how much of it is unread, and home takes from its pipe what the guest has read.  What is unread
-when the guest moves or ends is dropped: it is still in home's pipe.
+A guest that only polls (``poll(..., 0)`` between computations) is never seen waiting, so it is never granted input from a shared pipe.
+After a timeout, home duplicates the pipe's contents with tee(2), which consumes nothing, and the cell writes this *preview* into the
+guest's pipe. The cell polls how much of it is unread, and home consumes from its pipe what the guest has read. The part that is unread
+when the guest moves or exits is dropped, because home's pipe still has it.
 
-What stays racy: the guest and another reader at home can both read the same bytes, when they do so within the time that a look
-(:data:`FIRST_LOOK` to :data:`LAST_LOOK` here, :data:`HOME_LOOK` at home) and a frame on the connection take.  Another reader is noticed by
-what the pipe begins with: it is not when the pipe repeats itself exactly there (`yes`), and then nobody could tell either.
+One race remains: the guest and another reader at home can both read the same bytes, if they do so within one poll interval
+(:data:`FIRST_POLL` to :data:`LAST_POLL` in the cell, :data:`HOME_POLL` at home) plus the network latency. Another reader is detected by
+a change in the pipe's first bytes. That fails if the data repeats exactly (`yes`), but then the difference is not observable either.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from mig.channels.tty_modes import unread
 from mig.kernel import libc
 
 SIZE = 4096
-"""Bytes of one preview: what fits into any empty pipe."""
-PATIENCE, EAGER = 0.3, 0.03
-"""Seconds that home's question stays unanswered before a preview is asked for: EAGER when the guest has read the preview before it."""
-FIRST_LOOK, LAST_LOOK = 0.02, 0.1
-"""Seconds between the cell's looks at a preview that is unread; the longer the longer the guest leaves it alone."""
-HOME_LOOK = (0.1, 0.5)
-"""Seconds between home's looks whether another reader took what was previewed: first, and after a while."""
+"""The size of one preview in bytes, which fits into any empty pipe."""
+WAIT_TIMEOUT, EAGER = 0.3, 0.03
+"""Seconds that home's WANT stays unanswered before a preview is requested; EAGER applies if the guest read the previous preview."""
+FIRST_POLL, LAST_POLL = 0.02, 0.1
+"""The first and the longest interval, in seconds, between the cell's polls of an unread preview."""
+HOME_POLL = (0.1, 0.5)
+"""The first and the longest interval, in seconds, between home's checks whether another reader took previewed data."""
 
 
 class CellPreview:
-    """The guest's side.  ``consumed(n)``: the guest has read ``n`` bytes more of the preview."""
+    """The cell's side of a preview. ``consumed(n)`` is called when the guest has read ``n`` more bytes of it."""
 
     def __init__(self, consumed: Callable[[int], None]) -> None:
         self._consumed = consumed
@@ -43,22 +43,22 @@ class CellPreview:
 
     @property
     def shown(self) -> bool:
-        """There is a preview that the guest has, as far as we know, not read in full."""
+        """Whether the guest had unread preview bytes at the last poll."""
         return self._left > 0
 
     def show(self, fd: int, n: int) -> None:
-        """``n`` bytes were written into the empty pipe whose writing end is ``fd``."""
+        """Start tracking a preview of ``n`` bytes that was written into the empty pipe whose write end is ``fd``."""
         self._fd, self._left = fd, n
-        self._timer = self._loop.call_later(FIRST_LOOK, self._look, FIRST_LOOK)
+        self._timer = self._loop.call_later(FIRST_POLL, self._poll, FIRST_POLL)
 
     def settle(self, left: int | None = None) -> None:
-        """The guest has ended, or ``left`` unread bytes were taken out of its pipe: tell what it has read; the rest is dropped."""
+        """End the preview and report what the guest has read, after it exited or ``left`` unread bytes were removed from its pipe."""
         self._account(left)
         self._left = 0
         self.forget()
 
     def forget(self) -> None:
-        """Look no more; idempotent."""
+        """Stop polling; idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -73,17 +73,17 @@ class CellPreview:
             self._consumed(taken)
         return taken > 0
 
-    def _look(self, pause: float) -> None:
+    def _poll(self, pause: float) -> None:
         self._timer = None
-        pause = FIRST_LOOK if self._account() else min(pause * 1.5, LAST_LOOK)
+        pause = FIRST_POLL if self._account() else min(pause * 1.5, LAST_POLL)
         if self._left:
-            self._timer = self._loop.call_later(pause, self._look, pause)
+            self._timer = self._loop.call_later(pause, self._poll, pause)
 
 
 class HomePreview:
-    """Home's side of the pipe behind ``fd``, a non-blocking description of our own that stays the caller's.
+    """Home's side of a preview of the pipe behind ``fd``, a private non-blocking description that remains the caller's.
 
-    ``on_void()``: called once for a preview, when another reader took some of it or of what the guest has read of it.
+    ``on_void()`` is called once for a preview, if another reader has taken any of the previewed bytes.
     """
 
     def __init__(self, fd: int, on_void: Callable[[], None]) -> None:
@@ -96,20 +96,20 @@ class HomePreview:
 
     @property
     def shown(self) -> bool:
-        """The guest has a preview."""
+        """Whether the guest has a preview."""
         return bool(self._ahead)
 
     def take(self, n: int) -> bytes | None:
-        """A new preview of up to ``n`` bytes; None: nothing there now; empty: the end of the file."""
+        """Return a new preview of up to ``n`` bytes; None if the pipe is empty, and no bytes at EOF."""
         self.forget()
         data = self._peek(min(n, SIZE))
         if data:
             self._ahead = data
-            self._timer = self._loop.call_later(HOME_LOOK[0], self._look, HOME_LOOK[0])
+            self._timer = self._loop.call_later(HOME_POLL[0], self._poll, HOME_POLL[0])
         return data
 
     def consumed(self, n: int) -> bytes:
-        """The guest has read ``n`` bytes of it, which are returned: they are taken out of home's pipe, unless another reader has them."""
+        """Return the ``n`` preview bytes that the guest has read, and remove them from home's pipe unless another reader took them."""
         read, self._ahead = self._ahead[:n], self._ahead[n:]
         if read and not self._void:
             if self._peek(len(read)) == read:
@@ -129,14 +129,14 @@ class HomePreview:
             n -= len(data)
 
     def forget(self) -> None:
-        """The guest has it no more; idempotent."""
+        """Discard the current preview; idempotent."""
         self._ahead, self._void = b"", False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def close(self) -> None:
-        """As :meth:`forget`, for good."""
+        """Discard the preview, and close the scratch pipe."""
         self.forget()
         if self._pipe is not None:
             for fd in self._pipe:
@@ -148,15 +148,15 @@ class HomePreview:
             self._void = True
             self._on_void()
 
-    def _look(self, pause: float) -> None:
+    def _poll(self, pause: float) -> None:
         self._timer = None
         if not self._ahead or self._void:
             return
         if self._peek(len(self._ahead)) != self._ahead:
             self._withdraw()
             return
-        pause = min(pause * 1.5, HOME_LOOK[1])
-        self._timer = self._loop.call_later(pause, self._look, pause)
+        pause = min(pause * 1.5, HOME_POLL[1])
+        self._timer = self._loop.call_later(pause, self._poll, pause)
 
     def _peek(self, n: int) -> bytes | None:
         if self._pipe is None:
@@ -175,7 +175,7 @@ class HomePreview:
 
 
 def empty_pipe(reference: int) -> bytes:
-    """Read all that is in a pipe of which ``reference`` is any descriptor and which has a writer or none."""
+    """Read and return everything in the pipe of which ``reference`` is any descriptor, whether or not the pipe has a writer."""
     reader = reopen(reference, os.O_RDONLY)
     data = bytearray()
     try:

@@ -1,6 +1,6 @@
-"""What was written to a pseudo-terminal and not yet read, taken out and put back while everybody who uses it stands still.
+"""Save and restore the unread data in both queues of a pseudoterminal, while all its users are frozen.
 
-Each side is put back through the line discipline, which must not process it a second time: no echo, no signals, no other line ends.
+The data is put back through the line discipline, which must not process it a second time: no echo, no signals, no newline translation.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ PIECE = 1024
 
 
 def flag(master: int, request: int) -> bool:
-    """``TIOCGPKT``: it is in packet mode; ``TIOCGPTLCK``: its slave cannot be opened yet."""
+    """Query a flag of a master: ``TIOCGPKT`` for packet mode, ``TIOCGPTLCK`` for a slave that is still locked."""
     return bool(struct.unpack("i", fcntl.ioctl(master, request, bytes(4)))[0])
 
 
 def take(master: int, *, has_slave: bool) -> tuple[bytes, bytes]:
-    """Everything unread, as (to the slave, to the master).  In lines the first one is as it would be typed: an end of file is a VEOF
-    character, and one that stands for itself has VLNEXT before it.
+    """Remove and return all unread data, as (to the slave, to the master).
 
-    ``has_slave``: somebody has the slave open.
+    In canonical mode the first is encoded as it would be typed: an EOF is a VEOF character, and a literal one is preceded by VLNEXT.
+    ``has_slave`` says whether any process has the slave open.
     """
     with _without_packets(master):
         return _to_slave(master) if has_slave else b"", _to_master(master)
 
 
 def put_back(master: int, to_slave: bytes, to_master: bytes) -> None:
-    """The opposite of :func:`take`; nothing else may be in the queues.  Raises ``OSError`` when they do not take it."""
+    """Refill the empty queues with what :func:`take` returned. Raises ``OSError`` if the data does not fit."""
     if not (to_slave or to_master):
         return
     modes = termios.tcgetattr(master)
@@ -75,7 +75,7 @@ def _ready(fd: int, timeout_ms: int = 0) -> bool:
 
 
 def _to_master(master: int) -> bytes:
-    # O_NONBLOCK is the guest's own affair: its description is the same one
+    # O_NONBLOCK cannot be set here, because the guest shares this open file description.
     data = b""
     while _ready(master):
         try:
@@ -110,7 +110,7 @@ def _to_slave(master: int) -> bytes:
 
 
 class Keys:
-    """The characters that mean something in a line, in the modes ``modes`` as termios.tcgetattr gives them."""
+    """The special characters of canonical mode, from ``modes`` as termios.tcgetattr returns them."""
 
     def __init__(self, modes: list[Any]) -> None:
         cc = modes[6]
@@ -118,19 +118,19 @@ class Keys:
         self.next = cc[termios.VLNEXT] if modes[3] & termios.IEXTEN else b"\0"
 
     def typed(self, text: bytes) -> bytes:
-        """How ``text`` is to be typed, so that the line discipline takes it for what it is."""
+        """Escape ``text`` so that the line discipline takes it literally."""
         if self.next == b"\0":
             return text
         return text.replace(self.next, self.next * 2).replace(self.end, self.next + self.end)
 
     def taken(self, typed: bytes) -> int:
-        """Of how many characters of ``typed`` there will be an echo; it may end between a VLNEXT and what that is for."""
+        """Return how many characters of ``typed`` will be echoed. ``typed`` may end between a VLNEXT and the character that it escapes."""
         plain = typed if self.next == b"\0" else typed.replace(self.next * 2, b"-").replace(self.next + self.end, b"-")
         return len(plain) - sum(plain.count(key) for key in {self.end, self.next} - {b"\0"})
 
 
 def _transparent(modes: list[Any]) -> list[Any]:
-    """Modes under which bytes pass unchanged, lines are lines as they were, and each byte that has arrived is echoed."""
+    """Return modes under which bytes pass unchanged, line boundaries are preserved, and each received byte is echoed."""
     _, _, cflag, lflag, ispeed, ospeed, cc = modes
     kept = (termios.VEOF, termios.VEOL, termios.VEOL2, termios.VLNEXT, termios.VMIN, termios.VTIME)
     off = [c if i in kept else b"\0" for i, c in enumerate(cc)]
@@ -138,7 +138,7 @@ def _transparent(modes: list[Any]) -> list[Any]:
 
 
 def _fill_slave(master: int, data: bytes, modes: list[Any]) -> None:
-    """Write it piece by piece, and wait for the echo: then the line discipline has it, before the modes change again."""
+    """Write ``data`` to the slave's queue in chunks. Each chunk's echo proves that it was processed before the modes change again."""
     keys, by_lines, echoed = Keys(modes), bool(modes[3] & termios.ICANON), 0
     for at in range(0, len(data), PIECE):
         piece = data[at : at + PIECE]

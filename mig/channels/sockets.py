@@ -1,7 +1,7 @@
-"""A connection by unix socket between a guest and a service at home.
+"""A proxied unix socket connection between a guest and a service at home.
 
-The home agent has the end that the service talks to, the keeper one whose peer is the guest's socket.  Each has a :class:`SocketEnd` for
-it, and what the one reads the other writes.  Both directions are alike.  A message of a datagram or seqpacket socket arrives as one.
+The home agent has a socket connected to the service, and the keeper has one connected to the guest. Each wraps its socket in a
+:class:`SocketEnd`, and what one reads the other writes, symmetrically. Datagram and seqpacket message boundaries are preserved.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ log = logging.getLogger(__name__)
 MESSAGE = 4 << 20
 """Bytes of the longest message.  A unix socket takes 208 KiB, and more only if its program asks for it."""
 Sender = tuple[int, int, int]
-"""Number, user and group of a process."""
+"""The PID, user ID and group ID of a process."""
 CREDENTIALS = struct.Struct("=3i")
-"""struct ucred: the same."""
+"""The layout of struct ucred."""
 SCM_CREDENTIALS = 2
 _WHO_SENDS = (socket.SO_PASSCRED, socket.SO_PASSSEC, 76)
-"""Options that a socket may have which was the guest's at home; the last is SO_PASSPIDFD.  What they bring would pass for a descriptor."""
+"""Options to clear on a socket taken from the guest (76 is SO_PASSPIDFD), because their ancillary data would look like a descriptor."""
 _REFUSED = {
     b"descriptor": "an open file (a descriptor) was sent on it, which cannot go to another machine",
     b"long": f"a message of more than {MESSAGE >> 20} MiB was sent on it",
@@ -42,7 +42,7 @@ _SNDBUFFORCE = 32
 
 
 def _is_at_end(s: socket.socket) -> bool:
-    """Whether the read that has just returned nothing was the end of the input, and not an empty message."""
+    """Return whether a read that has just returned nothing meant EOF rather than an empty message."""
     if s.type != socket.SOCK_SEQPACKET:
         return s.type == socket.SOCK_STREAM
     poll = select.poll()
@@ -51,15 +51,19 @@ def _is_at_end(s: socket.socket) -> bool:
 
 
 def _nothing(*_: object) -> None:
-    """A callback that nobody asked for."""
+    """Do nothing; the default callback."""
 
 
 class SocketEnd:
-    """One end; ``end`` is owned from now on.  Its description may be shared with the guest's original: it stays as it is, blocking or not.
+    """One end of a proxied connection. Must be created in the running loop.
 
-    ``sender``: as whose words the service gets them (its SO_PASSCRED), if not ours.  ``on_closed()``: the connection is over, and closed
-    here.  ``on_lost(error)``: the link is gone, though the guest did not end.  ``on_refused(why)``: either end has ended it for what was
-    sent.  ``change``: makes what our socket's peer gets of each piece.  To be made in the running loop.
+    The object owns ``end``. The guest's original process may share its open file description, so its blocking mode is left unchanged.
+
+    * ``sender``: the credentials that the service sees (SO_PASSCRED), if not ours.
+    * ``on_closed()``: the connection has ended and is closed at this end.
+    * ``on_lost(error)``: the link was lost although the guest did not exit.
+    * ``on_refused(why)``: either end closed the connection because of what was sent.
+    * ``change``: a filter for each chunk that is written to the socket.
     """
 
     def __init__(
@@ -74,7 +78,7 @@ class SocketEnd:
     ) -> None:
         self.end, self.closed = end, False
         self.passed = 0
-        """Bytes that each has said to the other."""
+        """Bytes that have been forwarded, in both directions together."""
         self._stream, self._connected = end.type == socket.SOCK_STREAM, end.type != socket.SOCK_DGRAM
         self._ancillary = [] if sender is None else [(socket.SOL_SOCKET, SCM_CREDENTIALS, CREDENTIALS.pack(*sender))]
         self._on_closed, self._on_lost, self._on_refused, self._change = on_closed, on_lost, on_refused, change
@@ -83,8 +87,8 @@ class SocketEnd:
         self._allowance = Allowance(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
         self._hangup: HangupWatch | None = None
         self._credit, self._held, self._reading = 0, True, False
-        self._said_all = self._hung_up = False  # our socket's peer writes no more; it is gone altogether
-        self._heard_all = self._over = False  # the same of the other end's
+        self._local_eof = self._hung_up = False  # our socket's peer writes no more; it is gone altogether
+        self._remote_eof = self._over = False  # the same for the other end's peer
         self._part = bytearray()  # of a message that is not complete yet
         self._out: deque[bytes] = deque()
         self._flushed: list[asyncio.Future[None]] = []
@@ -92,7 +96,7 @@ class SocketEnd:
     # -- the link --------------------------------------------------------------------------------------------------------------
 
     def attach(self, sock: socket.socket) -> None:
-        """The other end is behind ``sock`` from now on; undoes :meth:`hold`."""
+        """Connect to the other end through ``sock``. Undoes :meth:`hold`."""
         self.detach()
         self._part.clear()
         self._credit = 0
@@ -107,12 +111,12 @@ class SocketEnd:
                 self.end.setsockopt(socket.SOL_SOCKET, option, 0)
         if self._connected and self._hangup is None and not self._hung_up:
             self._hangup = HangupWatch(self.end.fileno(), self._has_hung_up)
-        if self._said_all:
+        if self._local_eof:
             self._send(Kind.EOF)
         self.resume()
 
     def detach(self) -> None:
-        """Nobody is at the other end."""
+        """Stop forwarding, and close the link to the other end."""
         self._held = True
         self._watch()
         if self._link is not None:
@@ -120,14 +124,14 @@ class SocketEnd:
             self._link = None
 
     async def hold(self) -> None:
-        """Pass nothing on; when it returns, all that was passed on has arrived.  Raises ``ConnectionError`` when the link is lost."""
+        """Stop forwarding, and wait until all forwarded data has arrived. Raises ``ConnectionError`` if the link is lost."""
         self._held = True
         self._watch()
         if self._link is not None and not self.closed:
             await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
-        """Go on after :meth:`hold` or :meth:`drain`."""
+        """Resume forwarding after :meth:`hold` or :meth:`drain`."""
         self._held = False
         if self._hung_up:
             self._end_all()
@@ -160,7 +164,7 @@ class SocketEnd:
             case Kind.BROKEN if self.closed:  # each side says it once: nothing more will come
                 self.detach()
             case Kind.EOF | Kind.BROKEN:
-                self._heard_all, self._over = True, self._over or frame.kind is Kind.BROKEN
+                self._remote_eof, self._over = True, self._over or frame.kind is Kind.BROKEN
                 self._flush()
             case Kind.STOP | Kind.FIN:
                 self._over = self._over or frame.kind is Kind.FIN
@@ -171,7 +175,7 @@ class SocketEnd:
     # -- from our socket to the other end ---------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        want = not (self.closed or self._held or self._said_all) and self._credit > 0
+        want = not (self.closed or self._held or self._local_eof) and self._credit > 0
         if want and not self._reading:
             self._loop.add_reader(self.end, self._read)
         elif self._reading and not want:
@@ -179,7 +183,7 @@ class SocketEnd:
         self._reading = want
 
     def _read(self) -> bool:
-        """Pass on what one read gives; False when there is nothing now, or will never be."""
+        """Forward the result of one read; return False if no data is available or the stream has ended."""
         try:
             size = MAX_PAYLOAD if self._stream else MESSAGE
             data, _, flags, _ = self.end.recvmsg(size, 0, socket.MSG_DONTWAIT)
@@ -196,11 +200,11 @@ class SocketEnd:
             why = b"long" if flags & socket.MSG_TRUNC else b"descriptor"
             log.warning("a connection between the guest and a service at home is ended: %s", _REFUSED[why])
             self._on_refused(_REFUSED[why])
-            self._hung_up = self._said_all = True
+            self._hung_up = self._local_eof = True
             self._end_all(why)
             return False
         if ended:
-            self._said_all = True
+            self._local_eof = True
             self._watch()
             self._send(Kind.EOF)
             return False
@@ -213,7 +217,7 @@ class SocketEnd:
         return True
 
     def _take_all(self) -> None:
-        while not self.closed and not self._said_all and self._read():
+        while not self.closed and not self._local_eof and self._read():
             pass
 
     def _has_hung_up(self) -> None:
@@ -222,7 +226,7 @@ class SocketEnd:
             self._end_all()
 
     def _end_all(self, why: bytes = b"") -> None:
-        """Our socket's peer is gone: the other end gets all that it has said, and closes too."""
+        """Forward the remaining data of our socket's departed peer, and close the connection at both ends."""
         self._take_all()
         self._send(Kind.BROKEN, why)
         self._close_end()
@@ -232,7 +236,7 @@ class SocketEnd:
 
     @property
     def pending(self) -> int:
-        """Bytes in our memory."""
+        """The number of buffered bytes."""
         return sum(map(len, self._out))
 
     def _put(self, data: bytes) -> None:
@@ -280,7 +284,7 @@ class SocketEnd:
             self._send(Kind.BROKEN)
             self._close_end()
             self._on_closed()
-        elif self._heard_all:
+        elif self._remote_eof:
             try:
                 self.end.shutdown(socket.SHUT_WR)
             except OSError as e:
@@ -290,7 +294,7 @@ class SocketEnd:
     # -- moves, and the end -----------------------------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """The guest stands still: when it returns, all that it sent is with the home agent."""
+        """Wait until the home agent has everything that the frozen guest has sent."""
         self._held = True
         self._watch()
         self._take_all()
@@ -298,8 +302,10 @@ class SocketEnd:
             await self._link.request(Kind.STOP)
 
     def take_back(self, guests: int) -> list[bytes]:
-        """The guest stands still, and ``guests`` is a duplicate of its socket (-1: it has none): what it has not read, for the next cell or
-        :meth:`put_back`."""
+        """Remove and return the frozen guest's unread messages, for the next cell or :meth:`put_back`.
+
+        ``guests`` is a duplicate of the guest's socket, or -1 if it has none.
+        """
         unread = []
         if guests >= 0:
             with socket.socket(fileno=guests) as s:
@@ -317,18 +323,18 @@ class SocketEnd:
         return unread
 
     def put_back(self, unread: Iterable[bytes]) -> None:
-        """What was taken, before everything else."""
+        """Queue messages from :meth:`take_back` ahead of all others."""
         self._out.extendleft(reversed(list(unread)))
         self._flush()
 
     async def finish(self) -> None:
-        """The guest has ended: when it returns, all that it sent is with the home agent."""
+        """Wait until the home agent has everything that the exited guest has sent."""
         self._take_all()
         if self._link is not None and self._link.open:
             await self._link.request(Kind.FIN)
 
     async def finished(self) -> None:
-        """The guest has ended: when it returns, the service has all that it sent."""
+        """Wait until the service has everything that the exited guest has sent."""
         if self._out and not self.closed:
             f = self._loop.create_future()
             self._flushed.append(f)
@@ -339,7 +345,7 @@ class SocketEnd:
         self._end_all()
 
     def break_off(self) -> None:
-        """What the two have said no longer fits together: both find that the connection is over, the other end when it is attached."""
+        """Abort a connection whose two peers no longer agree on its state. The other end notices when it is next attached."""
         with contextlib.suppress(OSError):
             self.end.shutdown(socket.SHUT_RDWR)  # others may hold it, too
         self.close()
@@ -362,7 +368,7 @@ class SocketEnd:
 
 
 def find(pids: Iterable[int], key: str) -> int:
-    """A duplicate of the descriptor that leads to ``key`` (as in /proc/PID/fd) in one of these processes; -1 when none has it."""
+    """Duplicate a descriptor of one of these processes whose link in /proc/PID/fd is ``key``; return -1 if there is none."""
     for pid in pids:
         for fd, d in procfs.descriptors(pid).items():
             if d.target == key:

@@ -1,4 +1,4 @@
-"""Who at home can read a terminal, and whether it is still there."""
+"""Find out which processes at home can read a terminal, and whether it has been hung up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def has_terminal(pid: int, device: int) -> bool:
 
 
 def others_could_read(pid: int, device: int) -> bool:
-    """Another process of its group has the terminal too.  Its ancestors are not counted: they wait for its end."""
+    """Return whether another process is in the terminal's foreground group. Ancestors of ``pid`` do not count: they wait for it."""
     parents: dict[int, int] = {}
     group = set()
     for name in os.listdir("/proc"):
@@ -37,7 +37,7 @@ def others_could_read(pid: int, device: int) -> bool:
 
 
 def is_hung_up(tty: int) -> bool:
-    """Whether the terminal behind this descriptor is gone."""
+    """Return whether the terminal behind this descriptor has been hung up."""
     poll = select.poll()
     poll.register(tty, 0)
     return any(events & select.POLLHUP for _, events in poll.poll(0))

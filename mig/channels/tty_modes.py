@@ -1,4 +1,4 @@
-"""What of a terminal's settings travels between home and the cell, and the few ioctls of a pseudo-terminal's master."""
+"""The terminal settings that are exchanged between home and the cell, and the ioctls of a pseudoterminal's master."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ _WIRE = struct.Struct("<3IB19s")
 
 @dataclass(frozen=True)
 class Modes:
-    """struct termios without c_cflag, which describes a line that only one side has, and without EXTPROC, which is ours."""
+    """A struct termios without c_cflag, which describes a serial line that only one side has, and without EXTPROC, which the keeper
+    controls.
+    """
 
     iflag: int
     oflag: int
@@ -36,29 +38,29 @@ class Modes:
 
     @staticmethod
     def unpack(b: bytes) -> Modes:
-        """From the wire; raises :class:`FrameError` on a wrong length."""
+        """Decode modes from a frame's payload; raise :class:`FrameError` on a wrong length."""
         if len(b) != _WIRE.size:
             raise FrameError(f"{len(b)} bytes of terminal modes")
         return Modes(*_WIRE.unpack(b))
 
     @staticmethod
-    def unpack_heard(b: bytes) -> tuple[Modes, int | None]:
-        """From home: modes, and how many of the guest's changes home had heard of when it sent them (None: it does not say)."""
+    def unpack_from_home(b: bytes) -> tuple[Modes, int | None]:
+        """Decode a payload from home: the modes, and how many of the guest's changes home had received (None if it does not say)."""
         modes, heard = b[: _WIRE.size], b[_WIRE.size :]
         return Modes.unpack(modes), Frame(Kind.TERMIOS, heard).number if heard else None
 
     def pack(self) -> bytes:
-        """For the wire."""
+        """Encode the modes as a frame's payload."""
         return _WIRE.pack(self.iflag, self.oflag, self.lflag, self.line, self.cc)
 
     @property
     def canonical(self) -> bool:
-        """Input comes by lines."""
+        """Whether the terminal is in canonical (line-by-line) mode."""
         return bool(self.lflag & termios.ICANON)
 
     @property
     def adds_cr(self) -> bool:
-        """A newline is written as carriage return and newline."""
+        """Whether output processing turns a newline into a carriage return and a newline."""
         return bool(self.oflag & termios.OPOST and self.oflag & termios.ONLCR)
 
     @property
@@ -86,19 +88,19 @@ def has_extproc(fd: int) -> bool:
 
 
 def without_echo(modes: Modes) -> Modes:
-    """The same, but what comes in is not echoed."""
+    """Return ``modes`` with echo turned off."""
     return replace(modes, lflag=modes.lflag & ~(termios.ECHO | termios.ECHONL))
 
 
 def get_winsize(fd: int) -> bytes:
-    """struct winsize."""
+    """Return the terminal's struct winsize."""
     return fcntl.ioctl(fd, termios.TIOCGWINSZ, bytes(8))
 
 
 def open_terminal(fd: int) -> int:
-    """A new description, non-blocking, of the terminal behind ``fd``; /dev/tty, which means another one to each process, is seen through.
+    """Open a new, non-blocking description of the terminal behind ``fd``, resolving the per-process alias /dev/tty.
 
-    Raises ``OSError``: ``EIO`` when it was hung up, ``ENOENT`` for a pseudo-terminal of another mount namespace.
+    Raises ``OSError``: ``EIO`` if the terminal was hung up, ``ENOENT`` for a pseudoterminal of another mount namespace.
     """
     if os.fstat(fd).st_rdev != DEV_TTY:
         return reopen(fd, os.O_RDWR)
@@ -112,10 +114,10 @@ def unread(fd: int) -> int:
 
 
 def all_unread(slave: int) -> int:
-    """The same of a slave, with all that was written to its master until now.
+    """Return the readable bytes in a slave, including everything written to its master so far.
 
-    A worker of the kernel takes that to the slave's queue, which on a busy machine may be later than a whole move.  FIONREAD does not wait
-    for it; a poll that would find nothing does.
+    A kernel worker moves that data to the slave's queue, which on a busy machine can take longer than a whole move. FIONREAD does not
+    wait for the worker, but a poll that would find nothing does.
     """
     poll = select.poll()
     poll.register(slave, select.POLLIN)
@@ -124,17 +126,17 @@ def all_unread(slave: int) -> int:
 
 
 def packet_mode(master: int) -> None:
-    """Reads of ``master`` begin with a status byte from now on."""
+    """Put ``master`` in packet mode, in which each read starts with a status byte."""
     fcntl.ioctl(master, TIOCPKT, struct.pack("i", 1))
 
 
 def open_slave(master: int) -> int:
-    """The slave of ``master``, non-blocking, nobody's controlling terminal; without a path, as it may lie in another mount namespace."""
+    """Open the slave of ``master``, non-blocking and with O_NOCTTY. No path is used, because it may be in another mount namespace."""
     return fcntl.ioctl(master, TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
 
 
 def strip_cr(data: bytes) -> bytes:
-    """Undo what a terminal with ONLCR did: one carriage return before each newline goes."""
+    """Undo ONLCR by removing one carriage return before each newline."""
     return data.replace(b"\r\n", b"\n")
 
 

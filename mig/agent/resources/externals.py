@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig.agent.listener import KeeperListener
-from mig.channels.desktop import FromAfar
+from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
 from mig.channels.sockets import SocketEnd
@@ -102,7 +102,8 @@ class Externals:
             self.on_refused(f"its connection to {name} was ended: {why}; a program that needs this must not leave home (mosrun -h)")
 
         s, name = procfs.status(self.pid), _name(service)
-        change = FromAfar(name) if not holders and service.type == socket.SOCK_STREAM else bytes  # only a new one is known from its start
+        # Only a new connection can be parsed from its start.
+        change = RemoteClientFilter(name) if not holders and service.type == socket.SOCK_STREAM else bytes
         sender = self.pid, s.uids[1], s.gids[1]
         return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused)
 

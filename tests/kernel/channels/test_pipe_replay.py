@@ -315,7 +315,7 @@ async def test_nothing_is_remembered_when_the_last_mark_is_forgotten_and_the_gue
                 end.rewind(1)
                 end.forget(-1)
                 assert not end.has(1) and not end.idle
-    assert home._delivered is None and home_in._given is None
+    assert home._dedup is None and home_in._log is None
     home.close()
     home_in.close()
     reader.close()

@@ -8,13 +8,13 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mig.channels.desktop import FromAfar
+from mig.channels.desktop import RemoteClientFilter
 
 _cuts = st.sets(st.integers(0, 200))
 
 
 def passed(name: str, data: bytes, cuts: set[int]) -> bytes:
-    change = FromAfar(name)
+    change = RemoteClientFilter(name)
     return b"".join(change(data[a:b]) for a, b in itertools.pairwise([0, *sorted(cuts), None]))
 
 

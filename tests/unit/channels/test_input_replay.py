@@ -9,22 +9,22 @@ from collections.abc import Iterator
 import pytest
 
 from mig.channels import input_replay
-from mig.channels.input_replay import Given
+from mig.channels.input_replay import InputLog
 
 
 @pytest.fixture
-def small(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
+def small(monkeypatch: pytest.MonkeyPatch) -> Iterator[InputLog]:
     """A record of small pieces, of which 4 are kept in memory."""
     monkeypatch.setattr(input_replay, "CHUNK", 64)
     monkeypatch.setattr(input_replay, "IN_MEMORY", 256)
     monkeypatch.setattr(input_replay, "MOST", 64 * 64)
-    g = Given()
+    g = InputLog()
     yield g
     g.close()
 
 
 @pytest.mark.parametrize("lot", range(60))
-def test_it_reads_the_same_again(lot: int, small: Given) -> None:
+def test_it_reads_the_same_again(lot: int, small: InputLog) -> None:
     lots = random.Random(lot)
     text = lots.randbytes(3000)
     at, marks = 0, {0: 0}
@@ -34,7 +34,7 @@ def test_it_reads_the_same_again(lot: int, small: Given) -> None:
         if what == "read":
             n = lots.choice((1, 5, 64, 300))
             if small.left:
-                piece = small.again(n)
+                piece = small.replay(n)
                 assert piece and piece == text[at : at + len(piece)]
             else:
                 piece = text[at : at + n]
@@ -55,7 +55,7 @@ def test_it_reads_the_same_again(lot: int, small: Given) -> None:
             marks = {n: p for n, p in marks.items() if n <= to}
 
 
-def test_space_is_used_again(small: Given) -> None:
+def test_space_is_used_again(small: InputLog) -> None:
     for i in range(100):
         small.mark(i)
         small.forget(i)
@@ -63,12 +63,12 @@ def test_space_is_used_again(small: Given) -> None:
     assert os.fstat(small._file).st_size <= 64 * 14
 
 
-def test_above_the_limit_no_mark_holds_until_the_next(small: Given, caplog: pytest.LogCaptureFixture) -> None:
+def test_above_the_limit_no_mark_holds_until_the_next(small: InputLog, caplog: pytest.LogCaptureFixture) -> None:
     small.mark(1)
     small.add(bytes(5000))
-    assert not small.has(1) and not small.needed and "cannot be kept" in caplog.text
+    assert not small.has(1) and not small.needed and "cannot log the" in caplog.text
     small.add(b"nobody needs this")
     small.mark(2)
     small.add(b"text")
     small.rewind(2)
-    assert small.again(100) == b"text"
+    assert small.replay(100) == b"text"

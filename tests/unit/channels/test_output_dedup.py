@@ -7,12 +7,12 @@ import random
 import pytest
 
 from mig.channels import output_dedup
-from mig.channels.output_dedup import BLOCK, Delivered
+from mig.channels.output_dedup import BLOCK, OutputDedup
 
 
-def record() -> tuple[Delivered, list[tuple[int, str]]]:
+def record() -> tuple[OutputDedup, list[tuple[int, str]]]:
     told: list[tuple[int, str]] = []
-    return Delivered(lambda at, text: told.append((at, text))), told
+    return OutputDedup(lambda at, text: told.append((at, text))), told
 
 
 @pytest.mark.parametrize("lot", range(60))

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from mig.channels.flow_control import Room
+from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Kind
-from mig.channels.terminal_replay import TerminalPast, Typed
+from mig.channels.terminal_replay import TerminalReplay, Typed
 from mig.channels.tty_modes import Modes
 
 MODES = Modes(0, 0, 0, 0, bytes(19))
 
 
-def a_past(*typed: bytes) -> TerminalPast:
-    past = TerminalPast(lambda at, text: None)
+def a_past(*typed: bytes) -> TerminalReplay:
+    past = TerminalReplay(lambda at, text: None)
     past.mark(1, MODES, b"size")
     for text in typed:
         past.typed.add(Typed(Kind.DATA, text))
     return past
 
 
-def left(past: TerminalPast) -> list[bytes]:
+def left(past: TerminalReplay) -> list[bytes]:
     return [past.typed.next().text for _ in range(past.typed.left)]
 
 
@@ -50,9 +50,9 @@ def test_what_was_typed_before_the_mark_is_for_others() -> None:
 def test_a_guest_hears_of_a_new_size_when_it_has_written_as_much_as_then() -> None:
     past = a_past()
     past.output.write(b"12345")
-    past.tell(Kind.WINSIZE, b"A")
+    past.record(Kind.WINSIZE, b"A")
     past.output.write(b"67890")
-    past.tell(Kind.WINSIZE, b"B")
+    past.record(Kind.WINSIZE, b"B")
     past.rewind(1)
     heard = [(past.output.write(piece), [told.payload for told in past.due()]) for piece in (b"123", b"456", b"789", b"0")]
     assert heard == [(b"", []), (b"", [b"A"]), (b"", []), (b"", [b"B"])]
@@ -60,18 +60,18 @@ def test_a_guest_hears_of_a_new_size_when_it_has_written_as_much_as_then() -> No
 
 def test_credit_is_for_what_is_kept_and_what_is_repeated_needs_no_room() -> None:
     given: list[int] = []
-    room = Room(100, given.append)
+    room = CreditWindow(100, given.append)
     room.open()
-    room.make(kept=0, repeated=0)
+    room.replenish(kept=0, repeated=0)
     room.received(100)
-    room.make(kept=100, repeated=0)  # the reader takes nothing
-    room.make(kept=60, repeated=0)
+    room.replenish(kept=100, repeated=0)  # the reader takes nothing
+    room.replenish(kept=60, repeated=0)
     assert given == [100, 40]
     given.clear()
     room.open()  # the guest begins again, with 100 bytes that it has written and 60 of them in memory
-    room.make(kept=60, repeated=100)
+    room.replenish(kept=60, repeated=100)
     room.received(50)
-    room.make(kept=60, repeated=50)
+    room.replenish(kept=60, repeated=50)
     room.received(50)
-    room.make(kept=60, repeated=0)
+    room.replenish(kept=60, repeated=0)
     assert given == [100, 40]
