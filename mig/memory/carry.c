@@ -1,4 +1,4 @@
-/* carry: the frames of most pages (mig/memory/frames.py): out of a running process onto the line, and from there into the page store. */
+/* carry: the fast path for pre-copy frames (mig/memory/frames.py), from a running process to the network and on into the page store. */
 #include "pages.h"
 #include <errno.h>
 #include <string.h>
@@ -19,11 +19,11 @@ struct head {
 	uint8_t kind, codec;
 };
 
-_Static_assert(sizeof(struct head) == HEAD, "as on the line");
+_Static_assert(sizeof(struct head) == HEAD, "must match the wire format");
 
 struct carried {
-	uint64_t wire, bytes; /* sent, heads included, and of memory */
-	uint32_t ranges;      /* whose contents the store has now */
+	uint64_t wire, bytes; /* bytes sent including headers; bytes of memory in them */
+	uint32_t ranges;      /* number of ranges whose contents the store now has */
 	int error;            /* errno of the connection */
 };
 
@@ -35,7 +35,7 @@ static void note(struct range *there, struct carried *c, uint64_t start, uint64_
 		there[c->ranges++] = (struct range){start, end};
 }
 
-/* What was read of one range. */
+/* Send the changed pages of one range that has been read into contents. */
 static void send_range(struct direct *d, struct known *k, uint16_t process, struct range r, const unsigned char *contents, struct range *there,
 		       struct carried *c)
 {
@@ -55,8 +55,9 @@ static void send_range(struct direct *d, struct known *k, uint16_t process, stru
 	}
 }
 
-/* Send these ranges of a process to the store, but for what it has and what is zero.  What is unmapped meanwhile is left out.  buffer: of BATCH
- * bytes; there: room for as many ranges as there are, and half as many as there are pages. */
+/* Send these ranges of a process to the page store, skipping pages that it already has, zero pages, and pages unmapped meanwhile. buffer
+ * must hold BATCH bytes. there receives the ranges that the store now has; it needs one entry for each input range plus one for every
+ * two pages. */
 void carry(struct direct *d, struct known *k, int pid, uint16_t process, const struct range *ranges, uint32_t n, unsigned char *buffer,
 	   struct range *there, struct carried *c)
 {
@@ -85,7 +86,7 @@ void carry(struct direct *d, struct known *k, int pid, uint16_t process, const s
 
 struct kept {
 	uint64_t bytes; /* of memory that went into files */
-	uint32_t have;  /* bytes in the buffer: of a frame that has begun */
+	uint32_t have;  /* bytes of a partial frame in the buffer */
 	int error;      /* errno of a file */
 };
 
@@ -102,10 +103,10 @@ static int whole(int file, const unsigned char *data, size_t size, uint64_t at)
 	return 0;
 }
 
-/* Put what comes for the store into its files, as long as nothing else comes: that is left in the buffer, as far as it has come.  A file is known
- * by the number of the process (-1: none), or, where files must be smaller than an address space, each has one window of 2^window bytes of it,
- * and its number is process << 47 - window | window's.  known: NULL, or where fingerprints of what came are kept.  most: bytes of memory, about.
- * Returns 1 when the stream has ended. */
+/* Write incoming uncompressed STORE frames to the page store's files, until about most bytes are written or another kind of frame
+ * arrives, which is left in the buffer. files is indexed by process (-1: none). If window is not 0, each file covers 2^window bytes of
+ * an address space, and the index is process << (47 - window) | window number. If known is not NULL, the pages' fingerprints are
+ * recorded there. Returns 1 at EOF. */
 int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, int window, struct known *known, uint64_t most, struct kept *k)
 {
 	k->bytes = 0, k->error = 0;

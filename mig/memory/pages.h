@@ -1,4 +1,4 @@
-/* What the parts of pages.so share. */
+/* Declarations shared by the parts of pages.so. */
 #ifndef PAGES_H
 #define PAGES_H
 #define _GNU_SOURCE
@@ -15,8 +15,8 @@ struct run {
 struct known;
 struct direct;
 
-/* What has to be done about each of some pages, as runs, of which there may be as many as pages; returns how many there are.  keep: what is to be
- * sent goes into the store, and is remembered. */
+/* Classify pages as SEND, SAME or ZERO, and return the number of runs (at most one for each page). With keep, record the fingerprints of
+ * the pages to send, because they go into the page store. */
 int look(struct known *k, uint16_t process, uint64_t addr, const unsigned char *contents, uint32_t pages, int keep, struct run *runs);
 
 int direct_write(struct direct *d, const unsigned char *data, size_t size, int more);

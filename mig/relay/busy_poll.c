@@ -1,9 +1,9 @@
-/* awake: between a question and its answer the relay waits awake, for a moment, where a CPU would be idle otherwise.
+/* busy_poll: between a request and its reply the relay briefly busy-polls, if a CPU would otherwise be idle.
  *
- * Who asks one thing after the other waits for each wake-up on the way, and to wake a process that sleeps takes up to a third of what a packet
- * costs here.  So while packets come one soon after the other, the next one is waited for without sleep, and whoever else wants this CPU has
- * it meanwhile.  Whether a CPU is idle is found out anew every two seconds, while we sleep as ever.  Questions that begin after a silence go
- * by how it was in that silence: most of them are over before a new look would be.
+ * Request-response traffic waits for every wake-up on its path, and waking a sleeping process takes up to a third of a packet's cost
+ * here. So while packets arrive in quick succession, the relay polls for the next one without sleeping, and yields the CPU to any other
+ * task. Idle time is measured again every two seconds, while the relay sleeps normally. A burst that follows a silence uses the idle
+ * time of that silence, because most bursts end before a new measurement would.
  */
 #include "relay.h"
 #include <fcntl.h>
@@ -15,11 +15,11 @@
 enum { AWAKE_NS = 200000, SOON = 16, LOOK_NS = 100000000, KNOWN_NS = 2000000000 };
 
 static int uptime = -1;
-static long carried; /* when the last packet was; 0: something else has happened since */
+static long carried; /* time of the last packet; 0 if another event has occurred since */
 static int soon;     /* packets in a row that came within AWAKE_NS after another */
 static struct {
 	long since;
-	double idle; /* as it was then */
+	double idle; /* idle time at the start of the measurement */
 } look;
 
 static long now_ns(void)
@@ -29,7 +29,7 @@ static long now_ns(void)
 	return t.tv_sec * 1000000000L + t.tv_nsec;
 }
 
-/* Nanoseconds for which CPUs had nothing to do, all together; 0: not known. */
+/* Return the total idle time of all CPUs in nanoseconds, or 0 if unknown. */
 static double idle_ns(void)
 {
 	char text[64] = "";
@@ -37,45 +37,45 @@ static double idle_ns(void)
 	return pread(uptime, text, sizeof text - 1, 0) > 0 && sscanf(text, "%lf %lf", &up, &idle) == 2 ? idle * 1e9 : 0;
 }
 
-void awake_prepare(void)
+void busy_poll_prepare(void)
 {
 	uptime = open("/proc/uptime", O_RDONLY | O_CLOEXEC);
 }
 
-static void look_anew(long now)
+static void restart_sample(long now)
 {
 	look.since = now, look.idle = idle_ns();
 }
 
-/* An eighth of one is enough: between two machines of one host, as in a lab, the relay at the other end waits awake on another. */
+/* Return whether a CPU is idle. An eighth of one suffices: in a lab, the relay at the other end busy-polls on the same machine. */
 static int cpu_to_spare(long now)
 {
-	static long until; /* there is one */
+	static long until; /* a CPU counts as idle until this time */
 	if (now < until)
 		return 1;
 	if (look.since < until && now - until < LOOK_NS) /* we may have kept it busy ourselves */
-		look_anew(now);
+		restart_sample(now);
 	long span = now - look.since;
 	double before = look.idle;
 	if (span < LOOK_NS)
 		return 0;
-	look_anew(now);
+	restart_sample(now);
 	if (look.idle - before > span / 8)
 		until = now + KNOWN_NS;
 	return now < until;
 }
 
-void awake_carried(void)
+void busy_poll_packet(void)
 {
 	carried = now_ns();
 }
 
-int awake_wait(int epoll, struct epoll_event *events, int most, int timeout)
+int busy_poll_wait(int epoll, struct epoll_event *events, int most, int timeout)
 {
 	long until = carried + AWAKE_NS;
 	int n = 0;
 	if (!look.since)
-		look_anew(now_ns());
+		restart_sample(now_ns());
 	if (!timeout || !carried)
 		return epoll_wait(epoll, events, most, timeout);
 	if (soon >= SOON && cpu_to_spare(carried))

@@ -1,27 +1,27 @@
-/* relay: TLS 1.3 between a plain socket of ours and a TCP connection; one process for all connections of its owner.
+/* relay: TLS 1.3 between a local plaintext socket and a TCP connection. One process serves all connections of its owner.
  *
- *   relay --make FILE                 write a new private key and its self-signed certificate (PEM) to FILE, which must not exist
+ *   relay --make FILE                 write a new private key and self-signed certificate (PEM) to FILE, which must not exist
  *   relay --serve FILE --control N    serve; N is a SOCK_SEQPACKET unix socket
  *
- * Each message on N is an order (struct order), most with two descriptors:
- *   'C', 'S'  speak TLS as client or server; 'L' as a client whose connection outlives its TCP connection (resume.c).  Descriptors: the TCP connection, and one end of a unix stream socketpair, whose other end the
- *             owner uses as if it were the connection.  The first HEADER bytes that arrive there say whose certificate the peer has
- *             proved to own, or what went wrong; the owner decides whether it wants to speak with it.  Ends of stream pass in both
- *             directions.  The number names the connection from now on.
- *   'F'       the connection of that number, on which nothing is on its way, carries FUSE messages from now on: of /dev/fuse (first
- *             descriptor) instead of the socket.  The second, an eventfd, is written when that ends.
- *   'T', 'N'  the same, and it carries packets: of a TUN device (the only descriptor), or of a netfilter queue, which go out by raw sockets
- *             for IPv4 and IPv6 (three descriptors) and perhaps a packet socket (a fourth).  See tunnel.c.
- *   'P', 'R'  pause that, or go on; the descriptor is an eventfd that is written when it is done.
- *   'X'       end the connection of that number.
- *   'A'       the server of that connection has another address, which follows the order.
- * When N is closed the process ends with its last connection, so it outlives an owner that has handed connections on to others; but
- * connections of /dev/fuse and those that carry packets end with their owner: nobody else has the mount, or the guest.
+ * Each message on N is a command (struct order), most with two descriptors:
+ *   'C', 'S'  Speak TLS as client or server; 'L' is a client whose connection is resumable (resume.c). The descriptors are the TCP
+ *             socket and one end of a unix stream socketpair, whose other end the owner uses as the connection. The first HEADER bytes
+ *             there are the handshake report: the peer's certificate digest, or the error. The owner decides whether to trust the peer.
+ *             EOF is forwarded in both directions. The command's number identifies the connection from now on.
+ *   'F'       The idle connection with that number carries FUSE messages from now on, from /dev/fuse (the first descriptor) instead of
+ *             the socket. The second descriptor, an eventfd, is signaled when that ends.
+ *   'T', 'N'  Likewise for IP packets, from a TUN device (one descriptor) or from a netfilter queue. A queue comes with raw sockets for
+ *             outgoing IPv4 and IPv6 (three descriptors) and optionally a packet socket (a fourth). See tunnel.c.
+ *   'P', 'R'  Pause or resume a packet tunnel. The descriptor is an eventfd that is signaled on completion.
+ *   'X'       Close the connection with that number.
+ *   'A'       The connection's server has a new address, which follows the command.
+ * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
+ * connections end with their owner, because no other process has the mount or the guest.
  *
- * The only messages in the other direction are reports of forwarded packets (tunnel.c).
+ * The only messages from the relay to the owner are reports of forwarded packets (tunnel.c).
  *
- * It serves without privileges (confine.c).  It knows no policy and checks no names: certificates only carry keys, and whose they are is known
- * to the owner (mig.trust.store).
+ * The relay runs without privileges (confine.c). It has no policy and checks no names: certificates only carry keys, and the owner knows
+ * whose they are (mig.trust.store).
  */
 #include "relay.h"
 #include "../trust/tls.h"
@@ -95,14 +95,14 @@ static void prepare(const char *path)
 	if (!tls_prepare() || RAND_status() != 1) /* seeded while files can still be opened */
 		die("no TLS");
 	lasting_prepare();
-	awake_prepare();
+	busy_poll_prepare();
 	ERR_clear_error();
 	if (!confine())
 		die("cannot drop privileges");
 }
 
-/* Edge-triggered: each wake-up goes on until nothing moves any more.  Of room on our side we hear only when there was none: a unix socket tells
- * of each byte that is read there, and each request at one /dev/fuse wakes all. */
+/* Edge-triggered: each wake-up runs until no more progress is possible. EPOLLOUT on the plaintext side is requested only while that side
+ * is full, because a unix socket reports every read by its peer, and each request on one /dev/fuse wakes all waiters. */
 static void watch(int how, int fd, struct conn *c)
 {
 	int plain = fd == c->plain;
@@ -122,14 +122,14 @@ void hand_over(int fd, struct conn *c)
 	watch(EPOLL_CTL_MOD, fd, c);
 }
 
-/* Closing is not enough where another process holds the same description. */
+/* Remove fd from the epoll set. Closing is not enough if another process holds the same open file description. */
 void forget(int fd)
 {
 	epoll_ctl(epoll, EPOLL_CTL_DEL, fd, NULL);
 }
 
-/* Of the handshake: the first that is written to the owner, so there is room. */
-void tell_owner(struct conn *c, int what, const char *text)
+/* Send the handshake report. It is the first write to the owner's socket, so there is buffer space. */
+void report_handshake(struct conn *c, int what, const char *text)
 {
 	unsigned char h[HEADER] = {what};
 	X509 *cert = what == PROVED ? SSL_get0_peer_certificate(c->ssl) : NULL;
@@ -141,16 +141,16 @@ void tell_owner(struct conn *c, int what, const char *text)
 		c->plain_gone = 1;
 }
 
-static int shake(struct conn *c)
+static int handshake(struct conn *c)
 {
 	char text[TEXT];
 	int r = tls_handshake(c);
 	if (!r)
 		return 0;
-	c->shaken = 1;
+	c->handshake_done = 1;
 	if (r > 0) {
-		if (!lasting_met(c))
-			tell_owner(c, PROVED, SSL_get_cipher(c->ssl));
+		if (!lasting_negotiated(c))
+			report_handshake(c, PROVED, SSL_get_cipher(c->ssl));
 		return 1;
 	}
 	int saved = errno;
@@ -158,7 +158,7 @@ static int shake(struct conn *c)
 	const char *reason = e ? ERR_reason_error_string(e) : NULL;
 	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
 	snprintf(text, sizeof text, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
-	tell_owner(c, !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(c->ssl)) ? HUNG_UP : SILENT, text);
+	report_handshake(c, !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(c->ssl)) ? HUNG_UP : SILENT, text);
 	free(c->lasting);
 	c->lasting = NULL;
 	c->tls_end = c->broken = 1;
@@ -178,8 +178,8 @@ static void plain_is_full(struct conn *c, int full)
 	}
 }
 
-/* What the owner says, into up. */
-static int listen_up(struct conn *c)
+/* Read plaintext from the owner's side into the up buffer. */
+static int read_plain(struct conn *c)
 {
 	struct buffer *b = &c->up;
 	unsigned char *to = b->data;
@@ -207,7 +207,7 @@ static int listen_up(struct conn *c)
 static int upwards(struct conn *c)
 {
 	struct buffer *b = &c->up;
-	int moved = listen_up(c);
+	int moved = read_plain(c);
 	if (c->lasting)
 		moved |= lasting_send(c);
 	else if (!c->broken && tls_flush(c) < 0)
@@ -225,14 +225,14 @@ static int upwards(struct conn *c)
 	tunnel_report(c, REPORT_EVERY);
 	if (c->broken)
 		b->from = b->to;
-	if (c->plain_end && b->from == b->to && !c->told_tls && (!c->lasting || c->broken) && (c->broken || tls_close(c))) {
+	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || tls_close(c))) {
 		shutdown(c->tcp, SHUT_WR);
-		c->told_tls = moved = 1;
+		c->tls_eof_sent = moved = 1;
 	}
 	return moved;
 }
 
-/* Whole answers to /dev/fuse, which takes a message a write. */
+/* Write complete replies to /dev/fuse, which takes one message per write. */
 static int answer_fuse(struct conn *c)
 {
 	struct buffer *b = &c->back;
@@ -301,18 +301,18 @@ static int downwards(struct conn *c)
 		b->from = b->to;
 	if (c->plain_full && b->from == b->to)
 		plain_is_full(c, 0);
-	if (c->tls_end && (b->from == b->to || c->fuse) && !c->told_plain) {
+	if (c->tls_end && (b->from == b->to || c->fuse) && !c->plain_eof_sent) {
 		if (c->fuse)
-			c->dead = 1; /* what waits for an answer fails when nobody holds the device any more */
+			c->dead = 1; /* pending requests fail once no process holds the device */
 		else
 			shutdown(c->plain, SHUT_WR);
-		c->told_plain = moved = 1;
+		c->plain_eof_sent = moved = 1;
 	}
 	return moved;
 }
 
-/* Whether the owner has closed its end altogether, not just said that it writes no more. */
-int deserted(struct conn *c)
+/* Return whether the owner has closed its socket, rather than only shut down writing. */
+int owner_closed(struct conn *c)
 {
 	if (c->fuse)
 		return 0;
@@ -324,19 +324,19 @@ void pump(struct conn *c)
 {
 	int moved = 1;
 	if (c->plain < 0 || lasting_resumes(c)) {
-		lasting_pursue(c);
+		lasting_reconnect(c);
 		return;
 	}
-	/* a few rounds, then the others: a question on one connection must not wait behind a flood on another */
+	/* bounded, so that a request on one connection does not wait behind a flood on another */
 	for (int i = 0; moved && i < ROUNDS; i++) {
-		if (!c->shaken) {
-			if (deserted(c)) { /* its owner has lost patience */
+		if (!c->handshake_done) {
+			if (owner_closed(c)) { /* the owner has timed out */
 				c->dead = 1;
 				return;
 			}
-			moved = shake(c);
+			moved = handshake(c);
 			if (lasting_resumes(c)) {
-				lasting_pursue(c);
+				lasting_reconnect(c);
 				return;
 			}
 			continue;
@@ -347,10 +347,10 @@ void pump(struct conn *c)
 			moved = moved && (c->plain_in || tls_in(c));
 		if (c->fuse && c->plain_end)
 			c->dead = 1; /* unmounted */
-		/* over in both directions, or nobody is left on our side, or nothing can come or go any more */
-		if (c->told_tls && (c->told_plain || c->plain_gone || deserted(c)) && (!c->lasting || c->broken || lasting_settled(c)))
+		/* finished in both directions, or the owner is gone, or the connection is broken */
+		if (c->tls_eof_sent && (c->plain_eof_sent || c->plain_gone || owner_closed(c)) && (!c->lasting || c->broken || lasting_settled(c)))
 			c->dead = 1;
-		if (c->broken && c->tls_end && c->told_plain)
+		if (c->broken && c->tls_end && c->plain_eof_sent)
 			c->dead = 1;
 		if (c->dead)
 			return;
@@ -358,19 +358,19 @@ void pump(struct conn *c)
 	c->again = moved;
 }
 
-static void ring(int bell)
+static void signal_eventfd(int done_fd)
 {
 	uint64_t one = 1;
-	if (write(bell, &one, sizeof one) < 0)
+	if (write(done_fd, &one, sizeof one) < 0)
 		perror("relay: eventfd");
-	close(bell);
+	close(done_fd);
 }
 
-static void bury(void)
+static void reap_closed(void)
 {
 	for (struct conn *c = all; c; c = c->next)
 		if (c->dead && c->lasting)
-			lasting_bury(c);
+			lasting_close(c);
 	for (struct conn **p = &all; *p;) {
 		struct conn *c = *p;
 		if (!c->dead) {
@@ -388,14 +388,14 @@ static void bury(void)
 			}
 		}
 		if (c->down >= 0)
-			ring(c->down);
+			signal_eventfd(c->down);
 		free(c->up.data);
 		free(c->back.data);
 		free(c);
 	}
 }
 
-static struct conn *numbered(uint64_t number)
+static struct conn *find_conn(uint64_t number)
 {
 	struct conn *c = all;
 	while (c && (c->number != number || c->dead))
@@ -403,7 +403,7 @@ static struct conn *numbered(uint64_t number)
 	return c;
 }
 
-int make_room(struct buffer *b, size_t size)
+int resize_buffer(struct buffer *b, size_t size)
 {
 	unsigned char *data = realloc(b->data, size);
 	if (data)
@@ -411,10 +411,10 @@ int make_room(struct buffer *b, size_t size)
 	return data != NULL;
 }
 
-/* From now on the connection carries something else than what a socket has to say; 0: it cannot. */
+/* Replace the connection's plaintext socket with a FUSE, TUN or queue descriptor. Returns 0 on failure. */
 static int carry(struct conn *c, int kind, int plain)
 {
-	if (!c || !c->shaken || c->fuse || (c->up.size < FUSE_BUFFER && !make_room(&c->up, FUSE_BUFFER)) || !make_room(&c->back, FUSE_BUFFER))
+	if (!c || !c->handshake_done || c->fuse || (c->up.size < FUSE_BUFFER && !resize_buffer(&c->up, FUSE_BUFFER)) || !resize_buffer(&c->back, FUSE_BUFFER))
 		return 0;
 	if (c->plain >= 0) {
 		forget(c->plain);
@@ -429,7 +429,7 @@ static int carry(struct conn *c, int kind, int plain)
 static void carry_fuse(struct conn *c, int fuse, int down)
 {
 	if (!carry(c, FUSE, fuse)) {
-		ring(down);
+		signal_eventfd(down);
 		close(fuse);
 		return;
 	}
@@ -457,7 +457,7 @@ static void carry_packets(struct conn *c, const struct order *order, const int *
 	pump(c);
 }
 
-static void pause_packets(struct conn *c, int on, int bell)
+static void pause_packets(struct conn *c, int on, int done_fd)
 {
 	if (c) {
 		c->paused = on;
@@ -465,11 +465,11 @@ static void pause_packets(struct conn *c, int on, int bell)
 		pump(c);
 		tunnel_report(c, 1);
 	}
-	ring(bell);
+	signal_eventfd(done_fd);
 }
 
-/* One more order; 0 when the owner has closed the control socket. */
-static int obey(void)
+/* Handle one command from the owner. Returns 0 if the owner has closed the control socket. */
+static int handle_command(void)
 {
 	struct {
 		struct order order;
@@ -490,13 +490,13 @@ static int obey(void)
 		return 1;
 	struct order order = got.order;
 	if (order.what == 'A') {
-		struct conn *c = numbered(order.number);
+		struct conn *c = find_conn(order.number);
 		if (c)
 			lasting_moved(c, (struct sockaddr *)&got.address, n - sizeof order);
 		return 1;
 	}
 	if (order.what == 'X') {
-		struct conn *c = numbered(order.number);
+		struct conn *c = find_conn(order.number);
 		if (c)
 			c->dead = 1;
 		return 1;
@@ -507,21 +507,21 @@ static int obey(void)
 	int fds[DESCRIPTORS], given = (h->cmsg_len - CMSG_LEN(0)) / sizeof(int);
 	memcpy(fds, CMSG_DATA(h), given * sizeof(int));
 	if (order.what == 'T' || order.what == 'N') {
-		carry_packets(numbered(order.number), &order, fds, given);
+		carry_packets(find_conn(order.number), &order, fds, given);
 		return 1;
 	}
 	if (order.what == 'P' || order.what == 'R') {
-		pause_packets(numbered(order.number), order.what == 'P', fds[0]);
+		pause_packets(find_conn(order.number), order.what == 'P', fds[0]);
 		return 1;
 	}
 	if (given != 2)
 		return 1;
 	if (order.what == 'F') {
-		carry_fuse(numbered(order.number), fds[0], fds[1]);
+		carry_fuse(find_conn(order.number), fds[0], fds[1]);
 		return 1;
 	}
 	struct conn *c = calloc(1, sizeof *c);
-	if (!c || !tls_begin(c, order.what == 'S') || !make_room(&c->up, BUFFER) || !make_room(&c->back, BUFFER)) {
+	if (!c || !tls_begin(c, order.what == 'S') || !resize_buffer(&c->up, BUFFER) || !resize_buffer(&c->back, BUFFER)) {
 		if (c) {
 			tls_free(c);
 			free(c->up.data);
@@ -548,10 +548,10 @@ static int obey(void)
 	return 1;
 }
 
-/* What cannot be sent at all (the address or the route is gone, or the peer's window is closed) waits under the probe timer, and the kernel
- * gives the connection up after net.ipv4.tcp_retries2 (15) probes, whatever TCP_USER_TIMEOUT says: with tries as frequent as ours after half
- * a minute.  So from the fifth on they are rare, and what can be sent again is tried here. */
-static int look_after(struct conn *c)
+/* Keep a stalled TCP connection alive. Data that cannot be sent (no address or route, or a zero window) waits under the probe timer, and
+ * the kernel aborts after net.ipv4.tcp_retries2 (15) probes regardless of TCP_USER_TIMEOUT: at our probe rate, after half a minute. So
+ * probes are slowed down from the fifth on, and sending is retried here instead. */
+static int check_tcp(struct conn *c)
 {
 	struct tcp_info info = {0};
 	socklen_t n = sizeof info;
@@ -590,7 +590,7 @@ static void serve(void)
 		int again = 0;
 		for (struct conn *c = all; c; c = c->next)
 			again |= c->again;
-		int n = awake_wait(epoll, events, EVENTS, again ? 0 : all ? soon : -1);
+		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : all ? soon : -1);
 		for (int i = 0; i < n; i++) {
 			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)1);
 			if (c && !c->dead) {
@@ -601,9 +601,9 @@ static void serve(void)
 					*in = PERHAPS;
 				pump(c);
 				if (c->fuse > FUSE)
-					awake_carried();
+					busy_poll_packet();
 			}
-			if (!c && !obey()) {
+			if (!c && !handle_command()) {
 				close(control);
 				control = -1;
 				for (c = all; c; c = c->next)
@@ -617,14 +617,14 @@ static void serve(void)
 			looked = now_ms(), soon = LOOK_MS;
 			for (struct conn *c = all; c; c = c->next) {
 				tunnel_report(c, 1);
-				if (!c->dead && look_after(c))
+				if (!c->dead && check_tcp(c))
 					soon = DOUBTFUL_LOOK_MS;
 			}
 			for (struct conn *c = all; c; c = c->next)
 				if (!c->dead && c->lasting)
-					lasting_look(c);
+					lasting_check(c);
 		}
-		bury();
+		reap_closed();
 	}
 }
 

@@ -1,16 +1,19 @@
-/* lasting: connections of the relay that outlive their TCP connection.
+/* resume: resumable ("lasting") connections, which outlive their TCP connection.
  *
- * A client asks for one by ALPN ("mig-lasting").  What the owners say then travels in frames, and each side keeps what it has sent until the
- * other has it.  When the TCP connection is silent (nothing is acknowledged for some seconds: a cut, or an address that is not ours any more),
- * the client makes another beside it (ALPN "mig-again"), says which connection it is to go on with, and both send again what did not arrive.
- * A TCP connection that ends or is reset is no such case: the other relay, its owner or its machine are gone.
+ * A client requests one by ALPN ("mig-lasting"). The owners' data is then framed, and each side keeps what it has sent until the peer
+ * acknowledges it. If the TCP connection goes silent (no acknowledgment for some seconds: an outage, or a changed address), the client
+ * opens a second one (ALPN "mig-again") and names the connection to resume, and both sides retransmit what did not arrive. A TCP
+ * connection that is closed or reset is not resumed: the other relay, its owner or its machine is gone.
  *
- * A frame is a word (u32, little endian: 24 bits of length, 8 bits of kind) and its payload:
- *   D  data; E  the end of the stream.  These two, words included, are what is counted and sent again.
- *   A  u64: bytes that have arrived.  H  the connection's id, first of all, from the client.
- *   R  id, u64 bytes that have arrived, u64 number of the attempt; answered by O  u64 bytes that have arrived, or N: there is none with that id.
- *      It must be of the same certificate.  What comes late, from an earlier attempt, is refused.
- * Frames other than D and E stand between these, not within them; but an O comes first.
+ * A frame is a header (u32, little endian: 24 bits of length, 8 bits of kind) and its payload:
+ *   D  Data.
+ *   E  End of stream. Only D and E frames, including their headers, are counted and retransmitted.
+ *   A  Acknowledgment: u64 bytes received.
+ *   H  The connection's ID; the client's first frame.
+ *   R  Resume: ID, u64 bytes received, u64 attempt number. It must come from the same certificate; stale attempts are refused.
+ *   O  The positive reply to R: u64 bytes received.
+ *   N  The negative reply to R: no connection has that ID.
+ * Control frames are sent between D and E frames, never inside one, except that O comes first on a new TCP connection.
  */
 #include "relay.h"
 #include <errno.h>
@@ -23,10 +26,10 @@
 
 enum {
 	ID = 16,
-	WORD = FRAME + ID + 16,    /* the longest frame that is no data */
+	WORD = FRAME + ID + 16,    /* the longest control frame */
 	ACK_EVERY = 32 << 10,      /* bytes */
 	MOST = 64 << 20,           /* bytes kept for a peer that acknowledges nothing */
-	DOUBT_MS = 2000,           /* without an acknowledgement that is due; the second look in a row that finds it so decides */
+	DOUBT_MS = 2000,           /* without a due acknowledgment; two consecutive checks that find this trigger a reconnection */
 	CONNECT_MS = 3500, ANSWER_MS = 10000, GIVE_UP_MS = 300000, LINGER_MS = 3000,
 };
 enum { DATA = 'D', END = 'E', ACK = 'A', HELLO = 'H', RESUME = 'R', OK = 'O', NO = 'N' };
@@ -43,22 +46,22 @@ struct lasting {
 	uint32_t left_out;            /* bytes of the frame in which at is */
 	uint64_t base;                /* the place of up.from in the stream */
 	int end_queued;
-	unsigned char word[WORD];     /* a frame that is no data, to be sent */
+	unsigned char word[WORD];     /* a control frame waiting to be sent */
 	size_t word_size;
 	/* receiving */
 	uint32_t left_in;             /* bytes of data that are still to come in this frame */
-	uint64_t got, told;           /* bytes that have arrived; of which the peer knows */
-	int owe;                      /* tell it now */
+	uint64_t got, told;           /* bytes received; bytes acknowledged to the peer */
+	int owe;                      /* an acknowledgment is due now */
 	unsigned char part[WORD];     /* the beginning of a frame */
 	size_t have, want;
 	int over;                     /* TLS has ended */
-	/* going on */
-	struct conn *heir;
-	uint64_t attempts;            /* client: made; server: the last one heard of; an heir: its own */
-	int resuming;                 /* a connection that wants to go on with another one */
-	int asked;                    /* an heir that has said so */
-	long begun, torn, leaving;    /* when (0: not): an heir began; the server may use another TCP connection; only the answer is waited for */
-	int doubts, wanted;           /* looks in a row that found it silent; another TCP connection is to be made */
+	/* reconnection */
+	struct conn *retry;
+	uint64_t attempts;            /* client: attempts made; server: the last one seen; a reconnection attempt: its own number */
+	int resuming;                 /* this connection asks to resume another one */
+	int asked;                    /* this reconnection attempt has sent R */
+	long begun, torn, leaving;    /* times (0: never) when: the attempt began; the server may have switched sockets; lingering began */
+	int doubts, wanted;           /* consecutive checks that found it silent; whether to reconnect */
 };
 
 static uint64_t le64(const unsigned char *p)
@@ -78,7 +81,7 @@ static void frame(unsigned char *p, int kind, uint32_t size)
 	p[0] = size, p[1] = size >> 8, p[2] = size >> 16, p[3] = kind;
 }
 
-static void say(struct lasting *l, int kind, const void *a, size_t a_size, uint64_t n, int numbers, uint64_t m)
+static void queue_control(struct lasting *l, int kind, const void *a, size_t a_size, uint64_t n, int numbers, uint64_t m)
 {
 	frame(l->word, kind, a_size + 8 * numbers);
 	if (a_size)
@@ -106,7 +109,7 @@ void lasting_prepare(void)
 	SSL_CTX_set_alpn_select_cb(context, choose, NULL);
 }
 
-static int speaks(SSL *ssl, const unsigned char *name)
+static int alpn_is(SSL *ssl, const unsigned char *name)
 {
 	const unsigned char *chosen;
 	unsigned int size;
@@ -133,10 +136,10 @@ int lasting_begin(struct conn *c)
 	       !SSL_set_alpn_protos(c->ssl, lasting_name, sizeof lasting_name - 1);
 }
 
-int lasting_met(struct conn *c)
+int lasting_negotiated(struct conn *c)
 {
-	int again = speaks(c->ssl, again_name);
-	if (!again && !speaks(c->ssl, lasting_name)) { /* neither was asked for, or an older relay is there */
+	int again = alpn_is(c->ssl, again_name);
+	if (!again && !alpn_is(c->ssl, lasting_name)) { /* neither was asked for, or an older relay is there */
 		free(c->lasting);
 		c->lasting = NULL;
 		return 0;
@@ -152,13 +155,13 @@ int lasting_met(struct conn *c)
 	l->resuming = again;
 	l->want = again ? WORD : FRAME;
 	if (l->client)
-		say(l, HELLO, l->id, ID, 0, 0, 0);
+		queue_control(l, HELLO, l->id, ID, 0, 0, 0);
 	return again;
 }
 
 /* -- sending ------------------------------------------------------------------------------------------------------------------ */
 
-/* Room for need more bytes at the end of up; 0: not before the peer has acknowledged something. */
+/* Reserve need bytes at the end of up. Returns 0 if the peer must acknowledge more data first. */
 static int reserve(struct conn *c, size_t need)
 {
 	struct buffer *b = &c->up;
@@ -171,7 +174,7 @@ static int reserve(struct conn *c, size_t need)
 	size_t size = b->size;
 	while (size - b->to < need)
 		size *= 2;
-	return size == b->size || (size <= MOST && make_room(b, size));
+	return size == b->size || (size <= MOST && resize_buffer(b, size));
 }
 
 int lasting_take(struct conn *c)
@@ -191,7 +194,7 @@ static size_t frame_at(struct conn *c, size_t at)
 	return FRAME + length(c->up.data + at);
 }
 
-/* Forget what the peer has; 0: it cannot have that. */
+/* Free the frames that the peer has acknowledged. Returns 0 if the acknowledgment is out of range. */
 static int release(struct conn *c, uint64_t arrived)
 {
 	struct lasting *l = c->lasting;
@@ -206,7 +209,7 @@ static int release(struct conn *c, uint64_t arrived)
 		b->from = b->to = l->at = 0;
 		size_t usual = FRAME + 2 * (c->fuse ? FUSE_BUFFER : BUFFER);
 		if (b->size > 2 * usual)
-			make_room(b, usual);
+			resize_buffer(b, usual);
 	}
 	return 1;
 }
@@ -216,7 +219,7 @@ int lasting_settled(struct conn *c)
 	return c->up.from == c->up.to && !c->lasting->owe;
 }
 
-/* Whether the write came to nothing. */
+/* Return whether a write with result n made no progress; an error marks the connection broken. */
 static int held_up(struct conn *c, int n)
 {
 	c->broken |= n < 0;
@@ -241,7 +244,7 @@ int lasting_send(struct conn *c)
 	while (!c->broken) {
 		int between = !l->left_out || (l->word_size && l->word[3] == OK);
 		if (between && !l->word_size && (l->owe || l->got - l->told >= ACK_EVERY)) {
-			say(l, ACK, NULL, 0, l->got, 1, 0);
+			queue_control(l, ACK, NULL, 0, l->got, 1, 0);
 			l->told = l->got, l->owe = 0;
 		}
 		if (between && l->word_size) {
@@ -260,14 +263,14 @@ int lasting_send(struct conn *c)
 		}
 		moved = 1;
 	}
-	if (l->end_queued && l->at == b->to && !c->told_tls)
-		c->told_tls = moved = 1;
+	if (l->end_queued && l->at == b->to && !c->tls_eof_sent)
+		c->tls_eof_sent = moved = 1;
 	return moved;
 }
 
 /* -- receiving ---------------------------------------------------------------------------------------------------------------- */
 
-/* A frame's word, or a whole frame that is no data, is there; 0: this is not our protocol. */
+/* Handle a received frame header or complete control frame. Returns 0 on a protocol violation. */
 static int take_part(struct conn *c)
 {
 	struct lasting *l = c->lasting;
@@ -335,21 +338,21 @@ int lasting_receive(struct conn *c)
 	return moved;
 }
 
-/* -- going on ----------------------------------------------------------------------------------------------------------------- */
+/* -- reconnection ---------------------------------------------------------------------------------------------------------- */
 
-/* c goes on over the TCP connection of fresh, from what the peer says it has; 0: that does not fit. */
-static int go_on(struct conn *c, struct conn *fresh, uint64_t arrived)
+/* Resume c over the TCP connection of fresh, from the position that the peer reports. Returns 0 if that is invalid. */
+static int resume_on(struct conn *c, struct conn *fresh, uint64_t arrived)
 {
 	struct lasting *l = c->lasting;
 	if (!release(c, arrived))
 		return 0;
 	l->at = c->up.from + (arrived - l->base);
 	l->left_out = l->at > c->up.from ? c->up.from + frame_at(c, c->up.from) - l->at : 0;
-	l->told = l->got, l->have = 0, l->want = FRAME, l->word_size = 0, l->doubts = l->wanted = 0, l->torn = l->leaving = 0, l->heir = NULL;
-	c->told_tls = 0, c->often = 0;
+	l->told = l->got, l->have = 0, l->want = FRAME, l->word_size = 0, l->doubts = l->wanted = 0, l->torn = l->leaving = 0, l->retry = NULL;
+	c->tls_eof_sent = 0, c->often = 0;
 	for (struct conn *o = all; o; o = o->next)
-		if (o->heir_to == c)
-			o->heir_to = NULL, o->dead = 1;
+		if (o->replaces == c)
+			o->replaces = NULL, o->dead = 1;
 	forget(c->tcp);
 	close(c->tcp);
 	tls_move(c, fresh);
@@ -359,7 +362,7 @@ static int go_on(struct conn *c, struct conn *fresh, uint64_t arrived)
 	return 1;
 }
 
-/* Server: the frame R is there. */
+/* Server: handle a complete R frame. */
 static void answer(struct conn *c)
 {
 	struct lasting *l = c->lasting;
@@ -371,29 +374,29 @@ static void answer(struct conn *c)
 	uint64_t arrived = le64(id + ID), attempt = le64(id + ID + 8);
 	int ours = l->part[3] == RESUME && length(l->part) == WORD - FRAME && old;
 	if (ours && attempt <= old->lasting->attempts) { /* a later one was quicker */
-		tell_owner(c, RESUMED, "");
+		report_handshake(c, RESUMED, "");
 		c->dead = 1;
 		return;
 	}
-	if (ours && go_on(old, c, arrived)) {
+	if (ours && resume_on(old, c, arrived)) {
 		old->lasting->attempts = attempt;
-		say(old->lasting, OK, NULL, 0, old->lasting->got, 1, 0);
-		tell_owner(c, RESUMED, "");
+		queue_control(old->lasting, OK, NULL, 0, old->lasting->got, 1, 0);
+		report_handshake(c, RESUMED, "");
 		pump(old);
 		return;
 	}
-	say(l, NO, NULL, 0, 0, 0, 0);
+	queue_control(l, NO, NULL, 0, 0, 0, 0);
 	tls_write(c, l->word, l->word_size);
-	tell_owner(c, FAILED, "it goes on with a connection that is not here");
+	report_handshake(c, FAILED, "it goes on with a connection that is not here");
 	c->dead = 1;
 }
 
-static void give_up(struct conn *heir)
+static void give_up(struct conn *retry)
 {
-	if (heir->heir_to && heir->heir_to->lasting->heir == heir)
-		heir->heir_to->lasting->heir = NULL;
-	heir->heir_to = NULL;
-	heir->dead = 1;
+	if (retry->replaces && retry->replaces->lasting->retry == retry)
+		retry->replaces->lasting->retry = NULL;
+	retry->replaces = NULL;
+	retry->dead = 1;
 }
 
 static void lose(struct conn *c)
@@ -403,41 +406,41 @@ static void lose(struct conn *c)
 	pump(c);
 }
 
-/* Client: as far as it goes now. */
-static void inherit(struct conn *heir)
+/* Client: advance a reconnection attempt as far as possible without blocking. */
+static void advance_retry(struct conn *retry)
 {
-	struct lasting *l = heir->lasting;
-	struct conn *c = heir->heir_to;
+	struct lasting *l = retry->lasting;
+	struct conn *c = retry->replaces;
 	int r;
-	if (!heir->shaken) {
-		struct pollfd p = {.fd = heir->tcp, .events = POLLOUT};
+	if (!retry->handshake_done) {
+		struct pollfd p = {.fd = retry->tcp, .events = POLLOUT};
 		if (poll(&p, 1, 0) != 1)
 			return;
-		if ((r = tls_handshake(heir)) <= 0) {
+		if ((r = tls_handshake(retry)) <= 0) {
 			if (r < 0)
-				give_up(heir);
+				give_up(retry);
 			return;
 		}
-		heir->shaken = 1;
-		digest(heir->ssl, l->digest);
-		if (!speaks(heir->ssl, again_name) || memcmp(l->digest, c->lasting->digest, DIGEST)) { /* somebody else has the address */
-			give_up(heir);
+		retry->handshake_done = 1;
+		digest(retry->ssl, l->digest);
+		if (!alpn_is(retry->ssl, again_name) || memcmp(l->digest, c->lasting->digest, DIGEST)) { /* somebody else has the address */
+			give_up(retry);
 			return;
 		}
 		l->want = FRAME;
 	}
 	if (!l->asked) {
 		l->attempts = ++c->lasting->attempts;
-		say(l, RESUME, c->lasting->id, ID, c->lasting->got, 2, l->attempts);
-		if (tls_write(heir, l->word, l->word_size) <= 0) {
-			give_up(heir);
+		queue_control(l, RESUME, c->lasting->id, ID, c->lasting->got, 2, l->attempts);
+		if (tls_write(retry, l->word, l->word_size) <= 0) {
+			give_up(retry);
 			return;
 		}
 		l->asked = 1;
 		if (!c->lasting->torn)
 			c->lasting->torn = now_ms();
 	}
-	while ((r = tls_read(heir, l->part + l->have, l->want - l->have)) > 0) {
+	while ((r = tls_read(retry, l->part + l->have, l->want - l->have)) > 0) {
 		l->have += r;
 		if (l->have < l->want)
 			continue;
@@ -445,18 +448,18 @@ static void inherit(struct conn *heir)
 			l->want = FRAME + 8;
 			continue;
 		}
-		int late = l->attempts != c->lasting->attempts; /* the server has heard of a later one, or will */
-		give_up(heir);
+		int late = l->attempts != c->lasting->attempts; /* a later attempt supersedes this one */
+		give_up(retry);
 		if (late)
 			return;
-		if (l->part[3] != OK || !go_on(c, heir, le64(l->part + FRAME)))
+		if (l->part[3] != OK || !resume_on(c, retry, le64(l->part + FRAME)))
 			lose(c);
 		else
 			pump(c);
 		return;
 	}
 	if (r < 0)
-		give_up(heir);
+		give_up(retry);
 }
 
 int lasting_resumes(struct conn *c)
@@ -464,14 +467,14 @@ int lasting_resumes(struct conn *c)
 	return c->lasting && c->lasting->resuming;
 }
 
-void lasting_pursue(struct conn *c)
+void lasting_reconnect(struct conn *c)
 {
 	struct lasting *l = c->lasting;
-	if (c->heir_to) {
-		inherit(c);
+	if (c->replaces) {
+		advance_retry(c);
 		return;
 	}
-	if (deserted(c)) { /* its owner has lost patience */
+	if (owner_closed(c)) { /* the owner has timed out */
 		c->dead = 1;
 		return;
 	}
@@ -494,7 +497,7 @@ static void copy_option(int from, int to, int level, int option)
 		setsockopt(to, level, option, &value, sizeof value);
 }
 
-/* For as long as TCP itself would believe in a silent peer: the owner of the connection has said that. */
+/* Return how long to try reconnecting: the TCP_USER_TIMEOUT that the owner has set. */
 static long give_up_ms(const struct conn *c)
 {
 	int ms = 0;
@@ -502,13 +505,13 @@ static long give_up_ms(const struct conn *c)
 	return !getsockopt(c->tcp, IPPROTO_TCP, TCP_USER_TIMEOUT, &ms, &n) && ms > 0 ? ms : GIVE_UP_MS;
 }
 
-static void begin_heir(struct conn *c)
+static void begin_retry(struct conn *c)
 {
 	static const int tcp_options[] = {TCP_NODELAY, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT, TCP_RTO_MAX_MS, TCP_RTO_MIN_US, TCP_DELACK_MAX_US};
 	struct lasting *l = c->lasting, *own = calloc(1, sizeof *own);
-	struct conn *heir = calloc(1, sizeof *heir);
+	struct conn *retry = calloc(1, sizeof *retry);
 	int s = socket(l->home.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-	if (!own || !heir || s < 0 || !tls_begin(heir, 0) || SSL_set_alpn_protos(heir->ssl, again_name, sizeof again_name - 1))
+	if (!own || !retry || s < 0 || !tls_begin(retry, 0) || SSL_set_alpn_protos(retry->ssl, again_name, sizeof again_name - 1))
 		goto none;
 	copy_option(c->tcp, s, SOL_SOCKET, SO_KEEPALIVE);
 	for (size_t i = 0; i < sizeof tcp_options / sizeof *tcp_options; i++)
@@ -517,19 +520,19 @@ static void begin_heir(struct conn *c)
 		setsockopt(s, IPPROTO_TCP, TCP_RTO_MAX_MS, &c->often, sizeof c->often);
 	if (connect(s, (struct sockaddr *)&l->home, l->home_size) && errno != EINPROGRESS)
 		goto none;
-	heir->tcp = s, heir->plain = heir->down = -1, heir->lasting = own, heir->heir_to = c;
+	retry->tcp = s, retry->plain = retry->down = -1, retry->lasting = own, retry->replaces = c;
 	own->begun = now_ms();
-	l->heir = heir;
-	heir->next = all;
-	all = heir;
-	add(s, heir);
+	l->retry = retry;
+	retry->next = all;
+	all = retry;
+	add(s, retry);
 	return;
 none:
-	if (heir)
-		tls_free(heir);
+	if (retry)
+		tls_free(retry);
 	if (s >= 0)
 		close(s);
-	free(heir);
+	free(retry);
 	free(own);
 }
 
@@ -548,36 +551,36 @@ static int same_home(struct conn *a, struct conn *b)
 	return a->lasting->home_size == b->lasting->home_size && !memcmp(&a->lasting->home, &b->lasting->home, a->lasting->home_size);
 }
 
-void lasting_look(struct conn *c)
+void lasting_check(struct conn *c)
 {
 	struct lasting *l = c->lasting;
 	long now = now_ms();
-	if (c->told_tls && !lasting_settled(c) && (c->told_plain || c->plain_gone || deserted(c))) {
+	if (c->tls_eof_sent && !lasting_settled(c) && (c->plain_eof_sent || c->plain_gone || owner_closed(c))) {
 		if (!l->leaving)
 			l->leaving = now;
 		c->dead |= now - l->leaving > LINGER_MS;
 	}
-	if (!l->client || !c->shaken || c->broken || c->dead)
+	if (!l->client || !c->handshake_done || c->broken || c->dead)
 		return;
 	if (l->torn && now - l->torn > give_up_ms(c)) {
 		lose(c);
 		return;
 	}
-	/* what is true of one is true of all that go the same way; who has nothing to send cannot find out by himself */
+	/* if one connection to a server is silent, reconnect all: an idle one cannot detect the outage itself */
 	for (struct conn *o = all; o && !l->wanted; o = o->next)
 		l->wanted = o->lasting && o->lasting->client && !o->dead && o->lasting->doubts >= 2 && same_home(o, c);
-	if (l->heir) {
-		/* who has asked keeps its TCP connection: the server may have gone over to it, and would take its end for ours */
-		struct lasting *h = l->heir->lasting;
+	if (l->retry) {
+		/* an attempt that has sent R stays open: the server may have switched to it, and would take a close as EOF */
+		struct lasting *h = l->retry->lasting;
 		if (now - h->begun > (h->asked ? ANSWER_MS : CONNECT_MS)) {
 			if (h->asked)
-				l->heir = NULL;
+				l->retry = NULL;
 			else
-				give_up(l->heir);
+				give_up(l->retry);
 		}
 	}
-	if ((l->wanted || l->torn) && !l->heir)
-		begin_heir(c);
+	if ((l->wanted || l->torn) && !l->retry)
+		begin_retry(c);
 }
 
 void lasting_moved(struct conn *c, const struct sockaddr *to, socklen_t size)
@@ -591,15 +594,15 @@ void lasting_moved(struct conn *c, const struct sockaddr *to, socklen_t size)
 	l->wanted = 1;
 }
 
-void lasting_bury(struct conn *c)
+void lasting_close(struct conn *c)
 {
-	if (c->ssl && c->shaken && !c->broken && !c->heir_to)
-		tls_close(c); /* so that the peer does not wait for us to go on */
-	if (c->heir_to && c->heir_to->lasting->heir == c)
-		c->heir_to->lasting->heir = NULL;
+	if (c->ssl && c->handshake_done && !c->broken && !c->replaces)
+		tls_close(c); /* so that the peer does not wait for a reconnection */
+	if (c->replaces && c->replaces->lasting->retry == c)
+		c->replaces->lasting->retry = NULL;
 	for (struct conn *o = all; o; o = o->next)
-		if (o->heir_to == c)
-			o->heir_to = NULL, o->dead = 1;
+		if (o->replaces == c)
+			o->replaces = NULL, o->dead = 1;
 	free(c->lasting);
 	c->lasting = NULL;
 }

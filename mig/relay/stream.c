@@ -62,7 +62,7 @@ int tls_prepare(void)
 
 int tls_begin(struct conn *c, int server)
 {
-	BIO *b = make_room(&c->out, OUTPUT) && (c->ssl = SSL_new(context)) ? BIO_new(method) : NULL;
+	BIO *b = resize_buffer(&c->out, OUTPUT) && (c->ssl = SSL_new(context)) ? BIO_new(method) : NULL;
 	if (!b)
 		return 0;
 	BIO_set_data(b, c);

@@ -1,14 +1,14 @@
-/* tunnel: packets of a guest between its cell (a TUN device) and its home, over a connection of the relay.
+/* tunnel: carries a guest's IP packets between its cell (a TUN device) and its home, over a connection of the relay.
  *
- * In the stream each packet is a struct virtio_net_hdr (10 bytes) and the IP packet, whose own length says where it ends.
- * At home packets come from a netfilter queue, in which those for the guest wait where home would have received them, and go out by a raw
- * socket, as if home had sent them; large segments of TCP go whole where there is a way (mig/network/large_segments.py), and are cut here else.
- * The owner drops from the queue what was read there; while nobody reads, it waits.
+ * In the stream, each packet is a struct virtio_net_hdr (10 bytes) followed by the IP packet, whose length field delimits it. At home,
+ * incoming packets are read from a netfilter queue at the point where home would have received them. Outgoing packets leave through a
+ * raw socket, as if home had sent them. Large TCP segments are sent whole if possible (mig/network/large_segments.py), and are segmented
+ * here otherwise. The owner drops forwarded packets from the queue; unread packets wait there.
  *
- * Somebody waits for the answer to a small packet that comes alone: it is sent on before anything else is done.
+ * A lone small packet probably has a sender waiting for the reply, so it is forwarded before anything else is done.
  *
- * A paused TUN device is deaf and dumb: what comes for it is lost, as on any wire.  Of a paused queue nothing is read, but what the cell says
- * still goes out.
+ * A paused TUN device neither sends nor receives: packets for it are dropped, as on any network. A paused queue is not read, but the
+ * cell's packets still go out.
  */
 #include "relay.h"
 #include <arpa/inet.h>
@@ -29,13 +29,13 @@
 
 enum { VNET = 10, PACKET = 65535 + 40 + VNET, MESSAGE = (PACKET + 512 + 7) & ~7, BATCH = 12, SEGMENTS = 64, HEADS = 128 };
 enum { QUEUED = 65520 }; /* bytes of a packet that a queue is sure to give whole: it cuts at 65531 */
-enum { LARGE = 2, LOOPBACK = 1 }; /* which of the ways out; the number of that device */
+enum { LARGE = 2, LOOPBACK = 1 }; /* index of the socket for large segments; ifindex of the loopback interface */
 enum { FIN = 0x01, PSH = 0x08, CWR = 0x80 };
 
-/* What there is to know of the headers of a packet. */
+/* The parsed headers of a packet. */
 struct heads {
 	int v6, protocol;
-	size_t size;          /* of the packet, as it says itself */
+	size_t size;          /* the packet's length according to its header */
 	size_t l4;            /* where TCP or UDP begins; 0: neither, or a part of a larger packet */
 	size_t data;          /* where the data of TCP begins */
 };
@@ -66,7 +66,7 @@ static int look(const unsigned char *p, size_t size, struct heads *h)
 	return 1;
 }
 
-/* The sum of 16 bit words as they lie there, on top of s. */
+/* Return the ones' complement sum of the 16-bit words at p, added to s. */
 static uint32_t sum(const unsigned char *p, size_t n, uint64_t s)
 {
 	for (; n >= 4; p += 4, n -= 4) {
@@ -92,7 +92,7 @@ static uint32_t pseudo(const unsigned char *p, const struct heads *h, size_t l4_
 	return s + htons(h->protocol) + htons(l4_size);
 }
 
-/* Nothing more is there until epoll says so. */
+/* Mark the descriptor as drained until epoll reports it again. */
 static void read_empty(struct conn *c)
 {
 	if (c->plain_in == PERHAPS)
@@ -151,8 +151,8 @@ void tunnel_report(struct conn *c, uint32_t least)
 
 static void too_large(struct conn *c, const unsigned char *packet, const struct heads *h);
 
-/* A packet as it came in, to what the cell's TUN device takes.  A checksum that nobody has looked at yet is left for the cell to look at. */
-static size_t dress(struct conn *c, unsigned char *to, const unsigned char *packet, size_t size, uint32_t info)
+/* Convert a queued packet to the TUN format. An unverified checksum is left for the cell to verify. */
+static size_t to_tun_format(struct conn *c, unsigned char *to, const unsigned char *packet, size_t size, uint32_t info)
 {
 	struct virtio_net_hdr h = {0};
 	struct heads at;
@@ -172,7 +172,7 @@ static size_t dress(struct conn *c, unsigned char *to, const unsigned char *pack
 	return VNET + size;
 }
 
-/* One message of the queue: the packet into to. */
+/* Parse one netlink message from the queue, and copy its packet to the stream at to. */
 static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsigned char *to)
 {
 	struct nlmsghdr *h = (struct nlmsghdr *)message;
@@ -203,7 +203,7 @@ static size_t unpack(struct conn *c, unsigned char *message, size_t size, unsign
 		}
 		a += NLA_ALIGN(t->nla_len);
 	}
-	return packet ? dress(c, to, packet, packet_size, info) : 0;
+	return packet ? to_tun_format(c, to, packet, packet_size, info) : 0;
 }
 
 static ssize_t read_queue(struct conn *c, unsigned char *to, size_t room)
@@ -239,7 +239,7 @@ ssize_t tunnel_read(struct conn *c, unsigned char *to, size_t room)
 
 /* -- out at home -------------------------------------------------------------------------------------------------------------- */
 
-/* What is to be sent, by family: a call for many. */
+/* Outgoing packets for each address family, batched for sendmmsg. */
 static struct out {
 	struct mmsghdr m[SEGMENTS];
 	struct iovec v[SEGMENTS][2];
@@ -328,7 +328,7 @@ static void too_large(struct conn *c, const unsigned char *packet, const struct 
 	flush(c);
 }
 
-/* A large packet of TCP as its kernel would have cut it. */
+/* Segment a large TCP packet in software, as GSO would. */
 static void cut(struct conn *c, unsigned char *p, const struct heads *h, size_t each)
 {
 	uint32_t seq = 0;
@@ -358,7 +358,7 @@ static void cut(struct conn *c, unsigned char *p, const struct heads *h, size_t 
 	}
 }
 
-/* The same in one piece; 0: it has not gone. */
+/* Send a large TCP packet unsegmented, through the packet socket. Returns 0 if it was not sent. */
 static int send_whole(struct conn *c, unsigned char *p, const struct heads *h, size_t each)
 {
 	unsigned char s[HEADS], *hops = s + (h->v6 ? 7 : 8);
@@ -378,11 +378,11 @@ static int send_whole(struct conn *c, unsigned char *p, const struct heads *h, s
 		s[10] = s[11] = 0;
 		put_checksum(s + 10, sum(s, h->l4, 0), 0);
 	}
-	flush(c); /* what was before it */
+	flush(c); /* keep the order of packets */
 	return sendmsg(c->raw[LARGE], &m, MSG_DONTWAIT) > 0;
 }
 
-/* One packet of the cell's, with its checksums, as home's own. */
+/* Complete the checksums of a packet from the cell, and send it as home's own. */
 static void send_raw(struct conn *c, unsigned char *p, const struct heads *h)
 {
 	struct virtio_net_hdr v;
@@ -409,7 +409,7 @@ void tunnel_close(struct conn *c)
 		close(c->raw[--c->ways]);
 }
 
-/* Whole packets to where they go. */
+/* Deliver the complete packets received from the peer, to the TUN device or the raw sockets. */
 int tunnel_answer(struct conn *c)
 {
 	struct buffer *b = &c->back;

@@ -1,6 +1,6 @@
-"""Where each node of the pool is now: written by omdiscd, read by all processes of the node, as the table of certificates.
+"""The current address of each node of the pool, written by omdiscd and read by all processes of the node.
 
-A file of its own, so that agents and keepers of an older version, which outlive an update, can still read that table.
+This is a separate file from the certificate table, so that agents and keepers that outlive an upgrade can still read that table.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mig.trust.shared_table import Shared
 
 
 class Addresses:
-    """The table on disk: a node's id to its address."""
+    """The on-disk table that maps node IDs to addresses."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._file = Shared[dict[int, str]](path or paths.TRUST / "addresses.json", {}, lambda t: sorted(t.items()), _parse)

@@ -1,8 +1,8 @@
-/* direct: TLS 1.3 in the process that has much to send or to receive, which saves two copies and a change of process for each buffer beside
- * the relay.  The other end cannot tell the two apart: certificates and ciphers are the same (relay.c), and so is what the owner is told of
- * the handshake.
+/* direct: in-process TLS 1.3 for bulk transfers. Compared with the relay, it saves two copies and a context switch for each buffer. The
+ * peer cannot tell the two apart: certificates, ciphers and the handshake report are the same (relay.c).
  *
- * One thread may read while another writes.  All calls wait as long as they are told to, and the TCP connection is never blocking. */
+ * One thread may read while another writes. The TCP socket is non-blocking; each call waits up to its timeout.
+ */
 #include "../memory/pages.h"
 #include "tls.h"
 #include <errno.h>
@@ -25,7 +25,7 @@ enum { OUT = 8 * (SSL3_RT_MAX_PLAIN_LENGTH + 256), RECORDS_IN = 1 };
 struct direct {
 	SSL *ssl;
 	int tcp, broken, ended;
-	double waited;       /* seconds, for room on the line */
+	double waited;       /* seconds spent waiting for send buffer space */
 	pthread_mutex_t turn;
 	size_t queued;
 	unsigned char out[OUT]; /* several records: the kernel gets them together */
@@ -40,7 +40,7 @@ static double now(void)
 	return t.tv_sec + t.tv_nsec * 1e-9;
 }
 
-/* 1: something may be done; 0: not in that time (ms, negative: no limit). */
+/* Poll the socket for up to ms milliseconds (negative: no limit). Returns 1 if it is ready, 0 on timeout. */
 static int wait_for(struct direct *d, int what, int ms)
 {
 	struct pollfd p = {.fd = d->tcp, .events = what};
@@ -50,7 +50,7 @@ static int wait_for(struct direct *d, int what, int ms)
 	return n != 0;
 }
 
-/* Everything that is queued goes to the kernel; 0: the connection is broken. */
+/* Send all queued records. Returns 0 if the connection is broken. */
 static int flush(struct direct *d)
 {
 	for (size_t at = 0; at < d->queued && !d->broken;) {
@@ -88,7 +88,7 @@ static long queue_control(BIO *b, int what, long value, void *p)
 	return what == BIO_CTRL_FLUSH; /* we do that ourselves */
 }
 
-/* What connections have in common, by the private key and certificate in a file; NULL: they cannot be read. */
+/* Create the shared TLS context from a PEM file with key and certificate. Returns NULL on failure. */
 void *direct_prepare(const char *path)
 {
 	SSL_CTX *c = tls_context(path);
@@ -105,7 +105,7 @@ void *direct_prepare(const char *path)
 	return c;
 }
 
-/* A connection over a TCP connection, which is its own from now on; NULL: no memory. */
+/* Start a TLS session on a TCP socket, which it uses exclusively. Returns NULL if out of memory. */
 struct direct *direct_begin(SSL_CTX *context, int tcp, int server)
 {
 	struct direct *d = calloc(1, sizeof *d);
@@ -127,7 +127,7 @@ struct direct *direct_begin(SSL_CTX *context, int tcp, int server)
 	return d;
 }
 
-/* The handshake, in so many seconds; told: what the relay tells of one.  0: not in that time. */
+/* Do the handshake, and fill told with a handshake report in the relay's format. Returns 0 on timeout. */
 int direct_shake(struct direct *d, double seconds, unsigned char told[1 + DIGEST + TEXT])
 {
 	double until = now() + seconds;
@@ -159,7 +159,7 @@ int direct_shake(struct direct *d, double seconds, unsigned char told[1 + DIGEST
 	return 1;
 }
 
-/* Send all of it, with more to follow at once: soon; 0, or the errno of a connection that is broken. */
+/* Send all of data; with more set, the last records may stay queued for the next call. Returns 0 or an errno. */
 int direct_write(struct direct *d, const unsigned char *data, size_t size, int more)
 {
 	pthread_mutex_lock(&d->turn);
@@ -178,8 +178,8 @@ int direct_write(struct direct *d, const unsigned char *data, size_t size, int m
 	return broken;
 }
 
-/* What there is, at most so much; 0: the stream has ended, -1: nothing came in that time (ms, negative: no limit).  peek: leave it there.
- * Who gets as much as he wanted asks again: the kernel may not tell of what is left. */
+/* Read up to size bytes. Returns 0 at EOF, and -1 after ms milliseconds without data (negative: no limit). With peek, the data stays
+ * queued. A caller that gets size bytes must call again, because poll does not see data that OpenSSL has buffered. */
 long direct_read(struct direct *d, unsigned char *to, size_t size, int ms, int peek)
 {
 	for (;;) {
@@ -207,13 +207,13 @@ long direct_read(struct direct *d, unsigned char *to, size_t size, int ms, int p
 	}
 }
 
-/* For how long we have waited for room on the line, in seconds. */
+/* Return the seconds spent waiting for send buffer space. */
 double direct_waited(struct direct *d)
 {
 	return d->waited;
 }
 
-/* Nothing more will be written.  Once: a second SSL_shutdown would read, and take data for an error. */
+/* Shut down the write side. SSL_shutdown is called only once: a second call would read, and treat data as an error. */
 void direct_end(struct direct *d)
 {
 	pthread_mutex_lock(&d->turn);
@@ -225,7 +225,7 @@ void direct_end(struct direct *d)
 	shutdown(d->tcp, SHUT_WR);
 }
 
-/* Nobody uses it any more.  The TCP connection stays to be closed by the caller. */
+/* Free the session. The caller closes the TCP socket. */
 void direct_free(struct direct *d)
 {
 	SSL_free(d->ssl);

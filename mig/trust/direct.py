@@ -1,6 +1,6 @@
-"""Encrypted connections without a relay, for who sends or receives gigabytes: TLS is spoken in this process (``direct.c``).
+"""In-process TLS connections (``direct.c``), without the relay, for processes that send or receive gigabytes.
 
-Such a connection looks like a socket, as far as is needed, but cannot be handed to another process.  At the other end may be a relay.
+Such a connection implements the needed part of the socket interface, but cannot be passed to another process. The peer may be a relay.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ def _context() -> int:
 
 
 def prepare() -> None:
-    """Do now what the first connection needs, which takes some milliseconds."""
+    """Create the TLS context now, which saves the first connection some milliseconds."""
     _context()
 
 
 class Direct:
-    """One connection.  One thread may read while another writes."""
+    """One in-process TLS connection with a socket-like interface. One thread may read while another writes."""
 
     family = socket.AF_UNIX
-    """As what is behind a relay: there is nothing to tune."""
+    """AF_UNIX, as for a relayed connection, so that callers set no TCP options."""
 
     def __init__(self, tcp: socket.socket, *, server: bool) -> None:
-        """Takes over a TCP connection, on which nothing was said yet."""
+        """Take over a TCP connection on which nothing has been exchanged yet."""
         self._lib = native.library()
         self._tcp = tcp
         self._ms = -1
         self.more = False
-        """Something may have come of which no poll tells."""
+        """Whether more data may be buffered that poll would not report."""
         self.handle = self._lib.direct_begin(_context(), tcp.fileno(), server)
-        """For the functions of the library."""
+        """The ``struct direct`` pointer for the C library's functions."""
         if not self.handle:
             raise MemoryError
 
@@ -54,30 +54,32 @@ class Direct:
             self._tcp.close()
 
     def shake(self, seconds: float) -> bytes:
-        """The handshake; what the relay tells of one.  Raises ``TimeoutError``."""
+        """Do the TLS handshake, and return a handshake report in the relay's format. Raises ``TimeoutError``."""
         told = ctypes.create_string_buffer(links.HEADER)
         if not self._lib.direct_shake(self.handle, seconds, told):
             raise TimeoutError("no encrypted connection: the other end says nothing")
         return told.raw
 
     def fileno(self) -> int:
-        """For poll; -1 when it is closed."""
+        """Return the TCP socket's descriptor for polling, or -1 if it is closed."""
         return self._tcp.fileno()
 
     def settimeout(self, seconds: float | None) -> None:
-        """For reading; who writes waits until there is room."""
+        """Set the read timeout. Writes always block until there is buffer space."""
         self._ms = -1 if seconds is None else round(seconds * 1000)
 
     def setblocking(self, on: bool) -> None:
-        """As :meth:`settimeout`, with None or 0."""
+        """Make reads block without a timeout, or not at all."""
         self._ms = -1 if on else 0
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
-        """Of the TCP connection."""
+        """Set an option on the underlying TCP socket."""
         self._tcp.setsockopt(level, option, value)
 
     def recv_into(self, buffer: bytearray | memoryview, *, peek: bool = False) -> int:
-        """As a socket's; an end that nobody announced counts as one.  Raises ``BlockingIOError``, ``TimeoutError``."""
+        """Read into ``buffer`` like a socket; a close without TLS shutdown counts as EOF. Raises ``BlockingIOError`` or
+        ``TimeoutError``.
+        """
         n = int(self._lib.direct_read(self.handle, native.address(buffer), len(buffer), self._ms, peek))
         if n < 0:
             self.more = False
@@ -86,7 +88,7 @@ class Direct:
         return n
 
     def recv(self, size: int, flags: int = 0) -> bytes:
-        """As a socket's, with ``MSG_PEEK`` and ``MSG_DONTWAIT``."""
+        """Read like a socket. ``MSG_PEEK`` and ``MSG_DONTWAIT`` are supported."""
         b, ms = bytearray(size), self._ms
         self._ms = 0 if flags & socket.MSG_DONTWAIT else ms
         try:
@@ -95,7 +97,7 @@ class Direct:
             self._ms = ms
 
     def sendall(self, data: bytes | bytearray | memoryview) -> None:
-        """As a socket's.  Raises ``OSError``."""
+        """Send all of ``data``, blocking as needed. Raises ``OSError``."""
         self._write(data)
 
     def _write(self, data: bytes | bytearray | memoryview, *, more: bool = False) -> None:
@@ -103,30 +105,30 @@ class Direct:
             raise OSError(broken, os.strerror(broken))
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
-        """All of it."""
+        """Send all of ``data``, and return its length."""
         self.sendall(data)
         return len(data)
 
     def sendmsg(self, buffers: Sequence[bytes | bytearray | memoryview]) -> int:
-        """All of them."""
+        """Send all ``buffers``, and return their total length."""
         for n, b in enumerate(buffers, 1):
             self._write(b, more=n < len(buffers))
         return sum(map(len, buffers))
 
     @property
     def waited(self) -> float:
-        """Seconds for which the line had no room for what was to be sent."""
+        """Seconds that writes have spent waiting for send buffer space."""
         return float(self._lib.direct_waited(self.handle))
 
     def shutdown(self, how: int) -> None:
-        """As a socket's; with ``SHUT_RDWR`` also from another thread, which ends what the others wait for."""
+        """Shut the connection down like a socket. ``SHUT_RDWR`` may come from another thread, and wakes blocked readers and writers."""
         if how == socket.SHUT_WR:
             self._lib.direct_end(self.handle)
         else:
             self._tcp.shutdown(how)
 
     def close(self) -> None:
-        """Nothing more is sent or received; idempotent."""
+        """Shut down both directions; idempotent."""
         if self._tcp.fileno() >= 0:
             try:
                 self._tcp.shutdown(socket.SHUT_RDWR)
@@ -138,14 +140,14 @@ Connection = socket.socket | Direct
 
 
 def dial(node: int | None, addr: str, port: int, *, timeout: float, dead_after: float = 300) -> Direct:
-    """As :func:`mig.trust.links.dial`."""
+    """Connect to a node like :func:`mig.trust.links.dial`, but with in-process TLS."""
     s = links.tcp(addr)
     try:
         s.settimeout(timeout)
         s.connect((addr, port))
         wire.tune(s, dead_after)
         d = Direct(s, server=False)
-        links.met(d.shake(timeout), node)
+        links.identify_peer(d.shake(timeout), node)
         return d
     except BaseException:
         s.close()
@@ -153,9 +155,9 @@ def dial(node: int | None, addr: str, port: int, *, timeout: float, dead_after: 
 
 
 def accept(conn: socket.socket, *, dead_after: float = 300) -> tuple[Connection, Peer]:
-    """As :func:`answer` for a connection from the address of a node, else as :func:`mig.trust.links.answer`.
+    """Authenticate an accepted connection: with in-process TLS if it comes from a node's address, otherwise through the relay.
 
-    The caller is root, so what anybody else sends is left to the relay, which has no privileges.  A node behind NAT is served that way too.
+    The caller is root, so data from unknown addresses is left to the unprivileged relay. A node behind NAT is served that way too.
     """
     try:
         member = links.addresses().has(listening.plain(conn.getpeername()[0]))
@@ -166,11 +168,11 @@ def accept(conn: socket.socket, *, dead_after: float = 300) -> tuple[Connection,
 
 
 def answer(conn: socket.socket, *, dead_after: float = 300) -> tuple[Direct, Peer]:
-    """As :func:`mig.trust.links.answer`; the accepted connection is closed if it fails."""
+    """Authenticate an accepted connection like :func:`mig.trust.links.answer`, but with in-process TLS. Closes ``conn`` on failure."""
     try:
         wire.tune(conn, dead_after)
         d = Direct(conn, server=True)
-        return d, links.met(d.shake(timeouts.PROOF()), None)
+        return d, links.identify_peer(d.shake(timeouts.PROOF()), None)
     except BaseException:
         conn.close()
         raise

@@ -1,8 +1,8 @@
-"""Invitations into the pool: what a token says, and whether it is still good.  Pure: no clock, no file, no socket.
+"""Invitations into the pool: the format of a token, and whether it is still valid. No I/O and no clock.
 
-A token names the certificate of the node that made it, so that whoever has it knows to whom he speaks, and carries a secret by which that
-node knows him.  Nothing of the cluster key is in it or follows from it: the key goes through the TLS connection that both have proved
-themselves on, and what was recorded of that cannot be read by whoever learns the token later.
+A token contains the inviting node's certificate fingerprint, which authenticates that node, and a secret, which authenticates the
+joining machine. It reveals nothing about the cluster key. The key is sent over the mutually authenticated TLS connection, and a
+recording of that cannot be decrypted by someone who learns the token later.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from mig.records import record
 from mig.trust.store import FINGERPRINT, fingerprint
 
 SECRET = 11
-"""Bytes: 2^88 are not guessed at a few attempts a second."""
+"""Bytes of a token's secret. 2^88 values cannot be guessed at a few attempts per second."""
 _CHECK = 3
 _LETTERS = "0123456789abcdefghjkmnpqrstvwxyz"
-"""Crockford's: none looks like another."""
+"""Crockford's base32 alphabet, which has no look-alike characters."""
 _LENGTH = (FINGERPRINT + SECRET + _CHECK) * 8 // 5
 _GROUP = 6
 _ALIKE = str.maketrans({"o": "0", "i": "1", "l": "1", "-": None, " ": None})
@@ -31,14 +31,14 @@ _ALIKE = str.maketrans({"o": "0", "i": "1", "l": "1", "-": None, " ": None})
 
 @record(frozen=True)
 class Token:
-    """What is typed on the machine that joins."""
+    """The invitation token that is typed on the joining machine."""
 
     fingerprint: str
-    """Of the certificate of the node that made it (:mod:`mig.trust.store`)."""
+    """The fingerprint of the inviting node's certificate (:mod:`mig.trust.store`)."""
     secret: bytes = field(repr=False)
 
     def text(self) -> str:
-        """As it is shown: 48 letters and digits in groups."""
+        """Format the token for display: 48 letters and digits in groups."""
         body = base64.urlsafe_b64decode(self.fingerprint + "==") + self.secret
         number = int.from_bytes(body + _check(body))
         letters = "".join(_LETTERS[number >> 5 * i & 31] for i in reversed(range(_LENGTH)))
@@ -46,7 +46,7 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The inverse, however it was typed: in capitals, without hyphens, O for 0.  Raises :class:`BadInput`."""
+        """Parse a typed token, tolerating capitals, missing hyphens and O for 0. Raises :class:`BadInput`."""
         letters = text.lower().translate(_ALIKE)
         hint = "copy it from the line that mosctl invite has printed"
         if strange := sorted(set(letters) - set(_LETTERS)):
@@ -68,34 +68,34 @@ def _check(body: bytes) -> bytes:
 
 
 def verifier(secret: bytes) -> str:
-    """What the inviting node keeps of a secret: enough to know it again, of no use to get in."""
+    """Return the hash of a secret that the inviting node stores: it verifies the secret, but cannot be used to join."""
     return hashlib.blake2b(secret, digest_size=32, person=b"mig invitation").hexdigest()
 
 
 @record()
 class Invitation(Mapped):
-    """One that was made.  Times in seconds of one clock, which nobody sets."""
+    """An invitation that this node has issued. Times are in seconds on a clock that is never set."""
 
     name: str
-    """The beginning of its verifier, for people."""
+    """A prefix of the verifier, by which users refer to the invitation."""
     verifier: str
     made: float
     ends: float
     uses: int = 0
-    """How many machines may join with it; 0: any number."""
+    """The number of machines that may use the invitation; 0 for any number."""
     joined: list[str] = field(default_factory=list)
-    """Who has, each with the address from which it came."""
+    """The machines that have joined, each with its source address."""
     withdrawn: float = 0.0
-    """When; 0: it was not."""
+    """When the invitation was withdrawn; 0 if it was not."""
 
     @classmethod
     def make(cls, secret: bytes, now: float, seconds: float, uses: int) -> Self:
-        """A new one."""
+        """Create an invitation that is valid for ``seconds`` from ``now``."""
         v = verifier(secret)
         return cls(v[:6], v, now, now + seconds, uses)
 
     def refusal(self, now: float) -> str:
-        """Why nobody can join with it; "" while somebody can."""
+        """Return why the invitation is no longer valid, or "" if it is."""
         if self.withdrawn:
             return f"was withdrawn {_ago(now - self.withdrawn)}"
         if now >= self.ends:
@@ -105,14 +105,14 @@ class Invitation(Mapped):
         return ""
 
     def row(self, now: float) -> InvitationRow:
-        """What is shown of it."""
+        """Return the invitation's row for ``mosctl invite list``."""
         why = self.refusal(now)
         left = 0.0 if why else self.ends - now
         return {"name": self.name, "open": not why, "why_not": why, "left_s": round(left), "uses": self.uses, "joined": self.joined}
 
 
 def find(invitations: list[Invitation], secret: bytes) -> Invitation | None:
-    """The one that was made with this secret.  All are compared, each in constant time."""
+    """Return the invitation with this secret, or None. All invitations are compared, each in constant time."""
     wanted, found = verifier(secret), None
     for i in invitations:
         if hmac.compare_digest(i.verifier, wanted):

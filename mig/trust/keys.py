@@ -1,9 +1,9 @@
-"""The cluster's keys: 32 bytes each, in ``/etc/mig/cluster.key``; whoever has one belongs to the pool.
+"""The cluster keys: 32 bytes each, in ``/etc/mig/cluster.key``. Any machine that has one is a member of the pool.
 
-The file holds one key as 32 bare bytes, or one or more as lines of 64 hex digits (``#`` begins a comment), with whatever encoding, mark,
-blanks and line ends editors and terminals leave.  The first seals what this node says; all are accepted in what it hears.  So a pool
-changes its key without a stop: the new key is added behind the old one on every node, then put first on every node, then the old one is
-dropped.
+The file holds one key as 32 raw bytes, or one or more as lines of 64 hex digits (``#`` starts a comment). Encodings, byte order marks,
+whitespace and line endings that editors leave are tolerated. The first key seals outgoing gossip, and all keys are accepted for incoming
+gossip. That allows key rotation without downtime: append the new key on every node, then move it to the front on every node, then drop
+the old one.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mig.errors import BadInput
 
 SIZE = 32
 MOST = 8
-"""Keys in one file: each is one more attempt for a datagram that a stranger sends."""
+"""The maximum number of keys in a file. Each key costs one more decryption attempt for an unauthenticated datagram."""
 FILE_BYTES = 64 << 10
 
 
@@ -28,7 +28,7 @@ def parse(data: bytes, source: str) -> list[bytes]:
         return [data]
     keys: list[bytes] = []
     try:
-        text = data.decode(text_files.wide(data) or "utf-8-sig", errors="replace")  # what else is none of ours stands in comments
+        text = data.decode(text_files.wide(data) or "utf-8-sig", errors="replace")  # undecodable bytes are harmless in comments
         lines = [line.partition("#")[0].strip() for line in text.splitlines()]
         keys = [bytes.fromhex(line) for line in lines if line]
     except ValueError:
@@ -72,12 +72,12 @@ def write(keys: list[bytes], path: Path | None = None) -> None:
 
 
 def text(keys: list[bytes]) -> str:
-    """The file's content."""
+    """Format ``keys`` as the contents of a key file."""
     return "".join(f"{k.hex()}  # {name(k)}{', seals' if i == 0 else ', accepted'}\n" for i, k in enumerate(keys))
 
 
 def name(key: bytes) -> str:
-    """A short name of a key that tells nothing of it: the same on all nodes."""
+    """Return a short name for a key, which is the same on all nodes and reveals nothing about the key."""
     return hashlib.blake2b(key, digest_size=4, person=b"mig key name").hexdigest()
 
 

@@ -1,16 +1,16 @@
-"""Encrypted connections between nodes: TLS 1.3 with both ends pinned.  Every TCP connection of the pool is made or accepted here.
+"""Encrypted connections between nodes: TLS 1.3 with both certificates pinned. Every TCP connection of the pool is made or accepted here.
 
-What is returned is a plain unix socket; behind it a relay process of ours (``relay.c``, one for each process that has connections) speaks
-TLS with the other node.  So a connection can be read and written in any way, handed to another process and outlive its first owner, as a
-bare TCP connection can.  Home's files go from /dev/fuse to the wire in the relay itself (:func:`carry_fuse`).  Measured on two cores for
-both ends together: 0.9 GB/s, 80 us more for a question and its answer, 1.4 ms for a connection; those of a move are made before its freeze.
+Callers get a plain unix socket. Behind it, a relay process (``relay.c``, one for each process that has connections) speaks TLS with the
+other node. Like a bare TCP connection, it can thus be used with any I/O call, be passed to another process and outlive its first owner.
+For home's files, the relay itself copies between /dev/fuse and the network (:func:`carry_fuse`). Measured with both ends on two cores:
+0.9 GB/s, 80 us of added round-trip time, and 1.4 ms to connect. A move makes its connections before the freeze.
 
-A connection of a guest to its home is *lasting*: its client's relay makes another TCP connection when the first is silent (a long cut,
-or an address that one of the two machines has no longer), and both send again what did not arrive (``resume.c``).  Whoever accepts
-hears of it as of one that is not for him (:class:`Resumed`).
+A guest's connection to its home is *lasting*, that is, resumable. If its TCP connection goes silent (a long outage, or an address
+change), the client's relay opens another, and both sides retransmit what did not arrive (``resume.c``). The process that accepts the new
+TCP connection gets :class:`Resumed`.
 
-The certificate's owner is looked up in :mod:`mig.trust.store`.  A certificate that is not known *yet* is waited for: gossip and the
-first connection of a new node may cross.
+A certificate's owner is looked up in :mod:`mig.trust.store`. An unknown certificate is waited for briefly, because a new node's first
+connection may arrive before its gossip.
 """
 
 from __future__ import annotations
@@ -35,37 +35,36 @@ from mig.trust.verdicts import Verdicts
 
 _DIGEST, _TEXT = 32, 127
 HEADER = 1 + _DIGEST + _TEXT
-"""Bytes that are told of a handshake."""
+"""The size in bytes of the relay's handshake report."""
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
-"""An order to the relay: the number of a connection (the inode of our end of it), and what to do."""
+"""A command to the relay: the connection's number (the inode of our end), and the operation."""
 _PACKETS = struct.Struct("=QcBHHxx")
-"""The same for packets: whether it begins paused, the number of the queue, and the largest packet of the cell's device."""
-_LOOK = 0.05
+"""A command to tunnel packets. It adds whether to start paused, the netfilter queue's number, and the MTU of the cell's interface."""
+_POLL_S = 0.05
 NOBODY = Peer(0, "")
-"""Somebody who has a certificate that the pool does not know."""
+"""The peer that stands for any certificate that the pool does not know."""
 
 
 class Stranger(wire.WireError):
-    """The other end proved a certificate that the pool does not know, or another than that of the node that was meant."""
+    """The peer's certificate is unknown to the pool, or belongs to another node than the expected one."""
 
 
 class Resumed(wire.WireError):
-    """The other end went on with a connection that was made before: nothing is left to do."""
+    """The accepted TCP connection resumed an earlier connection, so the acceptor has nothing to do."""
 
 
 class HungUp(wire.WireError):
-    """The other end closed the connection before it had proved who it is: it has lost patience, or wanted to know no more than that our
-    kernel answers (``silent``: it did not say a word)."""
+    """The peer closed the connection before authenticating: it timed out, or only probed the port. ``silent``: it sent nothing."""
 
     silent = False
 
 
 @record()
 class _Lasting:
-    """Where a lasting connection of ours leads."""
+    """The server of one of this process's resumable connections."""
 
     node: int
     addr: str
@@ -74,12 +73,12 @@ class _Lasting:
 
 @record()
 class _Relay:
-    """The running helper."""
+    """This process's running relay."""
 
     process: subprocess.Popen[bytes]
     control: socket.socket
     verdicts: Verdicts | None = None
-    """From its first netfilter queue on."""
+    """The thread that issues packet verdicts; started with the relay's first netfilter queue."""
 
     def alive(self) -> bool:
         return self.process.poll() is None
@@ -92,7 +91,7 @@ class _Relay:
 
 _relay: _Relay | None = None
 _ending: list[subprocess.Popen[bytes]] = []
-"""Relays that were let go and have not ended yet, to be reaped later."""
+"""Relays that were released and have not exited yet, to be reaped later."""
 _lasting: dict[int, _Lasting] = {}
 _lock = threading.Lock()
 _store: store.Store | None = None
@@ -122,7 +121,7 @@ def start() -> None:
 
 
 def stop() -> None:
-    """Let the relay go: it ends with the last of its connections, and at once when there are none."""
+    """Release the relay. It exits when its last connection closes, or at once if it has none."""
     global _relay
     with _lock:
         if _relay is not None:
@@ -139,7 +138,7 @@ def pid() -> int:
 
 
 def _forget() -> None:
-    """In a forked child: the relay is the parent's; the number of our copy of its socket may mean another descriptor by now."""
+    """Forget the parent's relay in a forked child, without closing its socket: that descriptor number may have been reused."""
     global _relay, _lock
     _lock = threading.Lock()
     if _relay is not None:
@@ -164,7 +163,7 @@ def _running() -> _Relay:
 
 
 def _hand_over(conn: socket.socket, role: bytes) -> socket.socket:
-    """Give a TCP connection to the relay; returns our end of what it makes of it.  ``conn`` is closed here."""
+    """Pass a TCP connection to the relay, close ``conn``, and return our end of the plaintext socket."""
     ours, theirs = socket.socketpair()
     order = _ORDER.pack(_number(ours), role)
     try:
@@ -185,10 +184,10 @@ def _number(ours: socket.socket) -> int:
 
 
 def carry_fuse(ours: socket.socket, device: int, down: int) -> int:
-    """From now on the relay itself carries FUSE messages between ``device`` and the connection behind ``ours``; returns its number.
+    """Make the relay copy FUSE messages between ``device`` and the connection behind ``ours``; return the connection's number.
 
-    Nothing may be on its way.  ``down`` (an eventfd) is written when that ends: with the mount, the connection, :func:`end`, or with us.
-    The caller may close all three.  Blocking, for a moment.  Raises ``OSError`` when the connection has ended.
+    No data may be in flight. The eventfd ``down`` is signaled when the forwarding ends: on unmount, disconnection, :func:`end` or our
+    exit. The caller may close all three descriptors. Blocks briefly. Raises ``OSError`` if the connection has ended.
     """
     return _carry(ours, _ORDER.pack(_number(ours), _FUSE), [device, down])
 
@@ -197,7 +196,7 @@ def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:
     number = _number(ours)
     with _lock:
         socket.send_fds(_running().control, [order], fds)
-    # our end stays open until the relay has let go of its own: an end seen before the order would be that of the connection
+    # Keep our end open until the relay has closed its own: an EOF seen before the command would end the connection.
     ours.settimeout(timeouts.PROOF())
     if ours.recv(1):
         raise ConnectionError(errno.EPROTO, "the connection was not quiet")
@@ -205,16 +204,19 @@ def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:
 
 
 def carry_tun(ours: socket.socket, device: int) -> int:
-    """As :func:`carry_fuse`, for the packets of a TUN device: those of a guest's cell, whose home has :func:`carry_queue`.  It begins
-    paused, see :func:`pause`."""
+    """Make the relay tunnel the packets of a cell's TUN device to its home (:func:`carry_queue`); return the connection's number.
+
+    The tunnel starts paused; see :func:`pause`. Otherwise as :func:`carry_fuse`.
+    """
     return _carry(ours, _PACKETS.pack(_number(ours), _TUN, 1, 0, 0), [device])
 
 
 def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mtu: int) -> int:
-    """As :func:`carry_fuse`, for the packets of the netfilter queue ``number``, which are not read before :func:`pause` says so; what the
-    other end sends leaves by the ``raw`` sockets for IPv4 and IPv6, and a third if there is one (:mod:`mig.network.large_segments`).
-    ``mtu``: of
-    the other end's device."""
+    """Make the relay tunnel the packets of netfilter queue ``number`` to a cell; return the connection's number.
+
+    The tunnel starts paused; see :func:`pause`. The cell's packets leave through the ``raw`` sockets: one for IPv4, one for IPv6, and
+    optionally a third (:mod:`mig.network.large_segments`). ``mtu`` is that of the cell's interface. Otherwise as :func:`carry_fuse`.
+    """
     with _lock:
         relay = _running()
         relay.verdicts = relay.verdicts or Verdicts(relay.control)
@@ -222,42 +224,41 @@ def carry_queue(ours: socket.socket, queue: int, number: int, raw: list[int], mt
 
 
 def change_queue(connection: int, queue: int, number: int, raw: list[int], mtu: int) -> None:
-    """What :func:`carry_queue` has called ``connection`` carries the packets of another queue, which are not read yet."""
+    """Switch the tunnel ``connection``, as returned by :func:`carry_queue`, to another netfilter queue. The tunnel is left paused."""
     with _lock:
         socket.send_fds(_running().control, [_PACKETS.pack(connection, _QUEUE, 1, number, mtu)], [queue, *raw])
 
 
 def pause(number: int, on: bool) -> None:
-    """Nothing is read of what carries packets here, or it is again; a TUN device takes nothing either.  Returns when that is so, and a
-    queue holds no packet any more that was forwarded.
+    """Pause (``on``) or resume reading a tunnel's packets; a paused TUN device also receives nothing.
 
-    Blocking, for some 50 us.
+    Blocks for about 50 us, until the relay has complied and all forwarded packets have been dropped from the queue.
     """
-    bell = os.eventfd(0, os.EFD_CLOEXEC)
+    done = os.eventfd(0, os.EFD_CLOEXEC)
     try:
         with _lock:
             if _relay is None or not _relay.alive():
                 return
             if verdicts := _relay.verdicts:
                 verdicts.flush()  # room for the last report
-            socket.send_fds(_relay.control, [_ORDER.pack(number, _PAUSE if on else _RESUME)], [bell])
-        if not readable(bell, seconds=timeouts.PROOF()):
+            socket.send_fds(_relay.control, [_ORDER.pack(number, _PAUSE if on else _RESUME)], [done])
+        if not readable(done, seconds=timeouts.PROOF()):
             raise TimeoutError("the relay does not answer")
         if verdicts:
             verdicts.flush()
     finally:
-        os.close(bell)
+        os.close(done)
 
 
 def end(number: int) -> None:
-    """End what :func:`carry_fuse` began; idempotent."""
+    """Close a connection that the relay carries itself, as after :func:`carry_fuse`; idempotent."""
     with _lock, contextlib.suppress(OSError):
         if _relay is not None and _relay.alive():
             _relay.control.send(_ORDER.pack(number, _END))
 
 
 def follow() -> None:
-    """Tell the relay where the nodes are now to which lasting connections of ours lead; to be called every few seconds."""
+    """Give the relay the current addresses of the servers of our resumable connections. Call this every few seconds."""
     for number, to in _lasting.items():
         addr = addresses().of(to.node)
         if addr and addr != to.addr:
@@ -268,7 +269,7 @@ def follow() -> None:
 
 
 def _sockaddr(addr: str, port: int) -> bytes:
-    """``struct sockaddr_in`` or ``sockaddr_in6``."""
+    """Pack an address as ``struct sockaddr_in`` or ``sockaddr_in6``."""
     family = _family(addr)
     if family == socket.AF_INET:
         return struct.pack("=H", family) + struct.pack(">H", port) + socket.inet_pton(family, addr) + bytes(8)
@@ -276,8 +277,10 @@ def _sockaddr(addr: str, port: int) -> bytes:
 
 
 def _fingerprint(header: bytes | bytearray) -> str:
-    """The fingerprint that the relay reports.  Raises :class:`Resumed`, :class:`HungUp`, and :class:`wire.WireError` when there was no
-    handshake for another reason."""
+    """Return the peer's fingerprint from a handshake report.
+
+    Raises :class:`Resumed`, :class:`HungUp`, or :class:`wire.WireError` if the handshake failed for another reason.
+    """
     if header[0] == _RESUMED:
         raise Resumed("the connection goes on with an older one")
     if header[0] != _PROVED:
@@ -301,17 +304,17 @@ def _wrong(peer: Peer | None, fp: str, meant: int | None) -> Stranger:
 
 
 def silence(e: OSError) -> str:
-    """Why :func:`connect` has failed, as the end of "cannot be reached: …"."""
+    """Describe why :func:`connect` failed, worded to follow "cannot be reached: "."""
     return os.strerror(e.errno) if e.errno else str(e) or "no answer"
 
 
 async def connect(
     node: int | None, addr: str, port: int, *, timeout: float | None = None, dead_after: float = 300, lasting: bool = False
 ) -> socket.socket:
-    """An encrypted connection to a process of node ``node`` (its id; None: of any node of the pool, where a token decides); non-blocking.
+    """Open an encrypted, non-blocking connection to the node with ID ``node``, or to any node of the pool if that is None.
 
-    ``dead_after``: seconds after which a silent peer is given up.  ``lasting``: it outlives its TCP connection.  Raises ``OSError``,
-    ``TimeoutError``, and :class:`Stranger` when another than that node answers.
+    ``dead_after`` is the timeout in seconds for an unresponsive peer. A ``lasting`` connection can resume over a new TCP connection.
+    Raises ``OSError``, ``TimeoutError``, or :class:`Stranger` if the wrong node answers.
     """
     addr = _near(node, addr) if lasting else addr
     loop = asyncio.get_running_loop()
@@ -324,14 +327,14 @@ async def connect(
         except BaseException:
             s.close()
             raise
-        plain, _ = await _meet(s, _LASTING if lasting else _CLIENT, node)
+        plain, _ = await _handshake(s, _LASTING if lasting else _CLIENT, node)
     if lasting:
         _note(plain, node, addr, port)
     return plain
 
 
 def _near(node: int | None, addr: str) -> str:
-    """Where we reach that node, which names an address of its own in what it asks of us: a machine may have several."""
+    """Return the address at which this node reaches ``node``, or else ``addr``, which the node named itself. A machine may have several."""
     return (addresses().of(node) if node is not None else "") or addr
 
 
@@ -343,19 +346,19 @@ def _note(plain: socket.socket, node: int | None, addr: str, port: int) -> None:
 async def accept(
     conn: socket.socket, *, timeout: float | None = None, dead_after: float = 300, strangers: bool = False
 ) -> tuple[socket.socket, Peer]:
-    """The encrypted form of an accepted connection (closed here, whatever happens), and which node is there; as :func:`connect`.
+    """Authenticate an accepted TCP connection, and return its plaintext socket and the peer. ``conn`` is always closed.
 
-    ``strangers``: whoever is not known is :data:`NOBODY`, and no error.
+    With ``strangers``, an unknown peer is returned as :data:`NOBODY` instead of raising. Otherwise as :func:`connect`.
     """
     try:
         wire.tune(conn, dead_after)
         async with asyncio.timeout(timeout or timeouts.PROOF()):
-            return await _meet(conn, _SERVER, None, strangers=strangers)
+            return await _handshake(conn, _SERVER, None, strangers=strangers)
     finally:
         conn.close()
 
 
-async def _meet(conn: socket.socket, role: bytes, node: int | None, *, strangers: bool = False) -> tuple[socket.socket, Peer]:
+async def _handshake(conn: socket.socket, role: bytes, node: int | None, *, strangers: bool = False) -> tuple[socket.socket, Peer]:
     plain = _hand_over(conn, role)
     try:
         plain.setblocking(False)
@@ -369,7 +372,7 @@ async def _meet(conn: socket.socket, role: bytes, node: int | None, *, strangers
                 if strangers and peer is None:
                     return plain, NOBODY
                 raise _wrong(peer, fp, node)
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_S)
         return plain, peer
     except BaseException:
         plain.close()
@@ -380,7 +383,7 @@ async def _meet(conn: socket.socket, role: bytes, node: int | None, *, strangers
 
 
 def dial(node: int | None, addr: str, port: int, *, timeout: float | None = None, lasting: bool = False) -> socket.socket:
-    """As :func:`connect`, blocking, for helpers and threads; the socket is blocking."""
+    """Open an encrypted connection like :func:`connect`, but blocking, for helpers and threads. Returns a blocking socket."""
     addr = _near(node, addr) if lasting else addr
     s = tcp(addr)
     try:
@@ -390,30 +393,30 @@ def dial(node: int | None, addr: str, port: int, *, timeout: float | None = None
     except BaseException:
         s.close()
         raise
-    plain, _ = _meet_blocking(s, _LASTING if lasting else _CLIENT, node, timeout)
+    plain, _ = _handshake_blocking(s, _LASTING if lasting else _CLIENT, node, timeout)
     if lasting:
         _note(plain, node, addr, port)
     return plain
 
 
 def answer(conn: socket.socket, *, timeout: float | None = None, dead_after: float = 300) -> tuple[socket.socket, Peer]:
-    """As :func:`accept`, blocking."""
+    """Authenticate an accepted TCP connection like :func:`accept`, but blocking."""
     try:
         wire.tune(conn, dead_after)
-        return _meet_blocking(conn, _SERVER, None, timeout)
+        return _handshake_blocking(conn, _SERVER, None, timeout)
     finally:
         conn.close()
 
 
-def _meet_blocking(conn: socket.socket, role: bytes, node: int | None, timeout: float | None) -> tuple[socket.socket, Peer]:
+def _handshake_blocking(conn: socket.socket, role: bytes, node: int | None, timeout: float | None) -> tuple[socket.socket, Peer]:
     plain = _hand_over(conn, role)
     try:
         plain.settimeout(timeout or timeouts.PROOF())
         try:
-            told = wire.recv_exact(plain, HEADER)
+            report = wire.recv_exact(plain, HEADER)
         except EOFError:
             raise wire.WireError("no encrypted connection: the relay ended") from None
-        peer = met(told, node)
+        peer = identify_peer(report, node)
         plain.settimeout(None)
         return plain, peer
     except BaseException:
@@ -421,17 +424,17 @@ def _meet_blocking(conn: socket.socket, role: bytes, node: int | None, timeout: 
         raise
 
 
-def met(told: bytes | bytearray, node: int | None) -> Peer:
-    """Who is there, by what was told of the handshake; ``node``: who should be.  Waits for a certificate that is not known yet.
+def identify_peer(report: bytes | bytearray, node: int | None) -> Peer:
+    """Return the peer named by the handshake report ``report``, waiting briefly for an unknown certificate. ``node`` is the expected ID.
 
     Raises as :func:`dial`.
     """
-    fp = _fingerprint(told)
+    fp = _fingerprint(report)
     deadline = time.monotonic() + timeouts.STRANGER()
     while (peer := known().who(fp)) is None or node not in (None, peer.id):
         if time.monotonic() > deadline:
             raise _wrong(peer, fp, node)
-        time.sleep(_LOOK)
+        time.sleep(_POLL_S)
     return peer
 
 

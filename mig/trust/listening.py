@@ -1,7 +1,7 @@
-"""Where the processes of a node listen for the other nodes: on its one address, or on all that it has.
+"""The addresses on which a node's processes listen for other nodes: one configured address, or all.
 
-Without a configured address or interface a node is reached by each of the others at the address that is near to that one, so everything
-listens everywhere.  omdiscd decides, and leaves a mark for agents, keepers and their helpers.
+Without a configured address or interface, each peer reaches a node at the address nearest to that peer, so all listeners bind the
+wildcard address. omdiscd decides, and leaves a flag file for agents, keepers and their helpers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _MAPPED = "::ffff:"
 
 
 def decide(everywhere: bool) -> None:
-    """Whether listeners that are opened from now on are on all addresses."""
+    """Set whether listeners opened from now on bind all addresses."""
     mark = paths.TRUST / "everywhere"
     if everywhere:
         mark.touch()
@@ -25,7 +25,7 @@ def decide(everywhere: bool) -> None:
 
 
 def open_at(addr: str, port: int = 0, backlog: int = 64) -> socket.socket:
-    """A TCP listener where this node is found, whose address ``addr`` is one of; blocking.  Port 0: any.  Raises ``OSError``."""
+    """Open a blocking TCP listener on ``addr``, or on all addresses if omdiscd has decided so. Port 0 picks any. Raises ``OSError``."""
     if (paths.TRUST / "everywhere").exists():
         try:
             return socket.create_server(("::", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True)
@@ -37,10 +37,10 @@ def open_at(addr: str, port: int = 0, backlog: int = 64) -> socket.socket:
 
 
 def covers(listener: socket.socket, addr: str) -> bool:
-    """Whether it hears who connects to ``addr``."""
+    """Return whether ``listener`` receives connections to ``addr``."""
     return listener.getsockname()[0] in (*ANY, addr)
 
 
 def plain(source: str) -> str:
-    """An address as people know it: a listener for both families tells IPv4 addresses in IPv6's form."""
+    """Convert an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to plain IPv4; leave others unchanged."""
     return source.removeprefix(_MAPPED) if "." in source else source

@@ -1,4 +1,4 @@
-"""What strangers and broken peers do to us, counted, and written to the log once a minute for each source and kind at most."""
+"""Count the errors that unknown or broken peers cause, and log each source and kind at most once a minute."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from mig.records import record
 
 MINUTE = 60.0
 MOST = 256
-"""Sources and kinds that are told apart; what comes beyond is one line: a stranger has any number of addresses."""
+"""The maximum number of (source, kind) pairs tracked. Further ones share one line, because an attacker has any number of addresses."""
 
 
 @record()
 class _Seen:
-    said: float
+    logged_at: float
     since: int = 0
 
 
 class Strangers:
-    """Counts; memory stays bounded whatever arrives.  Safe from several threads as far as a lost count does not matter."""
+    """A rate limiter with bounded memory for log lines about rejected peers. Thread-safe, except that a count may be lost."""
 
     def __init__(self, minute: float = MINUTE) -> None:
         self.total = 0
@@ -27,16 +27,16 @@ class Strangers:
         self._seen: dict[tuple[str, str], _Seen] = {}
 
     def line(self, now: float, source: str, what: str) -> str:
-        """The line to log now, or "": it was said less than a minute ago.  ``now``: monotonic seconds."""
+        """Count an error, and return its log line, or "" if one was logged less than a minute ago. ``now`` is in monotonic seconds."""
         self.total += 1
         key = (source, what[:200])
         seen = self._seen.get(key)
         if seen is None and len(self._seen) >= MOST:
-            self._seen = {k: s for k, s in self._seen.items() if now - s.said < self._minute}
+            self._seen = {k: s for k, s in self._seen.items() if now - s.logged_at < self._minute}
             if len(self._seen) >= MOST:
                 key = ("many addresses", "more of the same, or other things")
                 seen = self._seen.get(key)
-        if seen is not None and now - seen.said < self._minute:
+        if seen is not None and now - seen.logged_at < self._minute:
             seen.since += 1
             return ""
         more = f" ({seen.since} more since the last line)" if seen is not None and seen.since else ""
@@ -44,6 +44,6 @@ class Strangers:
         return f"{key[0]}: {key[1]}{more}"
 
     def say(self, log: logging.Logger, source: str, what: str) -> None:
-        """Log it, when it is due."""
+        """Count an error, and log it unless the rate limit suppresses it."""
         if line := self.line(time.monotonic(), source, what):
             log.warning("%s", line)

@@ -1,4 +1,4 @@
-"""A table that omdiscd writes and all processes of the node read, anew only when it has changed."""
+"""A table that omdiscd writes and all processes of the node read. Readers reload it only after it has changed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Shared(Generic[T]):
-    """One file of JSON.  ``form`` and ``parse`` lead from a table to what stands there and back; ``empty`` is read while there is none."""
+    """A table in a JSON file. ``form`` and ``parse`` convert it to and from JSON data; ``empty`` is returned while the file is missing."""
 
     def __init__(self, path: Path, empty: T, form: Callable[[T], Any], parse: Callable[[Any], T]) -> None:
         self.path, self._empty, self._form, self._parse = path, empty, form, parse
@@ -20,7 +20,7 @@ class Shared(Generic[T]):
         self._table = empty
 
     def write(self, table: T) -> None:
-        """Replace it, at once for all readers.  No-op when equal."""
+        """Replace the table atomically, unless it is unchanged."""
         if table == self.read():
             return
         fresh = self.path.with_suffix(".new")
@@ -28,7 +28,7 @@ class Shared(Generic[T]):
         os.replace(fresh, self.path)
 
     def read(self) -> T:
-        """As it is now; not to be changed."""
+        """Return the current table, which the caller must not modify."""
         try:
             st = self.path.stat()
         except FileNotFoundError:

@@ -1,10 +1,10 @@
-"""Whose certificate is whose: this node's own, and those that omdiscd has learnt from sealed gossip, for all processes of the node.
+"""The node's certificate store: its own certificate, and the fingerprints that omdiscd has learned from authenticated gossip.
 
-A certificate is known by its fingerprint: the first 16 bytes of the SHA-256 of its DER form, as 22 characters of URL-safe base64.  Sixteen
-bytes cannot be met by a second certificate (2^128 attempts), and every entry of the gossip carries them.
+A certificate is identified by its fingerprint: the first 16 bytes of the SHA-256 of its DER form, as 22 characters of URL-safe base64.
+Sixteen bytes resist a second preimage (2^128 attempts), and are short enough for every gossip record.
 
-omdiscd alone writes.  Agents and keepers read the file anew when it has changed, so that a node that came back with another certificate is
-known to them as soon as the pool knows it, and an omdiscd that is restarted takes nothing away.
+Only omdiscd writes the table. Agents and keepers reload it when it changes, so they recognize a node's new certificate as soon as the
+pool does, and a restart of omdiscd loses nothing.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ from mig.trust.shared_table import Shared
 log = logging.getLogger(__name__)
 
 FINGERPRINT = 16
-"""Bytes."""
+"""The length of a fingerprint in bytes."""
 
 
 @record(frozen=True)
 class Peer:
-    """Whom a connection leads to: a node of the pool that has proved its certificate."""
+    """The authenticated node at the other end of a connection."""
 
     id: int
     name: str
 
 
 def pem() -> Path:
-    """This node's private key and certificate."""
+    """Return the path of the file with this node's private key and certificate."""
     return paths.TRUST / "node.pem"
 
 
 def make_identity() -> str:
-    """This node's fingerprint; its key and certificate are made where there are none yet, which is once a boot.
+    """Return this node's fingerprint, creating its key and certificate if they are missing, which happens once per boot.
 
-    Raises :class:`MigError` when the relay program is missing.
+    Raises :class:`MigError` if the relay program is missing.
     """
     if problem := binaries.problem("relay"):
         if not (paths.libexec() / "relay").exists():
@@ -75,7 +75,7 @@ def fingerprint(sha256: bytes) -> str:
 
 
 def is_fingerprint(text: object) -> bool:
-    """Whether ``text`` has the form of one."""
+    """Return whether ``text`` is a well-formed fingerprint."""
     if not isinstance(text, str) or len(text) != 22:
         return False
     try:
@@ -85,7 +85,7 @@ def is_fingerprint(text: object) -> bool:
 
 
 class Store:
-    """The table on disk: fingerprint to node."""
+    """The on-disk table that maps certificate fingerprints to nodes."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._file = Shared[dict[str, Peer]](path or paths.TRUST / "known.json", {}, _form, _parse)

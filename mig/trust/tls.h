@@ -1,4 +1,4 @@
-/* How nodes speak TLS, in the relay as in the helpers that send memory themselves. */
+/* The TLS configuration shared by the relay and by the helpers that send memory with in-process TLS. */
 #ifndef TLS_H
 #define TLS_H
 #include <openssl/ssl.h>
@@ -6,10 +6,10 @@
 static inline int any_certificate(int ok, X509_STORE_CTX *store)
 {
 	(void)ok, (void)store;
-	return 1; /* that the peer has its private key is proved by TLS; whether we know it is the owner's question */
+	return 1; /* TLS proves that the peer has the private key; the owner decides whether the certificate is known */
 }
 
-/* What connections have in common, by the private key and certificate in a file; NULL: they cannot be read, or there is no TLS 1.3. */
+/* Create the TLS context from a PEM file with key and certificate. Returns NULL if that fails or TLS 1.3 is missing. */
 static inline SSL_CTX *tls_context(const char *path)
 {
 	SSL_CTX *c = SSL_CTX_new(TLS_method());

@@ -22,7 +22,7 @@ _VERDICT_BATCH, _VERDICT_HEADER, _DROP = 3 << 8 | 3, 2, 0
 
 
 class Verdicts:
-    """Serves the reports on a relay's control socket in a thread, until that socket is shut down or the relay ends."""
+    """A thread that issues the verdicts reported on a relay's control socket, until the socket is shut down or the relay exits."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control.dup()

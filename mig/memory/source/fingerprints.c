@@ -1,9 +1,10 @@
-/* fingerprints: of pages of memory, which tell whether the page store of a destination holds them as they are.
+/* fingerprints: keyed hashes of memory pages, which show whether a destination's page store has a page's current contents.
  *
- * 128 bits of a page under a random key that nobody is told: two different pages have the same ones with a probability of 2^-95, whoever
- * has written them.  First three sums of products of neighbouring words to which a part of the key was added, each with the key shifted by
- * another 16 bytes; one alone is blind to a change with a probability of 2^-32.  These 192 bits become 128 by two sums of products modulo
- * 2^128, whose upper halves count. */
+ * A fingerprint is 128 bits under a secret random key: two different pages collide with a probability of 2^-95, whoever wrote them. The
+ * first step computes three sums of products of adjacent words, each word added to a part of the key, with the key shifted by another 16
+ * bytes for each sum. One sum alone misses a change with a probability of 2^-32. The second step reduces these 192 bits to 128, as the
+ * upper halves of two sums of products modulo 2^128.
+ */
 #include "../pages.h"
 #include <immintrin.h>
 #include <stdlib.h>
@@ -38,7 +39,7 @@ void known_free(struct known *k)
 	free(k);
 }
 
-/* What tells the fingerprints of one store from all others, and its size. */
+/* Return the address of the hash key, and store its size. */
 void *known_key(struct known *k, size_t *size)
 {
 	*size = sizeof k->words + sizeof k->last;
@@ -72,7 +73,7 @@ static struct block *place(struct block *table, size_t room, uint64_t name)
 	return table + i;
 }
 
-/* What was sent of the pages of one block; NULL: nothing, or, with make, no memory. */
+/* Return the fingerprints of one block, creating it if make is set. Returns NULL if it is absent or out of memory. */
 static struct print *prints(struct known *k, uint64_t name, int make)
 {
 	struct block *b = place(k->table, k->room, name);
@@ -117,7 +118,7 @@ static struct print *print_of(struct known *k, uint16_t process, uint64_t page, 
 	return p ? p + page % BLOCK : NULL;
 }
 
-/* What the last step needs of the sums, whose halves are added up in any order. */
+/* Compute the three sums of the first step. The order in which the lanes are added does not matter. */
 static void add_up(const struct known *k, const unsigned char *page, uint64_t total[SUMS])
 {
 	__m128i sums[SUMS] = {0};
@@ -135,7 +136,7 @@ static void add_up(const struct known *k, const unsigned char *page, uint64_t to
 	}
 }
 
-/* The same, two words at a time. */
+/* The AVX2 version of add_up. */
 __attribute__((target("avx2"))) static void add_up_avx2(const struct known *k, const unsigned char *page, uint64_t total[SUMS])
 {
 	__m256i sums[SUMS] = {0};
@@ -188,7 +189,7 @@ int look(struct known *k, uint16_t process, uint64_t addr, const unsigned char *
 			struct print now = fingerprint(k, contents), *sent = print_of(k, process, addr / PAGE + i, keep);
 			part = sent && equal(&now, sent) ? SAME : SEND;
 			if (keep && sent)
-				*sent = now; /* without room for it the page goes once more */
+				*sent = now; /* if the table is out of memory, the page is simply sent again */
 		}
 		if (n && runs[n - 1].part == part)
 			runs[n - 1].to++;
@@ -198,7 +199,7 @@ int look(struct known *k, uint16_t process, uint64_t addr, const unsigned char *
 	return n;
 }
 
-/* Of each page: 1 where it is as the store has it, 0 where it is not, 2 where the store has none. */
+/* Store one answer for each page: 1 if the page store has its current contents, 0 if it has others, 2 if it has none. */
 void compare(struct known *k, uint16_t process, uint64_t addr, const unsigned char *contents, uint32_t pages, unsigned char *answers)
 {
 	for (uint32_t i = 0; i < pages; i++) {

@@ -54,8 +54,8 @@ int main(int argc, char **argv)
 		long end = now + atol(argv[i]) * 1000000, gap = atol(argv[i + 1]) * 1000, packets = 0, awake = 0;
 		for (cpus = atof(argv[i + 2]); now < end; packets++) {
 			due = gap ? now + gap : end, slept = 0;
-			awake_wait(-1, NULL, 1, -1);
-			awake_carried();
+			busy_poll_wait(-1, NULL, 1, -1);
+			busy_poll_packet();
 			awake += !slept;
 		}
 		printf("%f\n", (double)awake / packets);
