@@ -35,6 +35,7 @@ echo "status $?, said: $(cat /tmp/out)"
 
 def run(*argv: str | Path, user: int = 0, **kwargs: str | Path) -> subprocess.CompletedProcess[str]:
     env = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "MIG_LIBEXEC")} | {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+    env["MIG_COCKPIT_DIR"] = str(Path(argv[0]).parent.parent / "cockpit")  # inside the installation, not in the machine's /usr/local
     return subprocess.run(argv, capture_output=True, text=True, env=env, user=user, cwd=kwargs.get("cwd", "/"))
 
 
@@ -73,7 +74,7 @@ def test_a_wheel_holds_all_that_is_needed_and_is_the_same_from_an_sdist(built: P
     assert {n: b for n, b in content(built / "again").items() if wheel.get(n) != b} == {}
     for root in (ROOT, ROOT / "daemon", ROOT / "tools"):
         for package in ("mig", "omdiscd", "omtools"):
-            for kind in ("*.py", "*.c", "*.h", "mig.*"):
+            for kind in ("*.py", "*.c", "*.h", "mig.*", "page/*"):
                 for file in (root / package).rglob(kind):
                     assert wheel[str(file.relative_to(root))] == file.read_bytes()
     assert not [n for n in wheel if n.startswith("omdev")], "what only a clone needs"
@@ -125,6 +126,13 @@ def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
     assert missing() == "nothing is missing\n"
     assert run(mosctl, "setup").stdout.startswith("nothing was missing")
     assert "FAIL" not in run(mosctl, "doctor").stdout
+
+    page = installed / "cockpit" / "openmosix"
+    assert f'"{installed}/bin/python"' in (page / "interpreter.js").read_text()
+    (page / "main.js").write_text("// of the version before")
+    assert missing() == f"missing: the page for Cockpit in {page}\n"
+    assert run(mosctl, "setup").returncode == 0
+    assert (page / "main.js").read_bytes() == (ROOT / "tools/omtools/web/page/main.js").read_bytes()
 
     # what an upgrade by pip leaves: helpers of the version before
     record.write_text("0000 -O2")

@@ -76,10 +76,8 @@ def _show(everything: bool, pool: bool, json: bool) -> int:
     unused = {name for name, key in SOMETIMES if not any(r[key] for r in rows)}
     output.table(rows, [c for c in COLUMNS if c[0] not in unused])
     for r in rows:
-        if r["stands"]:
-            output.paragraph(f"{r['pid']} stands still: {r['stands']}")
-        elif r["state"] in _WAITS:
-            output.paragraph(f"{r['pid']} is {r['state']}: {_WAITS[r['state']].format(**r)}")
+        if why := why_stalled(r):
+            output.paragraph(f"{r['pid']} {STANDS if r['stands'] else 'is ' + r['state']}: {why}")
     return 0
 
 
@@ -106,6 +104,11 @@ def state(r: dict[str, Any]) -> str:
     if r.get("stands"):
         return STANDS
     return f"waiting for memory from {r['waiting_for']}, {r['waiting_s']:.0f} s" if r["waiting_for"] else str(r["state"])
+
+
+def why_stalled(r: dict[str, Any]) -> str:
+    """Return why the process of a row makes no progress; empty if it does."""
+    return str(r["stands"]) or _WAITS.get(r["state"], "").format(**r)
 
 
 def user(uid: int) -> str:

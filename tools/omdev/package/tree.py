@@ -10,6 +10,7 @@ from pathlib import Path
 
 from omdiscd.service import UNIT
 from omtools.setup import helpers, starter
+from omtools.web import install
 
 from mig.config_file import commented
 from omdev import share_files
@@ -43,6 +44,7 @@ def lay(source: Path, root: Path, version: str) -> None:
     _helpers(root / "usr/libexec/mig")
     starter.put(root / "usr/bin", root / "usr/libexec/mig")
     _share(source, root / "usr/share", version)
+    install.write(root / "usr/share/cockpit" / install.NAME, Path("/usr/bin/python3"))
     _units(root / "usr/lib/systemd/system")
     _write(root / "etc/mig/omdiscd.toml", commented())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from omtools.setup import criu, debian, helpers, starter
+from omtools.setup import cockpit, criu, debian, helpers, starter
 from omtools.setup.base import reported
 
 from omdev.setup import emulator, packages, python_env, unpacked
@@ -20,6 +20,8 @@ def bring(more: list[str]) -> None:
     starter.put(PLACE.python.parent, PLACE.libexec)
     criu.install(PLACE)
     unpacked.fetch(more)
+    if "thorough" in more:
+        cockpit.fetch(PLACE.libexec)
     if "machines" in more:
         emulator.fetch()
 

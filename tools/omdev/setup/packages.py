@@ -32,6 +32,8 @@ GROUPS: dict[str, Signs] = {
         # what the Debian package depends on, which is installed in a node
         **{f"python3-{name}": "" for name in ("lz4", "msgpack", "protobuf", "psutil", "nacl", "zmq", "xxhash", "zstandard")},
     },
+    # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
+    "thorough": {"chromium-headless-shell": "chromium-headless-shell"},
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
     "soak": {

@@ -8,7 +8,8 @@ from __future__ import annotations
 import shutil
 from dataclasses import dataclass
 
-from omtools.setup.base import SetupError, put_stamp, run, say, stamped
+from omtools.setup import debian
+from omtools.setup.base import put_stamp, stamped
 
 from omdev.setup.clone import STAMPS, VENV
 
@@ -49,25 +50,9 @@ def _fetch(tree: Tree) -> None:
     root, packages = VENV / tree.name, " ".join(tree.packages)
     if stamped(STAMPS / tree.name, packages) and root.is_dir():
         return
-    new, archives = root.with_name(f"{tree.name}.new"), root.with_name(f"{tree.name}.debs")
-    for d in (new, archives):
-        shutil.rmtree(d, ignore_errors=True)
-    new.mkdir(parents=True)
     if not tree.programs or any(shutil.which(p, path=_PATH) is None for p in tree.programs):
-        if shutil.which("apt-get") is None:
-            raise SetupError(f"these are missing for {tree.users}: {packages}", "install them by hand, then run it again")
-        say(f"fetching {packages} for {tree.users} (unpacked, not installed)")
-        (archives / "partial").mkdir(parents=True)
-        options = ("-o", f"Dir::Cache::archives={archives}", "-o", "APT::Sandbox::User=root", "--download-only", "--no-install-recommends")
-        command = ["apt-get", "-q", "-y", "-o", "DPkg::Lock::Timeout=300", *options, "install", *tree.packages]
-        try:
-            run(command)
-        except SetupError:  # lists that are missing or out of date
-            run(["apt-get", "-q", "update"], hint="is the network there, and do the machine's package sources answer?")
-            run(command, hint="see what apt says")
-        for deb in sorted(archives.glob("*.deb")):
-            run(["dpkg-deb", "-x", deb, new])
-        shutil.rmtree(archives)
-    shutil.rmtree(root, ignore_errors=True)
-    new.rename(root)
+        debian.unpack(tree.packages, root, tree.users)
+    else:
+        shutil.rmtree(root, ignore_errors=True)
+        root.mkdir()
     put_stamp(STAMPS / tree.name, packages)

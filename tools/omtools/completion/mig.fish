@@ -290,6 +290,7 @@ complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l sp
 complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l cpus -x -d 'CPUs that each node may use (default: 0.9 x cores / N)'
 complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l set -x -d 'setting of every omdiscd.toml'
 complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l hide -x -d 'a file or directory of the machine that the nodes lack'
+complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l web -d 'serve the pool\'s web page on this machine\'s loopback; print its address and login'
 complete -c moslab -n '__mig_at any --link,--speed,--cpus,--set,--hide up' -l no-wait -d 'return without waiting until the daemons see each other'
 complete -c moslab -n '__mig_at 1 --link,--speed,--cpus,--set,--hide up'
 complete -c moslab -n '__mig_at any -u,--user run' -s h -l help -d 'show this help message and exit'

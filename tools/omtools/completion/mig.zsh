@@ -388,6 +388,7 @@ _mig_moslab() {
                         '--cpus[CPUs that each node may use (default\: 0.9 x cores / N)]:X: ' \
                         '--set[setting of every omdiscd.toml]:KEY=VALUE: ' \
                         '--hide[a file or directory of the machine that the nodes lack]:PATH: ' \
+                        '--web[serve the pool'\''s web page on this machine'\''s loopback; print its address and login]' \
                         '--no-wait[return without waiting until the daemons see each other]' \
                         '1::N: ' ;;
                 run)

@@ -61,6 +61,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--cpus", type=float, metavar="X", help="CPUs that each node may use (default: 0.9 x cores / N)")
     up.add_argument("--set", action="append", default=[], dest="settings", metavar="KEY=VALUE", help="setting of every omdiscd.toml")
     up.add_argument("--hide", action="append", default=[], metavar="PATH", help="a file or directory of the machine that the nodes lack")
+    up.add_argument("--web", action="store_true", help="serve the pool's web page on this machine's loopback; print its address and login")
 
     for verb, text in (("run", "run a command in a node and wait for it"), ("spawn", "start a command in a node; print its PID there")):
         v = verbs.add_parser(verb, help=text, usage=f"moslab [--lab NAME] {verb} NODE [-u UID] -- CMD [ARG...]")
@@ -143,20 +144,23 @@ def dispatch(args: argparse.Namespace) -> int:
     if os.geteuid() != 0:
         raise NotPermitted("moslab must be run as root", hint="it makes namespaces, mounts and cgroups")
     if args.verb == "up":
-        from omtools.moslab import power, ready
+        from omtools.moslab import power, ready, web
 
         lab = _plan(args)
+        cockpit = web.fetch_cockpit() if args.web else None
         # not only Ctrl-C: an `up` that is told to end takes what it has made with it
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda n, _: sys.exit(128 + n))
         for warning in power.up(lab):
             print(f"moslab: {warning}", file=sys.stderr)
-        if not args.no_wait:
-            try:
+        try:
+            if not args.no_wait:
                 ready.wait(lab, lab.nodes)
-            except BaseException:
-                power.down(lab)
-                raise
+            if args.web:
+                print(web.start(lab, cockpit))
+        except BaseException:
+            power.down(lab)
+            raise
         return 0
     if args.verb == "down":
         from omtools.moslab import power
@@ -187,6 +191,10 @@ def dispatch(args: argparse.Namespace) -> int:
     else:
         verb = {"kill": power.kill, "start": power.start, "cut": power.cut, "heal": power.heal}[args.verb]
         verb(lab, node)
+    if args.verb == "start":
+        from omtools.moslab import web
+
+        web.resume(lab, node)
     if args.verb in ("start", "restart-daemon") and not args.no_wait:
         ready.wait_for_restarted(lab, node)
     return 0

@@ -7,7 +7,7 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
@@ -54,12 +54,35 @@ def install(wanted: Signs) -> None:
         hint = "this is not Debian or Ubuntu: install what these packages hold by hand, then run it again"
         raise SetupError(f"these are missing: {' '.join(absent)}", hint)
     say(f"installing {' '.join(absent)}")
-    command = ["apt-get", "-q", "-y", "-o", "DPkg::Lock::Timeout=300", "install", "--no-install-recommends", *absent]
+    _apt_install(absent, "see what apt says; `apt-get install` the packages by hand, then run it again")
+
+
+def unpack(packages: Sequence[str], root: Path, purpose: str) -> None:
+    """Replace ``root`` with the files of ``packages`` and their dependencies, as far as they are not installed.  Nothing is installed."""
+    if shutil.which("apt-get") is None:
+        raise SetupError(f"these are missing for {purpose}: {' '.join(packages)}", "install them by hand, then run it again")
+    say(f"fetching {' '.join(packages)} for {purpose} (unpacked, not installed)")
+    new, archives = root.with_name(f"{root.name}.new"), root.with_name(f"{root.name}.debs")
+    for directory in (new, archives):
+        shutil.rmtree(directory, ignore_errors=True)
+    new.mkdir(parents=True)
+    (archives / "partial").mkdir(parents=True)
+    options = ["-o", f"Dir::Cache::archives={archives}", "-o", "APT::Sandbox::User=root", "--download-only"]
+    _apt_install([*options, *packages], "see what apt says")
+    for deb in sorted(archives.glob("*.deb")):
+        run(["dpkg-deb", "-x", deb, new])
+    shutil.rmtree(archives)
+    shutil.rmtree(root, ignore_errors=True)
+    new.rename(root)
+
+
+def _apt_install(arguments: Sequence[str], hint: str) -> None:
+    command = ["apt-get", "-q", "-y", "-o", "DPkg::Lock::Timeout=300", "install", "--no-install-recommends", *arguments]
     try:
         run(command)
     except SetupError:  # lists that are missing or out of date
         run(["apt-get", "-q", "update"], hint="is the network there, and do the machine's package sources answer?")
-        run(command, hint="see what apt says; `apt-get install` the packages by hand, then run it again")
+        run(command, hint=hint)
 
 
 def load_fuse() -> None:

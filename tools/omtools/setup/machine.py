@@ -9,7 +9,8 @@ from pathlib import Path
 from mig import binaries as compiled
 from mig import installation, paths
 from omtools.setup import criu, criu_origin, debian, helpers, starter
-from omtools.setup.base import Place, SetupError
+from omtools.setup.base import Place, SetupError, say
+from omtools.web import install as page
 
 _FUSE = "/dev/fuse"
 
@@ -28,6 +29,8 @@ def lacks(place: Place) -> list[str]:
         found.append(f"packages: {' '.join(packages)}")
     if not os.path.exists(_FUSE):
         found.append(_FUSE)
+    if _lacks_page(place):
+        found.append(f"the page for Cockpit in {page.local_directory()}")
     if not criu.suits(place):
         found.append(f"a CRIU that was tried on kernel {os.uname().release}")
     elif changed := criu_origin.changed(place.libexec / "criu"):
@@ -45,6 +48,9 @@ def bring(place: Place) -> None:
         debian.install(_packages(stale))
         helpers.build(place.libexec)
         starter.put(paths.prefix() / "bin", place.libexec)
+    if _lacks_page(place):
+        say(f"installing the page for Cockpit in {page.local_directory()}")
+        page.write(page.local_directory(), place.python)
     debian.load_fuse()
     criu.install(place)
     if not os.path.exists(_FUSE):
@@ -62,6 +68,11 @@ def closed(place: Place) -> str:
 
 def _packaged() -> bool:
     return installation.kind() == "package"
+
+
+def _lacks_page(place: Place) -> bool:
+    """Return whether the web page is wanted here and is missing or outdated.  The Debian package brings its own."""
+    return not _packaged() and page.is_wanted() and not page.is_current(page.local_directory(), place.python)
 
 
 def _stale(place: Place) -> list[str]:
