@@ -1,18 +1,18 @@
-"""How checkpoints lie on home's disk: a directory for each guest, in it one for each checkpoint, and the log of what it has changed since.
+"""The layout of checkpoints on home's disk: one directory per guest, with a subdirectory per checkpoint and the undo log.
 
 ::
 
     /var/lib/mig/checkpoints/<pid>-<start>-<boot>/
-        about           whose they are (:class:`About`)
-        in-order        there if this machine was shut down in order
-        elsewhere       there if the job's guard has taken it over
-        undo/           what home needs to put its files back (``mig.homefs``)
-        accesses/, copies/   what else it needs of home's files (:mod:`mig.checkpoints.files`)
-        7/              a whole checkpoint: one that is being written has ``.new`` behind its number
+        about           the job's description (:class:`About`)
+        in-order        present after a clean shutdown of this machine
+        elsewhere       present if the job's guard has taken it over
+        undo/           the undo log (:mod:`mig.homefs.undo`)
+        accesses/, copies/   the job's inputs and temporary files (:mod:`mig.checkpoints.files`)
+        7/              a complete checkpoint; while it is being written, its name ends in ``.new``
             img/        CRIU's images
             memory/     memory that is not among them (:mod:`mig.memory.checkpoint_pages`); missing: they hold all of it
             state       :class:`State`
-            sums        size and BLAKE2 of each of these files, but for the pages in memory/, and how many bytes these are
+            sums        size and BLAKE2 of each of these files except the pages in memory/, and the total size of those
 
 Each file but the images is a msgpack map, whose unknown keys are ignored.
 """
@@ -45,16 +45,16 @@ from mig.os_errors import shortage
 DIRECTORY = paths.STATE / "checkpoints"
 UNFINISHED, _GONE = ".new", ".gone"
 KEPT = 2
-"""Checkpoints on the disk, unless the user says otherwise: if the last one turns out to be damaged, the one before it is taken."""
+"""Default number of checkpoints to retain, so that the previous one can be used if the last is damaged."""
 ENDED = "ended "
-"""With its status behind it: what is known of a job that has ended at its guard (:meth:`Kept.elsewhere`)."""
+"""Prefix of :attr:`Kept.elsewhere` for a job that has exited at its guard; the exit status follows."""
 _IN_ORDER, _MEMORY, _ELSEWHERE = "in-order", "memory", "elsewhere"
 _CHUNK = 1 << 20
 
 
 @dataclass
 class About(Mapped):
-    """The job that can be started again."""
+    """The stored description of a checkpointed job: its identity, user, command and options."""
 
     pid: int
     start: int
@@ -72,37 +72,37 @@ class About(Mapped):
     guarded: dict[str, Any] = field(default_factory=dict)
     """As :class:`mig.guard.state.Guarded`, if it has a guard."""
     root: str = ""
-    """The tree of its files, where this is not its home, but was its guard."""
+    """The root of the job's replica tree if this node has taken it over as its guard; else empty."""
     keep: int = 0
-    """As ``mosrun --keep``; 0: it was not given."""
+    """The value of ``mosrun --keep``, or 0 if it was not given."""
     flags: dict[str, Any] = field(default_factory=dict)
-    """Where it may run, as fields of :class:`omdiscd.moves.jobs.Job`; empty: it is no job of mosrun, or version 0.1 saved it."""
+    """Where the job may run, as fields of :class:`omdiscd.moves.jobs.Job`.  Empty if mosrun did not start it, or version 0.1 saved it."""
     strict: bool = False
-    """As ``mosrun --strict``."""
+    """Whether ``mosrun --strict`` was given."""
     failed: bool = False
-    """Whether the job has ended, and not well: it goes on only by hand."""
+    """Whether the job has exited unsuccessfully; it then restarts only on request."""
     placement: dict[str, Any] = field(default_factory=dict)
-    """As :class:`mig.agent.cgroups.Placement`; version 0.1 does not note it."""
+    """The job's cgroups, as :class:`mig.agent.cgroups.Placement`; version 0.1 does not record them."""
 
 
 @dataclass
 class State(Mapped):
-    """What belongs to the images.  ``rest`` and what follows it: as in :class:`mig.messages.migration.Images`."""
+    """The metadata of one checkpoint.  ``rest`` and the fields after it are as in :class:`mig.messages.migration.Images`."""
 
     facts: ProcessFacts
     taken: float
-    """Wall time."""
+    """Wall time of the checkpoint."""
     where: str
-    """The node on which it ran."""
+    """The node on which the guest was running."""
     rest: dict[int, bytes] = field(default_factory=dict)
     settings: list[Any] | None = None
     uses: dict[int, str] = field(default_factory=dict)
     lacking: list[Any] | None = None
-    """Older versions do not note it, though the images lack memory."""
+    """The memory ranges that are not in the images.  Older versions do not record them, although their images lack memory too."""
     clocks: list[int] = field(default_factory=list)
     """The guest's monotonic and boot clocks at ``taken``, in nanoseconds; empty: version 0.1 does not record them."""
     ahead: list[int] = field(default_factory=lambda: [0, 0])
-    """By how much they were ahead of home's, in home's boot ``boot``."""
+    """The offsets of those clocks from home's, during home's boot ``boot``."""
     boot: str = ""
     files: list[Any] | None = None
     """The manifest (:mod:`mig.checkpoints.files`); version 0.1 has none."""
@@ -118,33 +118,33 @@ class State(Mapped):
 
 
 class Kept:
-    """The checkpoints of one guest."""
+    """The directory with the checkpoints of one guest."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.held: set[int] = set()
-        """Checkpoints that the job's guard has, or gets: they stay."""
+        """Checkpoints that must not be removed, because the job's guard has them or is receiving them."""
         self.count = KEPT
-        """So many of the last ones stay."""
+        """The number of most recent checkpoints to retain."""
 
     @classmethod
     def of(cls, who: ProcessId) -> Kept:
-        """Those of this process."""
+        """Return the checkpoint directory of the process ``who``."""
         return cls(DIRECTORY / f"{who.pid}-{who.start}-{who.boot[:8]}")
 
     @classmethod
     def named(cls, name: str) -> Kept:
-        """Those that people name so, whether there are any or not."""
+        """Return the checkpoint directory of the job ``name``, which need not exist."""
         return cls(DIRECTORY / name)
 
     @property
     def name(self) -> str:
-        """By which people name them."""
+        """The job's name as users see it: ``<pid>-<start>-<boot>``."""
         return self.directory.name
 
     @property
     def undo(self) -> Path:
-        """Where the log of changes to home's files lies."""
+        """The directory of the undo log."""
         return self.directory / "undo"
 
     def open(self, about: About) -> None:
@@ -155,20 +155,20 @@ class Kept:
         _write(self.directory / "about", dataclasses.asdict(about))
 
     def note(self, about: About) -> None:
-        """Whose they are."""
+        """Store the job's description."""
         _write(self.directory / "about", dataclasses.asdict(about))
 
     def about(self) -> About:
-        """Raises :class:`Damaged`."""
+        """Read the job's description.  Raises :class:`Damaged`."""
         try:
             return About.from_map(_read(self.directory / "about"))
         except TypeError as e:
             raise Damaged(f"{self.directory / 'about'} is damaged: {e}") from e
 
     def adopt(self, old: Kept, number: int, about: About) -> int:
-        """Take over a checkpoint of a process that is gone, for another that goes on from it; returns its new number.
+        """Take over the checkpoint ``number`` from the dead process ``old`` for its successor, and return its new number.
 
-        Home's files are as they were then, on the disk too.
+        Home's files must already be rolled back to that checkpoint, and synced.
         """
         shutil.rmtree(self.directory, ignore_errors=True)
         (old.directory / _IN_ORDER).unlink(missing_ok=True)
@@ -183,22 +183,23 @@ class Kept:
         return number + 1
 
     def lost_power(self) -> bool:
-        """Whether this machine has ended since, and not in order."""
+        """Return whether this machine has rebooted without a clean shutdown since the job ran."""
         return self.about().boot != pidfd.boot_id() and not (self.directory / _IN_ORDER).exists()
 
     def trusted(self, number: int) -> bool:
-        """Whether home's files can be as they were at this checkpoint: all that the guest had changed before is on the disk."""
+        """Return whether home's files can be rolled back to this checkpoint: no power failure has lost changes from before it."""
         return not self.lost_power() or number <= durable.noted(str(self.undo))
 
     def best(self) -> int:
-        """The last one that is trusted, else the last one; there is one."""
+        """Return the last trusted checkpoint, or else the last one.  There must be at least one."""
         numbers = self.numbers()
         return next((n for n in reversed(numbers) if self.trusted(n)), numbers[-1])
 
     def last_good(self, latest: float = math.inf) -> tuple[int, list[str]]:
-        """The last one up to ``latest`` that is not damaged, 0 if there is none, and what is wrong with those after it.  Blocking.
+        """Return the last undamaged checkpoint up to ``latest`` (0 if none), and what is wrong with the later ones.  Blocks.
 
-        Raises ``OSError`` where this node lacks what it needs to find out."""
+        Raises ``OSError`` if this node lacks the resources to check.
+        """
         why: list[str] = []
         for number in reversed([n for n in self.numbers() if n <= latest]):
             try:
@@ -211,55 +212,56 @@ class Kept:
         return 0, why
 
     def images(self, number: int) -> Path:
-        """Where they lie."""
+        """Return the directory with CRIU's images of the checkpoint ``number``."""
         return self.directory / str(number) / "img"
 
     def needed(self, count: int) -> int:
-        """The oldest one that may be wanted here: of the last ``count``, or what there is for a power failure; there is one."""
+        """Return the oldest checkpoint to retain: the last ``count`` and the last durable one are needed.  There must be at least one."""
         numbers, last_safe = self.numbers(), durable.noted(str(self.undo))
         return min([numbers[-count:][0], *[n for n in numbers if n <= last_safe][-1:]])
 
     def leave(self, number: int = 0) -> None:
-        """This machine is shut down in order.  Nobody changes files for the guest any more, and all is on the disk.
+        """Sync the disks and record a clean shutdown.  Nothing may change the guest's files afterwards.
 
-        ``number``: under which the job's guard hears of it."""
+        ``number`` identifies this shutdown to the job's guard.
+        """
         os.sync()
         (self.directory / _IN_ORDER).write_text(str(number or ""))
         _sync(self.directory)
 
     def left(self) -> int:
-        """The number of :meth:`leave`; 0: there was none."""
+        """Return the number that :meth:`leave` recorded, or 0."""
         with contextlib.suppress(FileNotFoundError):
             return int((self.directory / _IN_ORDER).read_text() or 0)
         return 0
 
     @property
     def elsewhere(self) -> str:
-        """What is known of a job that its guard has taken over; "": it was not."""
+        """The last known state of a job that its guard has taken over; "" if there was no takeover."""
         with contextlib.suppress(FileNotFoundError):
             return (self.directory / _ELSEWHERE).read_text()
         return ""
 
     def goes_elsewhere(self, what: str) -> None:
-        """Its guard has taken it over."""
+        """Record that the guard has taken the job over, with ``what`` as its state."""
         fresh = self.directory / f"{_ELSEWHERE}.new"
         fresh.write_text(what)
         fresh.rename(self.directory / _ELSEWHERE)
         _sync(self.directory)
 
     def comes_back(self) -> None:
-        """It goes on here after all."""
+        """Remove the record of a takeover, because the job continues here."""
         (self.directory / _ELSEWHERE).unlink(missing_ok=True)
 
     def numbers(self) -> list[int]:
-        """Of the whole ones, the oldest first."""
+        """Return the numbers of the complete checkpoints, oldest first."""
         try:
             return sorted(int(n) for n in os.listdir(self.directory) if n.isdigit())
         except FileNotFoundError:
             return []
 
     def sizes(self) -> list[tuple[int, float, int]]:
-        """Number, wall time and bytes of each whose sums can be read."""
+        """Return the number, wall time and size in bytes of each checkpoint whose checksums are readable."""
         out = []
         for n in self.numbers():
             d = self.directory / str(n)
@@ -269,28 +271,28 @@ class Kept:
         return out
 
     def facts(self, number: int) -> ProcessFacts:
-        """Of the guest, as it was then; raises :class:`Damaged`."""
+        """Return the guest's process facts at the checkpoint ``number``.  Raises :class:`Damaged`."""
         return self.state(number).facts
 
     def state(self, number: int) -> State:
-        """What belongs to its images; raises :class:`Damaged`."""
+        """Return the metadata of the checkpoint ``number``.  Raises :class:`Damaged`."""
         return State.from_map(_read(self.directory / str(number) / "state"))
 
     def memory(self, number: int) -> Path:
-        """Where its memory lies, if that is not in its images."""
+        """Return the directory for the memory of the checkpoint ``number`` that is not in its images."""
         return self.directory / str(number) / _MEMORY
 
     def last_memory(self) -> Memory | None:
-        """That of the last one, where it is not in its images; None too where it cannot be read."""
+        """Open the memory of the last checkpoint; None if it is all in the images, or unreadable."""
         for number in self.numbers()[-1:]:
             with contextlib.suppress(Damaged):
                 return Memory.load(self.directory / str(number) / _MEMORY)
         return None
 
     def memory_for(self, number: int, size: int) -> Memory:
-        """A place for ``size`` bytes of memory of a new one: where one that was given up had it, or one that is not needed beside the new.
+        """Return a store for ``size`` bytes of memory of the new checkpoint ``number``, reusing that of an aborted or obsolete one.
 
-        Raises :class:`MigError` where the disk has no room for what that lacks.
+        Raises :class:`MigError` if the disk lacks the additional space.
         """
         d, numbers = self.directory / f"{number}{UNFINISHED}", self.numbers()
         free = [n for n in numbers if n < self.needed(max(1, self.count - 1)) and n not in self.held]
@@ -314,8 +316,10 @@ class Kept:
         return Memory(d / _MEMORY, new=True)
 
     def begin(self, number: int, need: int, *, memory: bool = False) -> Path:
-        """Where the images of a new one go; raises :class:`MigError` where the disk has no room for ``need`` bytes.  ``memory``: it has a
-        place for memory already."""
+        """Create and return the images directory of a new checkpoint.  Raises :class:`MigError` unless ``need`` bytes are free.
+
+        ``memory``: :meth:`memory_for` has already created the checkpoint's directory.
+        """
         workdir.room_on_disk(self.directory, need)
         d = self.directory / f"{number}{UNFINISHED}"
         if not memory:
@@ -325,8 +329,7 @@ class Kept:
         return d / "img"
 
     def finish(self, number: int, state: State, memory: int = 0) -> int:
-        """Its images are there, and so many bytes of memory: make it a whole one, in one step, once all of it is on the disk; returns its
-        bytes.  Blocking."""
+        """Sync a new checkpoint that has its images and ``memory`` bytes of memory, commit it atomically, and return its size.  Blocks."""
         d = self.directory / f"{number}{UNFINISHED}"
         _write(d / "state", dataclasses.asdict(state))
         sums = {str(f.relative_to(d)): _sum(f) for f in _files(d)}
@@ -339,7 +342,7 @@ class Kept:
         return sum(size for size, _ in sums.values()) + memory
 
     def give_up(self, number: int) -> None:
-        """A new one comes to nothing; the next one may use what there is of its memory."""
+        """Abort the unfinished checkpoint ``number``, keeping its memory for the next one to reuse."""
         d = self.directory / f"{number}{UNFINISHED}"
         if not (d / _MEMORY / THERE).exists():
             shutil.rmtree(d, ignore_errors=True)
@@ -349,26 +352,26 @@ class Kept:
             (d / name).unlink(missing_ok=True)
 
     def drop(self, numbers: Iterable[int]) -> None:
-        """Remove these, whole or not."""
+        """Remove these checkpoints, complete or not."""
         for n in numbers:
             for name in (str(n), f"{n}{UNFINISHED}"):
                 shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def clear(self) -> None:
-        """Remove all checkpoints, whole or not; what home has noted since stays."""
+        """Remove all checkpoints, complete or not, but keep the undo log."""
         self.drop(self.numbers())
         for unfinished in self.directory.glob(f"*{UNFINISHED}"):
             shutil.rmtree(unfinished, ignore_errors=True)
 
     def forget(self) -> None:
-        """Remove all of it."""
+        """Remove the guest's whole directory."""
         gone = self.directory.with_name(f"{self.name}{_GONE}")  # the file server may be about to add something
         with contextlib.suppress(FileNotFoundError):
             self.directory.rename(gone)
         shutil.rmtree(gone, ignore_errors=True)
 
     def load(self, number: int) -> tuple[Path, State]:
-        """The images and their state; raises :class:`Damaged` where a file is not as it was written.  Blocking."""
+        """Verify a checkpoint's checksums, and return its images directory and metadata.  Raises :class:`Damaged`.  Blocks."""
         d = self.directory / str(number)
         sums = _read(d / "sums").get("files")
         found = {str(f.relative_to(d)) for f in _files(d)} - {"sums"}
@@ -389,8 +392,7 @@ class Kept:
 
 
 def find(name: str) -> tuple[Kept, int]:
-    """The checkpoint that people name so: ``<pid>-<start>-<boot>/<number>``, or without the number the last one that can
-    be used.  Raises :class:`BadInput`."""
+    """Resolve a checkpoint name ``<pid>-<start>-<boot>/<number>``; without a number, to the last usable one.  Raises :class:`BadInput`."""
     job, _, number = name.partition("/")
     for kept in everything():
         if kept.name == job and (numbers := kept.numbers()) and (not number or number in map(str, numbers)):
@@ -399,7 +401,7 @@ def find(name: str) -> tuple[Kept, int]:
 
 
 def everything() -> list[Kept]:
-    """Of all guests, those of earlier boots too.  Whatever else lies there is none of them."""
+    """Return the checkpoint directories of all guests, including those of earlier boots."""
     try:
         with os.scandir(DIRECTORY) as there:
             return [Kept(DIRECTORY / name) for name in sorted(d.name for d in there if d.is_dir()) if not name.endswith(_GONE)]
@@ -408,7 +410,7 @@ def everything() -> list[Kept]:
 
 
 def _files(d: Path) -> list[Path]:
-    """All but pages of memory, which have fingerprints."""
+    """Return the files of a checkpoint that have checksums: all except memory pages, which have fingerprints."""
     return sorted(f for f in d.rglob("*") if f.is_file() and (f.parent.name != _MEMORY or f.name == THERE))
 
 
@@ -429,7 +431,7 @@ def _read(file: Path) -> dict[str, Any]:
 
 
 def _sum(file: Path) -> tuple[int, bytes]:
-    """Size and digest; what was written is on the disk afterwards."""
+    """Return a file's size and BLAKE2 digest."""
     digest, size = hashlib.blake2b(digest_size=16), 0
     with open(file, "rb") as f:
         buffer = memoryview(bytearray(_CHUNK))
@@ -440,7 +442,7 @@ def _sum(file: Path) -> tuple[int, bytes]:
 
 
 def _sync(d: Path) -> None:
-    """All files of a directory, and their names."""
+    """Sync the directory ``d`` and the files in it."""
     for f in [*d.iterdir(), d]:
         if f.is_file() or f == d:
             fd = os.open(f, os.O_RDONLY)

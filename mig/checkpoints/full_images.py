@@ -1,4 +1,4 @@
-"""CRIU's images of a checkpoint with all of its memory, as a restore needs them: put together while they are sent, not on the disk."""
+"""Merge an incremental checkpoint's memory back into CRIU's images for a restore.  The merge is streamed, not written to disk."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from mig.memory.checkpoint_pages import BATCH, Damaged, Memory
 from mig.memory.frames import PAGE
 
 _WIDEST = 64 << 20
-"""Bytes of one entry of a page map, as CRIU itself makes them at most."""
+"""Maximum bytes in one pagemap entry, as in CRIU."""
 
 
 class Pages:
-    """What a ``pages-*.img`` is to hold: pages of CRIU's own and of ``memory``, in the order of their addresses.
+    """The contents of a ``pages-*.img``: CRIU's own pages merged with those of ``memory`` in address order.
 
-    ``pieces``: whether each lies in the memory of process ``pid``, or else in CRIU's file, and where it begins and ends there.
+    Each of ``pieces`` says whether it is in the memory of process ``pid`` rather than in the file ``own``, and its start and end there.
     """
 
     def __init__(self, own: Path, memory: Memory, pid: int, pieces: list[tuple[bool, int, int]]) -> None:
@@ -24,7 +24,7 @@ class Pages:
         self.size = sum(end - start for _, start, end in pieces)
 
     def __iter__(self) -> Iterator[bytes]:
-        """The contents, about 1 MiB at a time.  Raises ``OSError``, :class:`mig.memory.checkpoint_pages.Damaged`.  Blocking."""
+        """Yield the contents about 1 MiB at a time.  Blocks; raises ``OSError`` and :class:`mig.memory.checkpoint_pages.Damaged`."""
         out = bytearray()
         for part in self._parts():
             out += part
@@ -49,7 +49,7 @@ class Pages:
 
 
 def put_together(img: Path, memory: Memory) -> dict[str, Pages]:
-    """Name all of the memory in the page maps of ``img``; returns what belongs into images of pages there instead of what they hold."""
+    """Add the ranges of ``memory`` to the pagemaps in ``img``, and return the new contents for each pages image, by file name."""
     out = {}
     for pid, ranges in memory.ranges.items():
         path = img / f"pagemap-{pid}.img"

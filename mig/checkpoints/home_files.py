@@ -1,4 +1,4 @@
-"""Home's files, as they were at a checkpoint of a guest that is gone."""
+"""Roll home's files back to a checkpoint of a guest that no longer runs."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from mig.kernel import pidfd, procfs
 
 
 def user_of(kept: Kept) -> User:
-    """Whose job it is."""
+    """Return the credentials of the job's user."""
     about = kept.about()
     return User(about.uid, about.gid, tuple(about.groups))
 
 
 def put_back(kept: Kept, number: int, *, trust: bool = False, emptied: bool = True) -> Result:
-    """``trust``: also where home has lost its power and what it noted may be incomplete.  ``emptied``: what a boot has removed from
-    /tmp is no conflict."""
+    """Roll home's files back to the checkpoint ``number``, repairing the undo log first after a power failure.
+
+    ``trust``: proceed even if the power failure has left the log incomplete.  ``emptied``: files that a boot removed from /tmp are no
+    conflict.
+    """
     booted = emptied and kept.about().boot != pidfd.boot_id()
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)

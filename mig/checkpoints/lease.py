@@ -1,8 +1,7 @@
-"""Decides when a guest that can be started again may run, when it is given up, and when another copy may take its place.
+"""Fencing by leases: decide when a checkpointed guest may run, when it is declared lost, and when another copy may replace it.
 
-:mod:`mig.agent.recovery.supervisor` acts on it at home, :mod:`mig.cell.lease` on the host.  Times are seconds of home's monotonic clock;
-``slow`` is
-the factor of :mod:`mig.timeouts`.
+:mod:`mig.agent.recovery.supervisor` applies this at home, :mod:`mig.cell.lease` on the host.  Times are seconds of home's monotonic
+clock; ``slow`` is the factor of :mod:`mig.timeouts`.
 """
 
 from __future__ import annotations
@@ -11,22 +10,24 @@ from typing import NamedTuple
 
 LEASE_S = 5.0
 MARGIN_S = 0.5
-"""Beyond the last permission: clocks drift by some milliseconds in a lease, and a keeper looks four times a second."""
+"""Seconds to wait beyond a lease's end: clocks drift by some milliseconds, and a keeper checks only four times a second."""
 SILENT_S = 5.0
-"""Since the guest's keeper was heard last, which says something each second."""
+"""Seconds of silence from a keeper, which sends a heartbeat each second, before its guest can be declared lost."""
 DOUBT_S = 15.0
-"""For which the destination of a committed move may be silent, before a checkpoint is the quicker way."""
+"""Seconds for which the destination of a committed move may be silent before restarting from a checkpoint is faster."""
 
 
 class Permits(NamedTuple):
-    """What home has permitted: until when, by the epoch of each cell."""
+    """The leases that home has granted: the expiry time for the epoch of each cell."""
 
     until: tuple[tuple[int, float], ...] = ()
 
 
 def grant(p: Permits, epoch: int, now: float, *, silent_s: float, guard_s: float, slow: float = 1.0) -> tuple[Permits, float]:
-    """Until when the copy in that cell may run; ``now``: not at all.  ``silent_s``: since its keeper was heard; ``guard_s``: for how long
-    home itself may let the job run."""
+    """Grant a lease to the cell ``epoch``.  Returns the new leases and the expiry time, which is ``now`` if it is denied.
+
+    ``silent_s`` is the time since its keeper's last message; ``guard_s`` is what remains of home's own lease from the guard.
+    """
     until = now + (max(0.0, min(LEASE_S * slow, guard_s)) if silent_s < LEASE_S / 2 else 0.0)
     good = {e: t for e, t in p.until if t + MARGIN_S > now}
     if until > now:
@@ -35,28 +36,29 @@ def grant(p: Permits, epoch: int, now: float, *, silent_s: float, guard_s: float
 
 
 def ended(p: Permits, epoch: int) -> Permits:
-    """The copy in that cell is known to be gone.  The end of a connection does not tell that."""
+    """Remove the lease of the cell ``epoch``, whose copy is known to be dead.  A closed connection does not prove that."""
     return Permits(tuple((e, t) for e, t in p.until if e != epoch))
 
 
 def may_run(until: float, now: float) -> bool:
-    """Whether a copy with that permission does."""
+    """Return whether a lease that expires at ``until`` is still valid."""
     return now < until
 
 
 def given_up(*, dead: bool, silent_s: float, doubt_s: float, slow: float = 1.0) -> bool:
-    """Whether the guest is started again, in the middle of a move too.
+    """Return whether to declare the guest lost and restart it, even in the middle of a move.
 
-    ``dead``: the pool says so of its host, where perhaps only omdiscd is gone.  ``doubt_s``: since its move is in doubt; 0: it is not.
+    ``dead``: the pool considers its host dead, though perhaps only omdiscd is.  ``doubt_s``: for how long its move has been in doubt, or
+    0.
     """
     return (dead and silent_s > max(SILENT_S, LEASE_S * slow)) or doubt_s > DOUBT_S * slow
 
 
 def stands_in(p: Permits, now: float) -> float:
-    """Seconds until no copy can run any more, if nothing is granted meanwhile."""
+    """Return the seconds until all leases have expired, if no new one is granted."""
     return max([0.0, *(t + MARGIN_S - now for _, t in p.until)])
 
 
 def stands_after(slow: float = 1.0) -> float:
-    """The same from the end of a guest's home agent, which took its :class:`Permits` along."""
+    """Return the seconds after the death of a home agent until any lease that it granted has expired."""
     return LEASE_S * slow + MARGIN_S

@@ -1,4 +1,4 @@
-"""What there is on this node's disk, as ``mosctl checkpoints`` tells it."""
+"""The list of checkpoints on this node's disk, for ``mosctl checkpoints``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mig.model import ProcessId
 
 
 def rows(guarded: Iterable[Kept] = ()) -> list[dict[str, Any]]:
-    """One for each checkpoint, the oldest first.  ``guarded``: jobs of other nodes that are guarded here.  Blocking."""
+    """Return one row per checkpoint, oldest first.  ``guarded`` adds jobs of other nodes that are guarded here.  Blocks."""
     out = []
     for kept in everything():
         with contextlib.suppress(Damaged):

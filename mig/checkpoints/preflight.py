@@ -1,4 +1,4 @@
-"""What this node knows before a job starts that stands in the way of its checkpoints."""
+"""Find obstacles to a job's checkpoints on this node before the job starts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mig.migration import workdir
 
 
 def of(pid: int) -> list[str]:
-    """A line for each, for the user of this process.  Blocking."""
+    """Return a warning for each obstacle to checkpoints of the process ``pid``.  Blocks."""
     out = []
     place = next(d for d in (disk.DIRECTORY, *disk.DIRECTORY.parents) if d.exists())
     if not os.access(place, os.W_OK):

@@ -1,7 +1,7 @@
-"""One checkpoint on its way to home's disk: memory while the guest runs, then the images, then what it had written again by its pause.
+"""Receive an incremental checkpoint onto home's disk: memory while the guest runs, then the images, then the pages dirtied meanwhile.
 
-The guest's host serves its memory as for a move (:mod:`mig.memory.source_main`).  We tell it the fingerprints of the pages that we have, so
-that only others come.  Blocking, in threads of its own.
+The host serves memory as for a move (:mod:`mig.memory.source_main`).  Home sends it the fingerprints of the pages that it already has,
+so only other pages are transferred.  Everything here blocks, and runs in its own threads.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ from mig.trust import direct, links
 log = logging.getLogger(__name__)
 
 _HOMES = ("pid", "uid", "gid", "uids", "gids", "groups", "rights", "privileges", "hostname")
-"""What home knows better than a host."""
+"""The process facts for which home's values override those that the host sends."""
 _AT_ONCE = 256
 """Blocks of fingerprints in one message: 2 MiB."""
 _LOOK_S = 1.0
 
 
 class Pages:
-    """The memory of one checkpoint, which comes into ``memory``.  ``pids``: of the guest's processes, in the order of their indices."""
+    """The receiver of one checkpoint's pages into ``memory``.  ``pids`` are the guest's processes, in the order of their indices."""
 
     def __init__(self, memory: Memory, source: MemorySource, pids: list[int]) -> None:
         self.memory = memory
         self.places = {index: int(pid) for index, pid in enumerate(pids)}
         self.came = 0
-        """Bytes of memory."""
+        """Bytes of memory received so far."""
         self.error: Exception | None = None
         self.known = Fingerprints(memory.key)
         memory.key = self.known.key
@@ -81,7 +81,7 @@ class Pages:
         return line
 
     def start(self, failed: Callable[[], None]) -> None:
-        """Take what comes; ``failed`` is called when that ends too soon."""
+        """Start the receiving thread, which calls ``failed`` on an error."""
         self._failed = failed
         self._thread.start()
 
@@ -127,8 +127,10 @@ class Pages:
         return pid
 
     def finish(self, lacking: list[Any]) -> int:
-        """The images are here, which lack this memory: take the rest of it, and put all on the disk; returns bytes.  Raises what went
-        wrong."""
+        """Receive and sync the remaining pages of the ranges that the images are ``lacking``, and return the memory's size.
+
+        Raises any error of the receiving thread.
+        """
         self.places = self.places | {int(index): int(pid) for index, pid, _ in lacking}  # a new one: the other thread looks at it
         wire.send(self._line, **pages.Push().to_map())
         self._thread.join()
@@ -143,7 +145,7 @@ class Pages:
         return self.memory.size
 
     def close(self, *, whole: bool) -> None:
-        """End the connection, and wait until nobody writes any more; where it did not become ``whole``, keep what there is for the next."""
+        """Close the connection and wait for the thread.  Unless the checkpoint is ``whole``, keep the received pages for the next one."""
         with contextlib.suppress(OSError):
             self._line.shutdown(socket.SHUT_RDWR)
         if self._thread.is_alive():
@@ -156,32 +158,33 @@ class Pages:
 
 
 class Arrival:
-    """Checkpoint ``number`` of a guest that runs on node ``where`` with ``size`` bytes of memory.
+    """The receiver of the checkpoint ``number`` of a guest that runs on the node ``where`` with ``size`` bytes of memory.
 
-    ``facts``: the guest as home knows it; who it may be is not for its host to say.  ``ahead``: of its clocks (:mod:`mig.agent.clocks`).
+    ``facts`` describes the guest as home knows it; the host is not trusted with its identity.  ``ahead`` returns the offsets of its
+    clocks (:mod:`mig.agent.clocks`).
     """
 
     def __init__(self, kept: Kept, number: int, where: str, facts: ProcessFacts, size: int, ahead: Callable[[], clocks.Pair]) -> None:
         self.kept, self.number, self.where, self.facts, self.size = kept, number, where, facts, size
         self._ahead = ahead
         self.why = ""
-        """Why it was given up."""
+        """The reason why the checkpoint was aborted, if it was."""
         self.comes: socket.socket | None = None
-        """The connection of its keeper."""
+        """The connection from the guest's keeper."""
         self.manifest: list[Any] | None = None
-        """Of the guest's files, from its pause on."""
+        """The manifest of the guest's files, set once the guest is frozen."""
         self.sync: Callable[[list[Any]], None] = lambda manifest: None
-        """Writes to the disk what else the manifest needs."""
+        """A callback that syncs the file copies that the manifest refers to."""
         self._pages: Pages | None = None
         self._memory: Memory | None = None
 
     @property
     def progress(self) -> int:
-        """It grows as long as something comes."""
+        """A counter that grows as long as data arrives."""
         return self._pages.came if self._pages is not None else 0
 
     def give_up(self, why: str) -> None:
-        """End it soon; its host hears it by the end of the connection.  From any thread; idempotent."""
+        """Abort the checkpoint by shutting down the keeper's connection.  Idempotent, and callable from any thread."""
         self.why = self.why or why
         if self._memory is not None:
             self._memory.stopped = True
@@ -193,7 +196,9 @@ class Arrival:
                 self.comes.shutdown(socket.SHUT_RDWR)
 
     def receive(self) -> int:
-        """Take it from its keeper, and answer when it is whole; returns its bytes.  What is left of one that fails serves the next one."""
+        """Receive the checkpoint, acknowledge it once it is complete, and return its size.  After a failure its pages are kept for the
+        next one.
+        """
         assert self.comes is not None
         whole = False
         try:
@@ -235,7 +240,7 @@ class Arrival:
         return size
 
     def _begin(self, ahead: PagesAhead) -> Pages:
-        """Make a place that is as the last checkpoint was, and have what differs sent there."""
+        """Prepare a memory store that equals the last checkpoint's, and start receiving the pages that differ."""
         last = self.kept.last_memory()
         memory = self._memory = self.kept.memory_for(self.number, self.size)
         memory.begin()

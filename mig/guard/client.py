@@ -1,4 +1,4 @@
-"""Questions to the omdiscd of another node about a job that has a guard."""
+"""The client for requests about a guarded job to the omdiscd of another node."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from mig.model import NodeInfo
 from mig.trust import links
 
 SILENT = (OSError, EOFError, TimeoutError, TypeError)
-"""What is raised where there is no answer, or none of that kind."""
+"""The exceptions that mean there was no reply, or none of the expected type."""
 
 
 def clock() -> float:
-    """Seconds for permissions, which go on while this machine sleeps."""
+    """Return the time for leases in seconds.  This clock keeps running while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Line:
-    """A connection for one question after the other."""
+    """A connection to another node's omdiscd, for one request at a time."""
 
     def __init__(self, node: NodeInfo, conn: socket.socket) -> None:
         self._node, self._conn = node, conn
 
     @classmethod
     async def to(cls, node: NodeInfo) -> Self:
-        """Raises :data:`SILENT`."""
+        """Connect to ``node``.  Raises one of :data:`SILENT`."""
         addr = links.addresses().of(node.id) or node.addr
         return cls(node, await links.connect(node.id, addr, node.port, timeout=timeouts.ASKED()))
 
     async def ask(self, question: Message, answer: type[M]) -> M:
-        """What it says.  Raises :data:`SILENT`; the connection is of no use then."""
+        """Send ``question`` and return the reply.  Raises one of :data:`SILENT`, after which the connection is unusable."""
         async with asyncio.timeout(timeouts.ASKED()):
             await wire.asend(self._conn, **question.to_map())
             return await self._answer(answer)
@@ -46,7 +46,7 @@ class Line:
         return answer.from_map(m)
 
     async def hear(self, seconds: float, answer: type[M]) -> M | None:
-        """What it says without a question; None: nothing for so long.  Raises as :meth:`ask`."""
+        """Wait up to ``seconds`` for an unsolicited message, and return it or None.  Raises like :meth:`ask`."""
         loop, something = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._conn, something.set)
         try:
@@ -66,6 +66,6 @@ class Line:
 
 
 async def ask(node: NodeInfo, question: Message, answer: type[M]) -> M:
-    """One question.  Raises :data:`SILENT`."""
+    """Send one request over a new connection and return the reply.  Raises one of :data:`SILENT`."""
     async with await Line.to(node) as line:
         return await line.ask(question, answer)

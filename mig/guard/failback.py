@@ -1,4 +1,4 @@
-"""Home is back, and has a job that it had given a guard: may it go on here?  The same is asked by a guard that was away."""
+"""Failback: decide whether a guarded job may resume on a home that has returned, or on a guard that has restarted after a takeover."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _AGAIN_S = 0.5
 
 
 class Refused(CannotMove):
-    """``final``: another node has the job, and has said so."""
+    """A refusal to resume a job here.  ``final``: another node has confirmed that it has the job."""
 
     final = False
 
 
 async def refused(kept: Kept, about: About) -> Refused | None:
-    """Why the job must not go on here; None: it may, and the guard knows that home is back."""
+    """Return why the job must not resume here, or None if it may; the guard then knows that home is back."""
     if about.root:
         return await _refused_at_guard(about)
     if (g := state.of(about)) is None:
@@ -52,12 +52,12 @@ async def refused(kept: Kept, about: About) -> Refused | None:
 
 
 async def _back(kept: Kept, g: Guarded) -> nodes.Permit:
-    """What the guard says to a home that is back.  Raises :data:`SILENT`."""
+    """Tell the guard that home is back, and return its reply.  Raises one of :data:`SILENT`."""
     return await ask(g.node(g.guard), nodes.AskPermit(job=g.job, back=max(time.time_ns(), kept.left() + 1)), nodes.Permit)
 
 
 async def _refused_at_guard(about: About) -> Refused | None:
-    """This node had taken the job over."""
+    """Return why a job that this node had taken over must not resume here, or None."""
     g = state.of(state.job(state.of_tree(about.root)).about())
     if g is None:
         return None
@@ -73,7 +73,7 @@ async def _refused_at_guard(about: About) -> Refused | None:
 
 
 def wanted(job: str) -> bool:
-    """Whether the guard of a job of this node, which has taken it over, is to go on with it."""
+    """Return whether the guard that has taken over this node's ``job`` should keep running it."""
     if any(g.job == job for g in state.over()):
         return False
     kept = Kept.named(job)
@@ -82,10 +82,10 @@ def wanted(job: str) -> bool:
 
 @contextlib.asynccontextmanager
 async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> AsyncIterator[None]:
-    """Somebody wants the job to go on here, and it is started: with no guard, if that has taken it over or does not answer.
+    """Bracket a forced restart of the job here.  The job loses its guard if that has taken it over or does not answer.
 
-    The guard's copy stands still first.  If the job cannot be started here, all is as before.  ``heard``: whether the pool hears the
-    guard.  Raises :class:`CannotMove` where nobody can know that only one copy would run.
+    The guard's copy is stopped first.  If the restart fails, everything is reverted.  ``heard`` tells whether the pool sees the guard.
+    Raises :class:`CannotMove` if it is uncertain that only one copy would run.
     """
     g, elsewhere = state.of(about), kept.elsewhere
     if g is None or not await yields(kept, about, heard=heard):
@@ -108,8 +108,10 @@ async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> A
 
 
 async def yields(kept: Kept, about: About, *, heard: Callable[[], bool]) -> bool:
-    """Returns when the guard's copy does not run any more, or nobody hears the guard; whether the job has lost its guard by that.  Raises
-    as :func:`insisting`."""
+    """Wait until the guard's copy has stopped or the pool no longer sees the guard, and return whether the job has lost its guard.
+
+    Raises like :func:`insisting`.
+    """
     if (g := state.of(about)) is None:
         return False
     until = time.monotonic() + timeouts.RECOVERED()  # the pool may be about to notice that the guard is gone, or is back
@@ -125,7 +127,7 @@ async def yields(kept: Kept, about: About, *, heard: Callable[[], bool]) -> bool
 
 
 async def _has_yielded(kept: Kept, about: About, g: Guarded) -> bool:
-    """As :func:`yields`, by the guard's own word.  Raises :data:`SILENT`."""
+    """Ask the guard to stop its copy and wait for its confirmation; returns like :func:`yields`.  Raises one of :data:`SILENT`."""
     answer = await _back(kept, g)
     if answer.ok:
         return False

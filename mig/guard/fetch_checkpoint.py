@@ -1,4 +1,4 @@
-"""Home's disk has lost a job's checkpoints, and the job is to go on from one: its guard has the last one that it was given."""
+"""Fetch a job's last checkpoint back from its guard when home's own are damaged or lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def usable(kept: Kept) -> int | None:
-    """The last checkpoint here that is as it was written; those after it are removed.  None: there is none, and nothing is removed."""
+    """Return the last intact local checkpoint and remove the later ones.  If none is intact, return None and remove nothing."""
     for number in reversed(kept.numbers()):
         try:
             kept.load(number)
@@ -31,7 +31,7 @@ def usable(kept: Kept) -> int | None:
 
 
 def fetch(kept: Kept, g: Guarded) -> int:
-    """Have the guard's instead of those here, none of which can be used; returns its number.  Raises :class:`MigError`.  Blocking."""
+    """Replace the local checkpoints with the guard's last one, and return its number.  Blocks; raises :class:`MigError`."""
     guard = g.node(g.guard)
     try:
         with links.dial(guard.id, links.addresses().of(guard.id) or guard.addr, guard.port) as conn:

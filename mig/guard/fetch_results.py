@@ -1,8 +1,10 @@
-"""``python -m mig.guard.fetch_results --kept DIR WHAT``: a helper of home's omdiscd for a job that its guard has taken over.
+"""``python -m mig.guard.fetch_results --kept DIR WHAT``: the helper of home's omdiscd for a job with a guard.  It prints its result as
+JSON.
 
-``--to N``: home's files go back to the checkpoint from which the guard went on, so that people at home find them whole.  ``--fetch``: the
-job has ended there, and what it has done comes home.  ``--supply``: it waits there for files that only home has.  ``--complete``: it has
-not taken the job over, which is to go on here, and home's checkpoints may be damaged.  What came of it is printed as JSON.
+* ``--to N``: roll home's files back to the checkpoint from which the guard took over, so that they are consistent.
+* ``--fetch``: fetch the results of a job that has exited at the guard.
+* ``--supply``: send files that the job waits for there and only home has.
+* ``--complete``: before a restart here without a takeover, replace damaged checkpoints with the guard's.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from mig.trust import links
 
 
 def put_back(kept: Kept, number: int) -> dict[str, Any]:
-    """Home's files are as they were at that checkpoint; ``conflicts``: why they are not."""
+    """Roll home's files back to the checkpoint ``number``.  ``conflicts`` in the result says why that was impossible."""
     undone = home_files.put_back(kept, number)
     if not undone.conflicts:
         kept.drop(n for n in kept.numbers() if n > number)  # their files are gone
@@ -39,7 +41,7 @@ def put_back(kept: Kept, number: int) -> dict[str, Any]:
 
 
 def fetch(kept: Kept) -> dict[str, Any]:
-    """Take the results; ``conflicts``: paths that others have changed, of which the job's version lies below ``apart``."""
+    """Fetch the job's results and output.  ``conflicts`` lists paths that others have changed; the job's versions are below ``apart``."""
     about = kept.about()
     with _connected(about, lacks=False) as conn:
         apart = f"{about.directory}/mosrun-{about.pid}.apart"
@@ -50,13 +52,13 @@ def fetch(kept: Kept) -> dict[str, Any]:
 
 
 def supply(kept: Kept) -> dict[str, Any]:
-    """Send files for which the job waits there."""
+    """Send the files that the job waits for at its guard."""
     with _connected(kept.about(), lacks=True) as conn:
         return {"bytes": send.supply(conn, str(kept.directory)).bytes}
 
 
 def complete(kept: Kept) -> dict[str, Any]:
-    """There is a checkpoint that can be used; ``fetched``: its number, if it came from the guard."""
+    """Make sure that a usable checkpoint exists here.  ``fetched`` is its number if it came from the guard."""
     if fetch_checkpoint.usable(kept) is not None:
         return {}
     g = state.of(kept.about())
@@ -65,7 +67,7 @@ def complete(kept: Kept) -> dict[str, Any]:
 
 
 def _connected(about: About, *, lacks: bool) -> socket.socket:
-    """With the guard, which is ready."""
+    """Connect to the job's guard and wait until it is ready for a transfer."""
     g = state.of(about)
     assert g is not None
     guard = g.node(g.guard)
@@ -101,14 +103,14 @@ def _write(about: About, parts: Iterator[bytes]) -> str:
 
 
 def main() -> int:
-    """Do one of these."""
-    p = argparse.ArgumentParser(prog="mig-coming-home", description="brings home what a job has done at its guard (started by omdiscd)")
+    """Run the requested action and print its result as JSON."""
+    p = argparse.ArgumentParser(prog="mig-coming-home", description="fetches a job's results from its guard (started by omdiscd)")
     p.add_argument("--kept", required=True, help="directory of the job's checkpoints here")
     what = p.add_mutually_exclusive_group(required=True)
-    what.add_argument("--to", type=int, metavar="N", help="the checkpoint to which home's files go back")
-    what.add_argument("--fetch", action="store_true", help="take the results")
-    what.add_argument("--supply", action="store_true", help="send files for which it waits there")
-    what.add_argument("--complete", action="store_true", help="have a checkpoint that can be used")
+    what.add_argument("--to", type=int, metavar="N", help="roll home's files back to this checkpoint")
+    what.add_argument("--fetch", action="store_true", help="fetch the results")
+    what.add_argument("--supply", action="store_true", help="send files that the job waits for")
+    what.add_argument("--complete", action="store_true", help="fetch a checkpoint if none is usable")
     a = p.parse_args()
     logs.to_stderr(who="from the guard")
     kept = Kept(Path(a.kept))

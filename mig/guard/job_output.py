@@ -10,11 +10,11 @@ import stat
 from mig.checkpoints.disk import About
 
 _FALLBACK = "/var/tmp"
-"""For a job whose own directory is gone, is not writable, or is on another machine."""
+"""The output directory for a job whose own directory is gone, is not writable, or is on another machine."""
 
 
 def open_output(about: About, *, on_guard: bool = False) -> tuple[int, str]:
-    """A descriptor for appending, and its path.  The caller must have the rights of the job's user; raises :class:`OSError`."""
+    """Open the job's output file for appending, and return the descriptor and path.  Call as the job's user; raises :class:`OSError`."""
     if not on_guard:
         try:
             return _open_in(about.directory, about)
@@ -25,7 +25,9 @@ def open_output(about: About, *, on_guard: bool = False) -> tuple[int, str]:
 
 
 def _open_in(directory: str, about: About) -> tuple[int, str]:
-    """Where every user may create files, the output is private, and a name that another user has taken is skipped."""
+    """Open the output file in ``directory``.  In a world-writable one the file is private, and names that other users have taken are
+    skipped.
+    """
     public = bool(os.stat(directory).st_mode & stat.S_IWOTH)
     flags = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     for number in itertools.count():

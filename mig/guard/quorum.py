@@ -1,21 +1,20 @@
-"""Who may run a job that has a guard: its home, or the guard in home's place, and never both.
+"""The guard's quorum protocol: either home or the guard may run a job, never both (no split brain).
 
-*Home* has the job run only while it is permitted to: by the guard alone, or by a majority of the *witnesses*, which are the nodes that the
-pool had when the job got its guard, home and guard among them.  A permission is for :data:`PERMIT_S`, counted by home from the moment in
-which it asked, and by who permits from the later one in which it answers.
+*Home* runs the job only under a lease, granted by the guard alone or by a quorum of the *witnesses*.  These are the nodes that the pool
+had when the job got its guard, including home and guard; a quorum is a majority.  A lease lasts :data:`PERMIT_S`.  Home counts from when
+it asked, the grantor from the later moment when it answered.
 
-*The guard* takes over when it has the word of a majority that home is not permitted any more.  A witness gives it only when its own last
-permission has run out, the guard itself too; and as two majorities have a witness in common, home's permission has run out by then.  Each
-attempt has a number (a *claim*).  When home is heard again before it has come to that, the guard gives up the claim, and never uses what
-was promised for it.
+*Failover.*  The guard takes over once a quorum has promised to grant home no more leases.  A witness, the guard included, promises only
+after its own last lease to home has expired.  Any two quorums share a witness, so home's lease has expired by then.  Each attempt has a
+number, a *claim*.  If home reappears before the takeover, the guard abandons the claim and never uses the promises made for it.
 
-*Home that leaves in order* gives its own word before it goes, and takes it back by asking the guard when it returns.  Where there are only
-two nodes, nothing else makes a majority: so home needs no permission there, and a guard that is switched off stops nobody.
+*When home shuts down cleanly*, it gives its own promise first, and revokes it by asking the guard when it returns.  With only two nodes
+nothing else forms a quorum, so there home needs no lease, and a guard that is switched off blocks nothing.
 
-*A guard that leaves in order* frees home before: it does not take over again until home has asked it anew, and home needs no permission
-until then.  That is told on the connection on which home asks, so that it cannot come late.
+*When the guard shuts down cleanly*, it first frees home: it does not take over until home has asked it again, and home needs no lease
+until then.  That message travels on the connection on which home asks, so it cannot arrive late.
 
-Times are seconds of the clock of who is asked, which goes on while the machine sleeps.  Who gives its word has it on the disk before.
+Times are seconds of the answering node's clock, which keeps running during suspend.  A promise is stored on disk before it is sent.
 """
 
 from __future__ import annotations
@@ -26,24 +25,29 @@ from typing import NamedTuple
 
 PERMIT_S = 10.0
 MARGIN_S = 4.0
-"""What who permits waits beyond that: the guest's host looks four times a second, but may be so busy that it is late."""
+"""Seconds that a grantor waits beyond a lease's end: the guest's host checks four times a second, but may be late under load."""
 
 
 class Word(NamedTuple):
-    """Given to the guard by a witness: for all claims up to ``claim``, but for those up to ``over``, which the guard has given up."""
+    """A witness's promise to the guard.  It covers all claims up to ``claim``, except those up to ``over``, which the guard has
+    abandoned.
+    """
 
     claim: int = 0
     over: int = 0
 
     @property
     def binds(self) -> bool:
-        """Whether home is not permitted any more."""
+        """Whether the promise is in force, so that the witness may grant home no lease."""
         return self.claim > self.over
 
 
 class Claims(NamedTuple):
-    """The guard's own: the last one, the last that it gave up, whether it has taken over, and home's numbers of when it has left and come
-    back."""
+    """The guard's state in the protocol.
+
+    ``last`` is its latest claim and ``over`` the latest abandoned one.  ``taken``: it has taken over.  ``left`` and ``back`` are the
+    sequence numbers of home's last clean shutdown and return.
+    """
 
     last: int = 0
     over: int = 0
@@ -51,7 +55,7 @@ class Claims(NamedTuple):
     left: int = 0
     back: int = 0
     free: bool = False
-    """The guard has left, and home has not asked it since."""
+    """Whether the guard has shut down cleanly and home has not asked it since."""
 
     @property
     def open(self) -> bool:
@@ -60,7 +64,7 @@ class Claims(NamedTuple):
 
 
 def majority(witnesses: Collection[int]) -> int:
-    """How many they are."""
+    """Return the size of a quorum of ``witnesses``."""
     return len(witnesses) // 2 + 1
 
 
@@ -68,8 +72,10 @@ def majority(witnesses: Collection[int]) -> int:
 
 
 def promise(word: Word, claim: int, until: float, now: float) -> tuple[Word, float]:
-    """What a witness says to the guard's claim whose last permission to home is good until then: its word, and the seconds after which it
-    can be asked again (0: it is given; infinite: never for this claim)."""
+    """Decide a witness's answer to ``claim``, when its last lease to home expires at ``until``.
+
+    Returns its new promise, and the seconds after which to ask again: 0 if it has promised, infinity if it never will for this claim.
+    """
     if claim <= word.over:
         return word, math.inf
     if not word.binds and until > now:
@@ -78,7 +84,7 @@ def promise(word: Word, claim: int, until: float, now: float) -> tuple[Word, flo
 
 
 def release(word: Word, claim: int) -> Word:
-    """The guard has given up this claim."""
+    """Return a witness's promise after the guard has abandoned ``claim``."""
     return Word(word.claim, max(claim, word.over))
 
 
@@ -86,33 +92,35 @@ def release(word: Word, claim: int) -> Word:
 
 
 def heard(c: Claims, back: int = 0) -> Claims:
-    """Home asks for permission; ``back``: it has returned, with that number.  It is permitted unless the guard has taken over."""
+    """Return the guard's state after home has asked for a lease, which abandons any claim short of a takeover.  ``back`` numbers home's
+    return.
+    """
     return c if c.taken else c._replace(over=c.last, back=max(c.back, back), free=False)
 
 
 def frees(c: Claims) -> Claims:
-    """The guard leaves in order."""
+    """Return the guard's state after it has announced its own clean shutdown."""
     return c if c.taken or c.left > c.back else c._replace(over=c.last, free=True)
 
 
 def leaves(c: Claims, number: int) -> Claims:
-    """Home gives its word, and goes."""
+    """Return the guard's state after home has announced its clean shutdown ``number``, which counts as home's promise."""
     return c._replace(left=max(c.left, number))
 
 
 def begin(c: Claims, until: float, now: float) -> Claims:
-    """Make a claim, unless there is one, or home is permitted by the guard itself."""
+    """Open a new claim, unless one is open, the guard has freed home, or its own lease to home (``until``) is still valid."""
     return c if c.open or c.free or (until > now and c.left <= c.back) else c._replace(last=max(c.last, c.over) + 1)
 
 
 def may_take(c: Claims, words: Collection[int], home: int, guard: int, witnesses: Collection[int]) -> bool:
-    """Whether the guard may take over; ``words``: witnesses that have given theirs for this claim."""
+    """Return whether the guard has a quorum for a takeover.  ``words`` are the witnesses that have promised for this claim."""
     given = {*words, guard} | ({home} if c.left > c.back else set())
     return c.open and len(given & set(witnesses)) >= majority(witnesses)
 
 
 def standing(job: str, home: int, guard: int, nodes: Mapping[int, str]) -> str:
-    """What people at home are told of a job that nobody permits; ``nodes``: names of the witnesses."""
+    """Return the message for users at home about a job that is stalled without a lease.  ``nodes`` has the witnesses' names."""
     its, names = nodes[guard], [name for number, name in nodes.items() if number != home]
     silent, start = f"its guard {its} does not answer, and", f"start {its}"
     if len(names) > 1:
@@ -124,9 +132,10 @@ def standing(job: str, home: int, guard: int, nodes: Mapping[int, str]) -> str:
 
 
 def allowed(until: Mapping[int, float], home: int, guard: int, witnesses: Collection[int], *, left: bool, free: bool = False) -> float:
-    """Until when home may have the job run; ``until``: what others permit.
+    """Return the time until which home may run the job, given the expiry of each witness's lease in ``until``.
 
-    ``left``: it has given its word, and the guard has not said that it is back; ``free``: the guard has left.
+    ``left``: home has promised at its shutdown, and the guard has not acknowledged its return.  ``free``: the guard has shut down
+    cleanly.
     """
     needed = majority(witnesses) - (not left)
     if free or (len(witnesses) <= 2 and not left):

@@ -1,5 +1,4 @@
-"""``python -m mig.guard.receive_checkpoint --conn N --about N``: takes one checkpoint from a job's home, for the guard; started by
-omdiscd."""
+"""``python -m mig.guard.receive_checkpoint --conn N --about N``: receive one checkpoint at the guard.  Started by omdiscd."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 def take(conn: socket.socket, about: About) -> int:
-    """Take the checkpoint that comes; returns its number.  Raises :class:`MigError`, ``OSError``, ``EOFError``."""
+    """Receive and commit a checkpoint with its files, and return its number.  Raises :class:`MigError`, ``OSError``, ``EOFError``."""
     g = state.of(about)
     assert g is not None
     kept = state.job(g.job)
@@ -42,7 +41,7 @@ def take(conn: socket.socket, about: About) -> int:
 
 
 def _settle(store: Store, kept: Kept) -> None:
-    """Finish what a crash broke off: a checkpoint counts when its memory is whole, too."""
+    """Finish a commit that a crash has interrupted: a tree of files is committed once its checkpoint's memory is complete too."""
     for number in reversed(kept.numbers()):
         if number == store.mark:
             return
@@ -56,10 +55,10 @@ def _room(kept: Kept) -> int:
 
 
 def main() -> int:
-    """Take it, and answer."""
-    p = argparse.ArgumentParser(prog="mig-guard", description="takes a checkpoint for a job that this node guards (started by omdiscd)")
+    """Receive one checkpoint, and reply with success or the error."""
+    p = argparse.ArgumentParser(prog="mig-guard", description="stores a checkpoint of a job that this node guards (started by omdiscd)")
     p.add_argument("--conn", type=int, required=True, help="descriptor of the connection")
-    p.add_argument("--about", type=int, required=True, help="descriptor of what is told of the job")
+    p.add_argument("--about", type=int, required=True, help="descriptor from which to read the job's description")
     a = p.parse_args()
     with os.fdopen(a.about, "rb") as f:
         about = About.from_map(wire.loads(f.read()))

@@ -1,7 +1,7 @@
-"""A checkpoint of home's disk goes to the guard's, which has the one before it: of its memory only pages that differ travel.
+"""Replicate a checkpoint from home's disk to the guard's.  The guard has the previous one, so only pages that differ are transferred.
 
-Blocking, on a connected stream socket.  Both ends raise :class:`mig.errors.MigError` when the guard cannot have it, and ``OSError`` or
-``EOFError`` when the connection ends.
+Both ends block on a connected stream socket.  They raise :class:`mig.errors.MigError` if the guard cannot store the checkpoint, and
+``OSError`` or ``EOFError`` when the connection ends.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Block = tuple[int, int, bytes]
 
 
 def expect(conn: socket.socket, due: type[M]) -> M:
-    """The next message.  Raises :class:`MigError` with what the other end says instead."""
+    """Receive the next message, which must be of the type ``due``.  Raises :class:`MigError` if the peer sends a refusal instead."""
     m = wire.recv(conn)
     if (refused := read(m, Refused)) is not None:
         raise MigError.from_wire(refused.error)
@@ -38,7 +38,9 @@ def expect(conn: socket.socket, due: type[M]) -> M:
 
 
 def send(conn: socket.socket, kept: Kept, number: int) -> int:
-    """Send one, which must not be dropped meanwhile; returns the bytes that went over the wire, and when it counts there."""
+    """Send the checkpoint ``number``, wait until the peer has committed it, and return the bytes sent.  It must not be dropped
+    meanwhile.
+    """
     img, state = kept.directory / str(number) / "img", kept.state(number)
     memory = Memory.load(kept.memory(number)) if kept.memory(number).exists() else None
     try:
@@ -85,7 +87,7 @@ def _parts(memory: Memory) -> Iterator[list[Block]]:
 
 
 def receive(conn: socket.socket, kept: Kept, most: int) -> int:
-    """Take one of at most so many bytes; returns its number.  It is on the disk afterwards, and home has not heard so yet."""
+    """Receive a checkpoint of at most ``most`` bytes onto the disk, and return its number.  The caller sends the acknowledgement."""
     m = expect(conn, Checkpoint)
     size = m.memory + sum(size for _, size in m.files)
     if size > most:
@@ -114,7 +116,7 @@ def receive(conn: socket.socket, kept: Kept, most: int) -> int:
 
 
 def _like_the_last(kept: Kept, number: int, size: int, key: bytes) -> Memory:
-    """A place for its memory that is as the last one's."""
+    """Return a memory store for the new checkpoint that starts as a copy of the last one's, if their fingerprint keys match."""
     last, memory = kept.last_memory(), kept.memory_for(number, size)
     memory.begin()
     try:

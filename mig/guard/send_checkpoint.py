@@ -1,7 +1,6 @@
-"""``python -m mig.guard.send_checkpoint --kept DIR --number N --conn N --answer N``: sends a checkpoint to the guard; a child of the home
-agent.
+"""``python -m mig.guard.send_checkpoint --kept DIR --number N --conn N --answer N``: send a checkpoint to the guard.
 
-What came of it goes to ``--answer``: :class:`mig.messages.guard.Given`.  It is in nobody's way: the job and what others do come first.
+A child of the home agent, at low priority.  It reports on ``--answer`` with :class:`mig.messages.guard.Given`.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _NICE = 10
 
 
 def give(conn: socket.socket, kept: Kept, number: int) -> int:
-    """Send it, files first: it counts at the guard when all of it is there.  Returns bytes."""
+    """Send the checkpoint ``number``, files first, and return the bytes sent.  The guard commits it once all has arrived."""
     conn.setblocking(True)
     conn.settimeout(timeouts.UNDOING())
     replicate.expect(conn, Ready)
@@ -34,10 +33,10 @@ def give(conn: socket.socket, kept: Kept, number: int) -> int:
 
 
 def main() -> int:
-    """Send it, and tell what came of it."""
+    """Send one checkpoint and report the result to the agent."""
     p = argparse.ArgumentParser(prog="mig-giving", description="sends a checkpoint to the job's guard (started by the home agent)")
     p.add_argument("--kept", required=True, help="directory of the checkpoints")
-    p.add_argument("--number", type=int, required=True, help="of the one to send")
+    p.add_argument("--number", type=int, required=True, help="number of the checkpoint to send")
     p.add_argument("--conn", type=int, required=True, help="descriptor of the connection to the guard")
     p.add_argument("--answer", type=int, required=True, help="descriptor for the answer")
     a = p.parse_args()

@@ -1,6 +1,6 @@
-"""``python -m mig.guard.send_results --conn N --job NAME``: gives a job's home what it has done here.
+"""``python -m mig.guard.send_results --conn N --job NAME``: send a job's results from its guard to its home.  Started by omdiscd.
 
-Or gets from there what the job waits for, or gives it a checkpoint that home has lost.  Started by omdiscd.
+With options it instead fetches files that the job waits for, or returns a checkpoint that home has lost.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from mig.messages.guard import Output, Ready
 
 
 def give(conn: socket.socket, job: str) -> None:
-    """Files first, then what it has said."""
+    """Send the job's file changes, then its output."""
     kept = state.job(job)
     wire.send(conn, **Ready().to_map())
     results.give(conn, Store(kept.directory / "files"), str(state.tree(job)))
@@ -32,7 +32,7 @@ def give(conn: socket.socket, job: str) -> None:
 
 
 def give_checkpoint(conn: socket.socket, job: str) -> None:
-    """The last one."""
+    """Send the job's last checkpoint back to its home."""
     kept = state.job(job)
     with open(kept.directory / state.LOCK, "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # until one that comes is whole
@@ -41,7 +41,7 @@ def give_checkpoint(conn: socket.socket, job: str) -> None:
 
 
 def _output(path: str, uid: int) -> int:
-    """Opened, if it is still the job's own; -1: there is none."""
+    """Open the output file at ``path``; -1 unless it is a non-empty regular file of the user ``uid``."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
@@ -54,12 +54,12 @@ def _output(path: str, uid: int) -> int:
 
 
 def main() -> int:
-    """Give it."""
-    p = argparse.ArgumentParser(prog="mig-handing-back", description="gives a job's home what it has done here (started by omdiscd)")
+    """Run the requested transfer."""
+    p = argparse.ArgumentParser(prog="mig-handing-back", description="sends a job's results to its home (started by omdiscd)")
     p.add_argument("--conn", type=int, required=True, help="descriptor of the connection")
-    p.add_argument("--job", required=True, help="its name")
-    p.add_argument("--lacks", action="store_true", help="get files for which it waits instead")
-    p.add_argument("--checkpoint", action="store_true", help="give the last checkpoint instead")
+    p.add_argument("--job", required=True, help="name of the job")
+    p.add_argument("--lacks", action="store_true", help="instead, fetch files that the job waits for")
+    p.add_argument("--checkpoint", action="store_true", help="instead, send the last checkpoint")
     a = p.parse_args()
     logs.to_stderr(who=f"guard {a.job}")
     with socket.socket(fileno=a.conn) as conn:

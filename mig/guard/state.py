@@ -1,4 +1,4 @@
-"""What this node has on its disk of jobs that it guards, or of whose guards it is a witness.
+"""The persistent state of this node as a guard, as a witness, and as the home of guarded jobs.
 
 ::
 
@@ -7,12 +7,12 @@
             files/      home's files that it uses (:mod:`mig.guard.files`)
             claims      :class:`mig.guard.quorum.Claims`
             taken       :class:`Taken`, once it has been taken over
-            ended       its status, once it has ended here
-            yielded     its home has it again: ``held``, until it is known whether it could be started there, or ``over``
+            ended       its exit status, once it has exited here
+            yielded     its home has taken it back: ``held`` until the restart there is confirmed, then ``over``
         <job>.word      :class:`mig.guard.quorum.Word`
         <job>.over      a job of this node that has ended, which its guard does not know yet: :class:`Guarded`
 
-Each file is msgpack.  What is written is on the disk before the function returns.
+Each file is msgpack.  Every write is synced before the function returns.
 """
 
 from __future__ import annotations
@@ -38,14 +38,15 @@ from mig.records import record
 
 GUARDS = paths.STATE / "guards"
 LOCK = "lock"
-"""Held by who writes a job's checkpoint, or takes it over."""
+"""The lock file that is held while a job's checkpoint is written or the job is taken over."""
 _NAME = re.compile(r"[0-9]+-[0-9]+-[0-9a-f]{8}")
 
 
 @record()
 class Guarded(Mapped):
-    """Who guards a job, written down at both sides and the same for its life.  ``nodes``: the witnesses, each with id, name, address and
-    port."""
+    """A job's home, guard and witnesses; stored on both sides and fixed for the job's life.  ``nodes`` has each witness's id, name,
+    address and port.
+    """
 
     job: str = ""
     home: int = 0
@@ -54,11 +55,11 @@ class Guarded(Mapped):
 
     @property
     def witnesses(self) -> set[int]:
-        """Their ids."""
+        """The node ids of the witnesses."""
         return {int(n[0]) for n in self.nodes}
 
     def node(self, number: int) -> NodeInfo:
-        """One of them; raises ``StopIteration``."""
+        """Return the witness with the id ``number``.  Raises ``StopIteration`` if there is none."""
         return next(NodeInfo(int(i), str(name), str(addr), int(port)) for i, name, addr, port in self.nodes if i == number)
 
     def others(self, but: int) -> list[NodeInfo]:
@@ -89,22 +90,22 @@ def jobs() -> Iterator[tuple[Kept, About]]:
 
 
 def claims(name: str) -> Claims:
-    """The guard's."""
+    """Read the guard's protocol state for the job ``name``."""
     return Claims(*_read(job(name).directory / "claims", Claims()))
 
 
 def note_claims(name: str, c: Claims) -> None:
-    """Before anybody acts on it."""
+    """Store the guard's protocol state.  Call this before acting on it."""
     _write(job(name).directory / "claims", list(c))
 
 
 def word(name: str) -> Word:
-    """This node's, as a witness."""
+    """Read this node's promise as a witness of the job ``name``."""
     return Word(*_read(job(name).directory.with_suffix(".word"), Word()))
 
 
 def tidy(age_s: float) -> None:
-    """Forget words that bind no more, and are so old that nobody asks for them."""
+    """Remove promises that are no longer in force and are older than ``age_s`` seconds."""
     for f in GUARDS.glob("*.word"):
         with contextlib.suppress(OSError, Damaged):  # it stays
             if time.time() - f.stat().st_mtime > age_s and not word(f.stem).binds:
@@ -112,35 +113,35 @@ def tidy(age_s: float) -> None:
 
 
 def note_word(name: str, w: Word) -> None:
-    """Before it is given."""
+    """Store this node's promise as a witness.  Call this before sending it."""
     GUARDS.mkdir(mode=0o700, exist_ok=True)
     _write(job(name).directory.with_suffix(".word"), list(w))
 
 
 class Taken(NamedTuple):
-    """The checkpoint from which a job went on here, and where it says what had gone to pipes and terminal; "": to somebody who is there."""
+    """The record of a takeover: the checkpoint from which the job resumed, and the file for its output ("" if a user is attached)."""
 
     mark: int = -1
     output: str = ""
 
 
 def note_taken(name: str, t: Taken) -> None:
-    """Before it goes on."""
+    """Store the record of a takeover.  Call this before the job resumes."""
     _write(job(name).directory / "taken", list(t))
 
 
 def is_taken(name: str) -> bool:
-    """Whether taking it over is done."""
+    """Return whether the takeover of the job is complete."""
     return (job(name).directory / "taken").exists()
 
 
 def taken(name: str) -> Taken:
-    """Of a job that was taken over."""
+    """Read the record of the job's takeover."""
     return Taken(*_read(job(name).directory / "taken", Taken()))
 
 
 def tree(name: str) -> Path:
-    """Where a job that was taken over has its files."""
+    """Return the root of the job's files after a takeover."""
     return job(name).directory / "files" / "tree"
 
 
@@ -148,50 +149,50 @@ HELD, OVER = "held", "over"
 
 
 def yielded(name: str) -> str:
-    """What has become of a job that its home wants back: :data:`HELD`, :data:`OVER`, or "" for one that is this node's."""
+    """Return the failback state of a job: :data:`HELD`, :data:`OVER`, or "" if its home has not asked for it back."""
     return str(_read(job(name).directory / "yielded", ""))
 
 
 def note_yielded(name: str, what: str) -> None:
-    """Before home hears of it."""
+    """Store the failback state of a job.  Call this before telling its home."""
     _write(job(name).directory / "yielded", what)
 
 
 def of_tree(root: str) -> str:
-    """The job that was taken over here and has its files there."""
+    """Return the name of the job whose :func:`tree` is ``root``."""
     return Path(root).parents[1].name
 
 
 def note_end(root: str, status: int) -> None:
-    """A job has ended that has its files there."""
+    """Store the exit status of the job whose :func:`tree` is ``root``."""
     _write(Path(root).parents[1] / "ended", [status])
 
 
 def ended(name: str) -> int | None:
-    """With which status."""
+    """Return the exit status of a job that has exited here, or None."""
     return next(iter(_read(job(name).directory / "ended", ())), None)
 
 
 def note_over(g: Guarded) -> None:
-    """A job of this node has ended: its guard has to be told."""
+    """Record that a job of this node has ended and its guard must be told."""
     GUARDS.mkdir(mode=0o700, parents=True, exist_ok=True)
     _write(job(g.job).directory.with_suffix(".over"), dataclasses.asdict(g))
 
 
 def over() -> Iterator[Guarded]:
-    """Those of whom it has to be told."""
+    """Yield the ended jobs whose guards have not been told yet."""
     for f in sorted(GUARDS.glob("*.over")):
         with contextlib.suppress(FileNotFoundError, wire.WireError, TypeError):  # nobody knows whom to tell
             yield Guarded.from_map(wire.unpack(f.read_bytes()))
 
 
 def told(g: Guarded) -> None:
-    """It has heard."""
+    """Record that the guard knows that the job has ended."""
     job(g.job).directory.with_suffix(".over").unlink(missing_ok=True)
 
 
 def forget(name: str) -> None:
-    """Neither guard nor witness of it any more."""
+    """Remove all state that this node has as the job's guard or witness."""
     d = job(name).directory
     d.with_suffix(".word").unlink(missing_ok=True)
     gone = d.with_suffix(".gone")

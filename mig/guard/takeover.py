@@ -1,6 +1,6 @@
-"""A job that this node guards becomes one of its own: its checkpoint, and the tree of home's files, are laid out as if it had begun here.
+"""Failover: turn a job that this node guards into one of its own, by laying out its checkpoint and files as if it had started here.
 
-Each step can be done again after a crash.
+Each step can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def lacks(name: str) -> bool:
 
 
 def stand_in(name: str) -> ProcessId | None:
-    """The process that stands here for a job that was taken over, while it runs."""
+    """Return the local deputy of a job that was taken over, or None if it is not running."""
     tree = str(state.tree(name))
     for kept in disk.everything():
         with contextlib.suppress(Damaged):
@@ -36,7 +36,7 @@ def stand_in(name: str) -> ProcessId | None:
 
 
 def forget(name: str) -> None:
-    """All that this node has of a job of another one, its own checkpoints too; it does not run here."""
+    """Remove everything that this node has of another node's job, including checkpoints taken here.  The job must not be running here."""
     tree = str(state.tree(name))
     for kept in disk.everything():
         with contextlib.suppress(Damaged):
@@ -46,8 +46,11 @@ def forget(name: str) -> None:
 
 
 def over(name: str, groups: list[int], output: str = "") -> Kept:
-    """Returns where its checkpoint lies now; blocking.  Whoever calls has noted that it is taken over.  ``groups``: in which the process
-    may be that stands for it here; ``output``: as in :class:`mig.guard.state.Taken`.  Raises :class:`MigError`."""
+    """Take the job over and return its new checkpoint directory.  The caller must have stored the takeover in its claims.
+
+    ``groups`` are the groups that its deputy may have here; ``output`` is as in :class:`mig.guard.state.Taken`.  Blocks; raises
+    :class:`MigError`.
+    """
     kept, here = state.job(name), Kept(DIRECTORY / name)
     with open(kept.directory / state.LOCK, "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # a checkpoint may still be coming, until its connection is given up

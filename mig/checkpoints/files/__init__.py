@@ -1,4 +1,4 @@
-"""The files of home that a job depends on and does not change itself, or that a boot removes.
+"""The files that a restart needs and the undo log does not cover: a job's inputs, and its temporary files that a boot removes.
 
 A restart opens files by name, so it must find what the job had.  The file server records that (``recorder``, ``accesses``), and the home
 agent compares it with what is there after the undo (``verify``) and restores an emptied /tmp (``scratch``).  Beside a job's checkpoints::

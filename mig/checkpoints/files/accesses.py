@@ -1,7 +1,7 @@
-"""The log of what a job reads after a checkpoint.  A restarted job reads it again, and must find the same.
+"""The log of the files that a job reads after a checkpoint.  A restarted job reads them again, and must find the same contents.
 
-One file for each checkpoint, of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
-written to, and ``["named", path]`` for a name that it has given.  What the job has changed itself is undone, so it is no input.
+Each checkpoint has one file of msgpack records: ``["read", entry]``, ``["changed", dev, ino]`` for a file that the job has created or
+written to, and ``["named", path]`` for a name that it has created.  The job's own changes are undone, so they are not inputs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Writer:
-    """Appends from any thread."""
+    """The thread-safe writer of the log."""
 
     def __init__(self) -> None:
         self._fd, self._size = -1, 0
@@ -32,11 +32,11 @@ class Writer:
 
     @property
     def on(self) -> bool:
-        """Whether there is a log."""
+        """Whether a log file is open."""
         return self._fd >= 0
 
     def open(self, directory: Path, number: int) -> None:
-        """Append to that of this checkpoint from now on.  Raises ``OSError``."""
+        """Switch to the log file of the checkpoint ``number``.  Raises ``OSError``."""
         directory.mkdir(mode=0o700, exist_ok=True)
         fd = os.open(directory / str(number), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         with self._lock:
@@ -44,7 +44,7 @@ class Writer:
             self._fd, self._size = fd, os.fstat(fd).st_size
 
     def add(self, *record: Any) -> None:
-        """Never fails the guest's request."""
+        """Append a record.  If the write fails, the record stays in memory, so that the guest's request never fails."""
         with self._lock:
             failed_before, data = bool(self.unwritten), self.unwritten + msgpack.packb(record)
             try:
@@ -57,22 +57,22 @@ class Writer:
                 self.unwritten, self._size = b"", self._size + len(data)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the log file.  Idempotent."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 class Since(NamedTuple):
-    """What a job has done since a checkpoint."""
+    """The files that a job has read and changed since a checkpoint."""
 
     read: list[Entry]
-    """Each path as the job first found it, if it had no part in that."""
+    """The job's inputs, each as it was first read.  Files that the job produced itself are left out."""
     changed: set[tuple[int, int]]
 
 
 def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
-    """From the logs of this checkpoint and all later ones."""
+    """Return what the job has read and changed according to the logs of the checkpoint ``number`` and all later ones."""
     read: dict[bytes, Entry] = {}
     changed, named = set[tuple[int, int]](), set[bytes]()
     for data in [*((directory / str(n)).read_bytes() for n in _numbers(directory) if n >= number), unwritten]:
@@ -88,7 +88,7 @@ def since(directory: Path, number: int, unwritten: bytes = b"") -> Since:
 
 
 def forget(directory: Path, before: float) -> None:
-    """Remove the logs of earlier checkpoints."""
+    """Remove the logs of the checkpoints older than ``before``."""
     for n in _numbers(directory):
         if n < before:
             (directory / str(n)).unlink(missing_ok=True)

@@ -16,24 +16,24 @@ log = logging.getLogger(__name__)
 
 
 class Copies:
-    """In ``directory``, which only root can reach."""
+    """A content-addressed store of file copies in ``directory``, which only root can reach."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def has(self, e: Entry) -> bool:
-        """Whether there is one of this file; :meth:`checked` tells whether it is intact."""
+        """Return whether a copy of the file ``e`` exists; :meth:`checked` tells whether it is intact."""
         return e.whole and (self.directory / e.digest.hex()).exists()
 
     def checked(self, e: Entry) -> Path | None:
-        """The copy of this file, if there is one with the right contents."""
+        """Return the path of the copy of ``e`` if it exists and has the right digest."""
         if not self.has(e):
             return None
         with open(copy := self.directory / e.digest.hex(), "rb") as f:
             return copy if digest(f.fileno(), e.size, whole=True) == e.digest else None
 
     def add(self, fd: int, size: int) -> bytes:
-        """Copy a file; returns its digest, or nothing if the disk lacks room, of which checkpoints need it more."""
+        """Copy a file and return its digest.  Returns b"" if disk space is low, because checkpoints need it more."""
         fresh, h = self.directory / "new", xxhash.xxh3_128()
         try:
             self.directory.mkdir(mode=0o700, exist_ok=True)
@@ -55,7 +55,7 @@ class Copies:
                 fresh.unlink()
 
     def sync(self, entries: Collection[Entry]) -> None:
-        """Write the copies of these to the disk."""
+        """Sync the copies of ``entries`` to disk."""
         if copies := [self.directory / e.digest.hex() for e in entries if self.has(e)]:
             for path in [*copies, self.directory]:
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -65,7 +65,7 @@ class Copies:
                     os.close(fd)
 
     def keep_only(self, entries: Collection[Entry]) -> None:
-        """Remove all other copies."""
+        """Remove all copies except those of ``entries``."""
         needed = {e.digest.hex() for e in entries}
         for copy in self.directory.glob("*"):
             if copy.name not in needed:

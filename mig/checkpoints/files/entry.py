@@ -1,4 +1,4 @@
-"""What is recorded of one file, and whether a file still has those contents."""
+"""The record of one file in a manifest, and the check whether a file still has the recorded contents."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from mig.model import Mapped
 from mig.records import record
 
 READ, WRITTEN, APPENDED, USED = 1, 2, 4, 8
-"""Bits of :attr:`Entry.use`: the file is open for reading, for writing at an offset, for appending; it lies in /tmp and the job has used
-it.  None: it lies beside such files."""
+"""Bits of :attr:`Entry.use`: the file is open for reading; for writing at an offset; for appending; it is in /tmp and the job has used
+it.  No bit is set for a file that only lies beside such files.
+"""
 SMALL = 4 << 20
 """Bytes up to which every file is hashed as a whole.  Larger ones are if they are copied; else samples and mtime stand for the contents."""
 _CHUNK, _SAMPLE = 1 << 20, 64 << 10
@@ -41,7 +42,7 @@ class Entry(Mapped):
 
     @classmethod
     def of(cls, path: bytes, st: os.stat_result, use: int = 0) -> Entry:
-        """Without a digest."""
+        """Return an entry with the attributes ``st`` and no digest."""
         ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > SETTLE_NS else 0
         return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use)
 
@@ -52,7 +53,7 @@ class Entry(Mapped):
 
     @property
     def version(self) -> tuple[int, ...]:
-        """Equal for equal contents, unless ``ctime`` is 0."""
+        """A tuple that changes whenever the contents do, unless ``ctime`` is 0."""
         return self.dev, self.ino, self.size, self.mtime, self.ctime
 
     def matches(self, fd: int, *, may_grow: bool = False) -> bool:
@@ -77,12 +78,12 @@ class Entry(Mapped):
 
 
 def chunks(fd: int, size: int) -> Iterator[bytes]:
-    """The first ``size`` bytes of a file, or fewer if it is shorter."""
+    """Yield the first ``size`` bytes of a file in chunks, or fewer if it is shorter."""
     return (pread_all(fd, min(_CHUNK, size - at), at) for at in range(0, size, _CHUNK))
 
 
 def digest(fd: int, size: int, *, whole: bool) -> bytes:
-    """Of the first ``size`` bytes, or of their beginning, middle and end."""
+    """Hash the first ``size`` bytes of a file: all of them with ``whole``, else samples from the start, middle and end."""
     samples = (pread_all(fd, min(_SAMPLE, size), max(0, at)) for at in (0, (size - _SAMPLE) // 2, size - _SAMPLE))
     h = xxhash.xxh3_128()
     for data in chunks(fd, size) if whole else samples:

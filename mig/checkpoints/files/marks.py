@@ -1,4 +1,4 @@
-"""How the copy of home's files at a guard is marked where something is missing, and what lies beside it."""
+"""The markers for missing parts of a guard's replica of home's files, and the names of the bookkeeping files beside it."""
 
 from __future__ import annotations
 
@@ -7,18 +7,22 @@ from struct import Struct
 from typing import NamedTuple
 
 BLANK = "user.mig.blank"
-"""The attribute of a file whose contents are missing, and of a directory whose names are.  Its value is :data:`MADE`."""
+"""The extended attribute that marks a *blank*: a file without its contents, or a directory without its entries.  Its value is
+:data:`MADE`.
+"""
 MADE = Struct("=QIq")
-"""Size, mode and mtime that the file has at home: the guest may change them before it looks inside."""
+"""The size, mode and mtime of a blank at home.  They are kept apart because the guest may change them before it opens the file."""
 MORE, LACKING, LISTED = "more", "lacking", "listed"
-"""What was fetched from home since; a file with the paths that are wanted, each with a zero behind it; and :class:`Listed` names."""
+"""Names beside the tree: the directory of later fetches from home; the NUL-terminated paths that the job waits for; the :class:`Listed`
+records.
+"""
 
 
 class Listed(NamedTuple):
-    """A name of home's that has come into a directory of the tree later."""
+    """An entry of home that was added to a directory of the replica after the takeover."""
 
     above: int
-    """Inode of the directory."""
+    """The inode number of the parent directory."""
     name: bytes
     inode: int
     mode: int
@@ -28,6 +32,9 @@ class Listed(NamedTuple):
 
 
 def shown_as(mode: int) -> int:
-    """What stands for a file of home's in the tree.  The devices of another machine are none here, and whoever speaks to the tree's file
-    server must not get to ours."""
+    """Return the mode with which a file of home appears in the replica.
+
+    Device nodes become sockets: home's device numbers mean nothing here, and clients of the file server must not reach this node's
+    devices.
+    """
     return stat.S_IFSOCK | stat.S_IMODE(mode) if stat.S_ISCHR(mode) or stat.S_ISBLK(mode) else mode

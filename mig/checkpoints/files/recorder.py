@@ -1,4 +1,4 @@
-"""In the file server: the manifest of a checkpoint, which lists what the job has open and what it keeps in /tmp."""
+"""Build a checkpoint's manifest in the file server: the files that the job has open, and those that it keeps in /tmp."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from mig.messages.file_server import TrackFiles
 from mig.os_errors import shortage
 
 BUDGET = 256 << 20
-"""Bytes of files in /tmp that are copied for a checkpoint, and as many of open files elsewhere; the smallest first."""
+"""Maximum bytes copied per checkpoint, once for files in /tmp and once for open files elsewhere.  The smallest are copied first."""
 LARGEST_INPUT = 64 << 20
-"""A larger file cannot be restored as a deleted one (:data:`mig.criu.options.GHOST_LIMIT`)."""
+"""Largest input file to copy; CRIU cannot restore a larger one as a deleted file (:data:`mig.criu.options.GHOST_LIMIT`)."""
 MOST_USED, MOST_NEAR = 5000, 1000
-"""Names in /tmp that are listed: those that the job has used, and others in the same directories."""
+"""Maximum names in /tmp to list: those that the job has used, and others in the same directories."""
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class _Tracked(NamedTuple):
-    """The layer of one mount, over the ``inner`` one if there is one."""
+    """The tracking layer of one mount's dispatch table, on top of ``inner`` if there is one."""
 
     recorder: Recorder
     mount: Mount
@@ -45,7 +45,7 @@ class _Tracked(NamedTuple):
 
 
 class Recorder:
-    """Of the guest of one file server, which has no mount yet."""
+    """The builder of manifests for the guest of one file server.  Create it before the first mount."""
 
     def __init__(self, server: HomeServer) -> None:
         self._server = server
@@ -57,7 +57,7 @@ class Recorder:
         self._known: dict[tuple[int, ...], Entry] = {}
 
     def track(self, m: TrackFiles) -> bytes:
-        """Returns the records of accesses that could not be written.  Raises ``OSError``."""
+        """Start or update tracking as ``m`` requests, and return the access records that could not be written.  Raises ``OSError``."""
         if not self._tracks_since:
             self._tracks_since = time.time_ns()
             for mount in self._server.mounts():
@@ -72,7 +72,7 @@ class Recorder:
         return self._tracker.log.unwritten
 
     def over(self, table: Table, mount: Mount) -> Table:
-        """The table of a mount's requests."""
+        """Return ``table`` with the tracking handlers for ``mount``, if tracking is on."""
         if not self._tracks_since:
             return table
         return self._tracker.over(table, mount.operations, is_root=0 in self._server.guest.uids)
@@ -83,12 +83,12 @@ class Recorder:
         return User(guest.uid, guest.gid, tuple(self._server.groups.get(guest.uid, ())))
 
     def _made_untracked(self) -> list[bytes]:
-        """What the job may have made before anybody tracked it: all that its user has changed in that time."""
+        """Return the temporary files that the job may have created before tracking began: all that its user changed in that time."""
         found = self._walk([d.rstrip(b"/") for d in VOLATILE], lambda st: st.st_ctime_ns >= self._began)
         return [path for path, st in found if st.st_ctime_ns <= self._tracks_since]
 
     def _walk(self, directories: Iterable[bytes], wanted: Callable[[os.stat_result], bool]) -> Iterator[tuple[bytes, os.stat_result]]:
-        """The user's own files below these."""
+        """Yield the ``wanted`` files below ``directories`` that the job's user owns."""
         todo, seen = list(directories), set[bytes]()
         while todo:
             if (directory := todo.pop()) in seen:
@@ -103,7 +103,10 @@ class Recorder:
     # -- the manifest ------------------------------------------------------------------------------------------------------------------
 
     def manifest(self, directory: str) -> list[Entry]:
-        """With copies in ``directory``.  Exact while the guest stands still; a call before that leaves little to copy in the pause."""
+        """Return the manifest, and store copies of its files below ``directory``.
+
+        It is exact only while the guest is frozen; an earlier call leaves little to copy then.
+        """
         copies, known = Copies(Path(directory) / COPIES), self._known
         held = self._held()
         with acting_as(self._user):
@@ -125,7 +128,7 @@ class Recorder:
         return sorted([*entries.values(), *uncovered], key=lambda e: e.path)
 
     def _held(self) -> dict[bytes, tuple[Entry, int]]:
-        """The regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""
+        """Return the regular files that the guest has open or mapped, each with a descriptor that may be closed at any time."""
         out: dict[bytes, tuple[Entry, int]] = {}
         found = []
         for f in [f for mount in self._server.mounts() for f in list(mount.operations.handles.files.values()) if not f.generated]:
@@ -144,7 +147,7 @@ class Recorder:
         return out
 
     def _scratch(self) -> tuple[dict[bytes, Entry], list[Entry]]:
-        """What a boot would remove; and, where that is too much to list, a file that stands for the rest and cannot be restored."""
+        """Return the job's files that a boot would remove and, if there are too many, unrestorable entries that stand for the rest."""
         out: dict[bytes, Entry] = {}
         uncovered: list[Entry] = []
 
@@ -173,7 +176,7 @@ class Recorder:
         return out, uncovered
 
     def _read(self, e: Entry, held: int | None, copies: Copies | None) -> None:
-        """Give it its digest, and copy it, as far as the user may read it."""
+        """Set the digest of ``e`` and copy the file into ``copies``, if the job's user may read it."""
         with contextlib.ExitStack() as stack:
             try:
                 with acting_as(self._user):

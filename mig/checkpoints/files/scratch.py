@@ -1,4 +1,4 @@
-"""Restores what a job had in /tmp and its like, after a boot has removed it.  With the rights of the job's user."""
+"""Restore a job's files in /tmp and similar directories after a boot has removed them, with the credentials of the job's user."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
-    """Create what is missing; returns a line for each file that is not as it was.  Raises ``OSError`` for a full disk and the like."""
+    """Recreate the missing temporary files of ``manifest``, and return a message for each that cannot be restored.
+
+    Raises ``OSError`` for a shortage such as a full disk.
+    """
     problems: list[str] = []
     made: dict[tuple[int, int], Entry] = {}
     barred: tuple[bytes, ...] = ()
@@ -75,7 +78,7 @@ def _restore(e: Entry, copies: Copies, user: User, made: dict[tuple[int, int], E
 
 
 def _create(e: Entry, source: int, directory: int) -> None:
-    """It gets its name only when it is complete."""
+    """Create the file ``e`` from ``source`` atomically: it gets its name only when it is complete."""
     temporary = b".mig-restored-" + os.urandom(8).hex().encode()
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
     try:

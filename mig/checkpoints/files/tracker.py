@@ -1,4 +1,4 @@
-"""The requests of a mount that tell which files a job reads, and what it keeps in /tmp."""
+"""Track, from a mount's FUSE requests, which files a job reads and which it keeps in /tmp."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ _SYSTEM = re.compile(
     rb"/(proc|sys|var/cache|var/lib/sss|\.cell)/|/dev/(?!shm/)|/run/(?!user/|media/)|/(usr/)?lib(64)?/.*\.so(\.|$)|/etc/alternatives/"
     rb"|/etc/(ld\.so\.cache|resolv\.conf|hosts|passwd|group|localtime|mtab)$"
 )
-"""The state of the system, and the distribution's libraries when a new process loads them: no inputs of a job."""
+"""Paths that do not count as inputs: system state, and the distribution's libraries when a new process loads them."""
 _BYTECODE = re.compile(rb"(.*/)__pycache__/([^./]+)\.[^/]*")
-"""Any run of Python may write or replace it; what counts is its source."""
+"""Paths of Python bytecode, which any run of Python may replace.  The source file is tracked instead."""
 _DELETED = b" (deleted)"
 _Note = Callable[[Operations, Request, int, bytes], None]
-"""Called after a request has succeeded, with its node and its reply."""
+"""A callback that runs after a request has succeeded, with its node and its reply."""
 
 
 class Tracker:
-    """Of one guest, on all of its mounts.  ``root``: the directory that is served."""
+    """The access tracker of one guest, shared by all its mounts.  ``root`` is the directory that is served."""
 
     def __init__(self, root: bytes) -> None:
         self.root = root.rstrip(b"/")
@@ -41,33 +41,35 @@ class Tracker:
         self._changed: set[tuple[int, int]] = set()
 
     def begin_generation(self) -> None:
-        """The log is a new one, which knows nothing yet."""
+        """Forget which files are already logged, because a new log file starts."""
         self._read, self._changed = set(), set()
 
     def scratch(self) -> list[bytes]:
-        """Paths in /tmp and its like that the guest has used."""
+        """Return the paths in /tmp and similar directories that the guest has used."""
         with self._lock:
             return list(self._scratch)
 
     def add(self, path: bytes) -> None:
-        """The guest uses this path.  On a guard no boot empties its /tmp."""
+        """Remember ``path`` if a boot would remove it.  That never applies to a guard's replica."""
         if not self.root and is_volatile(path):
             with self._lock:
                 self._scratch.add(path)
 
     def discard(self, path: bytes) -> None:
-        """It does not exist any more."""
+        """Forget a temporary path that no longer exists."""
         with self._lock:
             self._scratch.discard(path)
 
     def path(self, fd: int) -> tuple[bytes, bool]:
-        """By which the guest knows a file, and whether the file still has that name."""
+        """Return the path under which the guest knows the file ``fd``, and whether the file still has that name."""
         with syscalls.as_root():
             path = os.readlink(b"/proc/self/fd/%d" % fd).removeprefix(self.root)
         return path.removesuffix(_DELETED), not path.endswith(_DELETED)
 
     def over(self, table: Table, o: Operations, *, is_root: bool) -> Table:
-        """The table of requests, which also tracks.  ``is_root``: the guest is; else root's requests are those of a restore."""
+        """Return ``table`` with tracking handlers.  Unless the guest ``is_root``, root's requests come from a restore and are not
+        tracked.
+        """
 
         def then(op: int, note: _Note) -> Do:
             do = table[op]

@@ -1,4 +1,4 @@
-"""Whether home's files are what a job that restarts from a checkpoint needs.  Blocking; after the undo."""
+"""Verify, after the rollback, that home's files are what a job needs to restart from a checkpoint.  Blocks."""
 
 from __future__ import annotations
 
@@ -26,18 +26,21 @@ _GONE, _CHANGED = "is not there any more", "was changed or replaced after the ch
 
 @dataclass
 class Verdict:
-    """Each problem is a line that names a file."""
+    """The result of verifying a job's files.  Each problem is a message that names a file."""
 
     fatal: list[str] = field(default_factory=list)
-    """The job cannot be restored."""
+    """Problems that make a restore impossible."""
     changed: list[str] = field(default_factory=list)
-    """It can, and might then work on two versions of an input."""
+    """Changed inputs: the job can be restored, but might then work on two versions of a file."""
     old: dict[str, str] = field(default_factory=dict)
-    """Open or mapped files that were replaced, and the copies with which the job goes on."""
+    """Open or mapped files that were replaced, each with the copy that the job continues with."""
 
 
 class Inputs:
-    """Of checkpoint ``number``.  ``root``: the tree of a guard, if that stands for home's; ``unwritten``: see :class:`accesses.Writer`."""
+    """The files that the checkpoint ``number`` depends on.
+
+    ``root`` is a guard's replica tree if that replaces home's files.  ``unwritten``: see :class:`accesses.Writer`.
+    """
 
     def __init__(self, kept: Kept, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
         self._state, self._user, self._root = state, user, root
@@ -50,12 +53,12 @@ class Inputs:
             if needs != CHANGES and (path.startswith("/dev/shm/") or not f"{path}/".startswith(_OF_THE_CELL))
         }  # fmt: skip
         self._mapped = {os.path.normpath(f.name): f.size for f in images.list_files(img) if f.size}
-        """Programs and libraries, whose sizes CRIU compares."""
+        """The sizes of programs and libraries, which CRIU compares."""
         self._seen: dict[str, tuple[int, ...] | None] = {}
         self.verdict = Verdict()
 
     def check(self) -> Verdict:
-        """Compare them all.  Raises ``OSError``."""
+        """Compare all files with their recorded state, and return the verdict.  Raises ``OSError``."""
         self._seen, verdict = self._versions(), Verdict(old=dict(self.verdict.old))
         for path, needs in self._open.items():
             e = self._manifest.get(path)
@@ -79,7 +82,7 @@ class Inputs:
         return verdict
 
     def still_hold(self) -> bool:
-        """Whether :meth:`check` would come to the same verdict now; quick if nothing was touched."""
+        """Return whether :meth:`check` would give the same verdict now.  Fast if no file was touched."""
         before = self.verdict
         return self._versions().items() <= self._seen.items() or self.check() == before
 
@@ -96,7 +99,9 @@ class Inputs:
             return "" if e.matches(fd, may_grow=may_grow) else _CHANGED
 
     def _unlisted(self, needs: int, fd: int) -> str:
-        """A directory, or a file of a checkpoint of version 0.1: only its time can tell."""
+        """Return the problem, or "", with a path that is not in the manifest: a directory, or a file of version 0.1, of which only the
+        mtime can tell.
+        """
         if fd < 0:
             return "" if self._root else _GONE  # a guard fills its tree on demand
         st = os.stat(fd)
@@ -113,7 +118,7 @@ class Inputs:
 
     @contextlib.contextmanager
     def _found(self, path: str) -> Iterator[int]:
-        """An O_PATH descriptor, or -1.  The job may hold a file that its user cannot reach by name any more; that is never read."""
+        """Provide an O_PATH descriptor for ``path``, or -1.  A file that the job's user cannot reach is opened as root, but never read."""
         with contextlib.ExitStack() as stack:
             stack.callback(os.close, root := os.open(self._root or "/", os.O_PATH | os.O_CLOEXEC))
             try:

@@ -1,7 +1,7 @@
-"""Puts what a job has done at its guard into home's files.
+"""Apply the changes that a job has made at its guard to home's files.
 
-Home has put them back to the checkpoint from which the guard went on.  What others have changed since stays as it is; the job's own version
-of that goes to a place apart.  Whatever was done before a crash is found done when all is done again.
+Home has rolled its files back to the checkpoint from which the guard took over.  Files that others have changed since stay as they are,
+and the job's version goes into a separate directory.  Every step is idempotent, so the whole can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -24,16 +24,19 @@ from mig.kernel.fullio import pwrite_all
 
 _ASIDE = b".mig-back-"
 _PLACE = 1 << 62
-"""Numbers of directories in which things are put aside begin here."""
+"""First number for the directories in which files are parked during renames."""
 
 
 class Putting:
-    """``root``: home's tree; ``notes``: a file by which it can go on after a crash; ``apart``: a directory, made if it is needed.  Needs
-    root.  Raises ``OSError``."""
+    """One attempt to apply ``changes`` to home's tree ``root``.  Needs root; raises ``OSError``.
+
+    ``notes`` is the journal for resuming after a crash.  ``apart`` is the directory for the job's versions of conflicting files, created
+    on demand.
+    """
 
     def __init__(self, root: str, changes: Changes, notes: str, apart: str) -> None:
         self.conflicts: list[str] = []
-        """Paths, as the job knows them."""
+        """The conflicting paths, as the job knows them."""
         self._changes, self._apart = changes, os.fsencode(apart)
         self._root = os.fsencode(os.path.realpath(root)).rstrip(b"/")
         self._known = Known(notes)
@@ -46,7 +49,7 @@ class Putting:
         self._aside: dict[int, tuple[int, bytes]] = {}
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
-        """By directory: the one above it that stays, where things are put aside."""
+        """For each directory, its nearest ancestor that is not removed, in which files are parked during renames."""
         if not self._known.is_again:
             for number, path in self._paths.items():
                 self._known.look(number, self._root + path)
@@ -61,20 +64,20 @@ class Putting:
         return self._known.fds
 
     def there(self) -> Iterator[tuple[int, int]]:
-        """Regular files whose contents the job may have changed: their number, and a descriptor for reading (-1: home has none)."""
+        """Yield the number and a readable descriptor (-1 if home has none) of each regular file whose contents the job may have changed."""
         for number, thing in self._changes.things.items():
             if thing.changed and thing.is_here:
                 with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
                     yield number, fd
 
     def check_room(self, blocks: Iterable[tuple[int, int, int]]) -> None:
-        """See :func:`mig.guard.files.disk_space.check`; before :meth:`put_names`."""
+        """Check that ``blocks`` fit on home's disks (:func:`mig.guard.files.disk_space.check`).  Call before :meth:`put_names`."""
         disk_space.check(self._changes, self._fds, blocks)
 
     # -- names -----------------------------------------------------------------------------------------------------------------------
 
     def put_names(self) -> None:
-        """Take away, rename and make."""
+        """Apply all removals, renames and creations."""
         self._begun = True
         wanted = {link.thing for link in self._changes.new}
         for link in self._changes.gone:
@@ -149,7 +152,7 @@ class Putting:
     # -- what others have changed, too ---------------------------------------------------------------------------------------------------
 
     def _may_change(self, number: int, thing: Thing, *, deletes: bool = False) -> bool:
-        """Whether nobody else has changed it, or the job has not."""
+        """Return whether the file can be changed without a conflict: either nobody else has changed it, or the job has not."""
         st = os.stat(self._fds[number])
         return number in self._known.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
 
@@ -159,7 +162,7 @@ class Putting:
         return path
 
     def _set_apart(self, number: int, thing: Thing) -> None:
-        """The job's version goes to the place apart, if the guard has one."""
+        """Record a conflict, and redirect the job's version of the file into the ``apart`` directory if the guard has its contents."""
         path = self._conflict(number)
         if stat.S_ISDIR(thing.mode) or not (thing.is_here or stat.S_ISLNK(thing.mode)) or number in self._apart_of:
             return
@@ -184,7 +187,7 @@ class Putting:
     # -- contents and attributes -----------------------------------------------------------------------------------------------------
 
     def write(self, number: int, data: bytes | bytearray, offset: int) -> None:
-        """A block of its contents, empty for zeros; after :meth:`put_names`."""
+        """Write one block of the file ``number``; empty ``data`` means zeros.  Call after :meth:`put_names`."""
         if number not in self._renamed_only and (data or offset < os.fstat(self._file(number)).st_size):  # else it stays a hole
             with self._writable(number) as fd:
                 pwrite_all(fd, data or bytes(BLOCK), offset)
@@ -203,7 +206,7 @@ class Putting:
         return self._apart_of.get(number, self._fds.get(number, -1))
 
     def _written(self) -> Iterator[tuple[int, Thing]]:
-        """What is to become as the job has left it."""
+        """Yield the files that must end up as the job has left them."""
         for number, thing in self._changes.things.items():
             if thing.changed and self._file(number) >= 0 and number not in self._renamed_only:
                 yield number, thing
@@ -230,7 +233,7 @@ class Putting:
                     )
 
     def finish(self) -> None:
-        """Attributes; those of directories last, as they may forbid access to what is in them."""
+        """Set all attributes, those of directories last, because they may deny access to their contents."""
         for directories in (False, True):
             for number, thing in self._written():
                 fd = self._file(number)
@@ -241,7 +244,7 @@ class Putting:
                         self._conflict(number)  # its times do not matter: the user may write, but does not own it
 
     def sync(self, root: str) -> None:
-        """Returns when all is on home's own disks.  Other machines store names and attributes at once."""
+        """Sync the changes to home's local disks.  Remote file systems store names and attributes at once."""
         devices = set()
         for fd in [*self._fds.values(), *self._apart_of.values()]:
             try:
@@ -253,7 +256,7 @@ class Putting:
             durable.write_out(durable.local(devices), root)
 
     def close(self, *, over: bool) -> None:
-        """``over``: all is done, and on the disk."""
+        """Close all descriptors.  ``over``: everything is applied and synced, so the journal is removed."""
         self._known.close(over=over or not self._begun)
         for fd in self._apart_of.values():
             os.close(fd)
@@ -266,7 +269,7 @@ def _surviving(path: bytes, gone: set[bytes]) -> bytes:
 
 
 class _Opened:
-    """An O_PATH descriptor of a regular file, opened for a while; -1 for none, or one that the user may not read."""
+    """A context that reopens the O_PATH descriptor of a regular file.  It gives -1 if there is none, or the user may not read it."""
 
     def __init__(self, fd: int, flags: int) -> None:
         self._from, self._flags, self._fd = fd, flags, -1
@@ -296,7 +299,7 @@ def _look(directory: int, name: bytes) -> os.stat_result | None:
 
 
 def _is_as_it_was(st: os.stat_result, thing: Thing) -> bool:
-    """At the checkpoint."""
+    """Return whether a file at home is still as it was at the checkpoint."""
     mode, size, mtime = thing.was
     if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode):
         return False
@@ -304,12 +307,12 @@ def _is_as_it_was(st: os.stat_result, thing: Thing) -> bool:
 
 
 def _is_as_now(st: os.stat_result, thing: Thing) -> bool:
-    """As the job has left it: that was done before."""
+    """Return whether a file at home is already as the job has left it, from an earlier attempt."""
     return (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)
 
 
 def _is_unchanged(thing: Thing) -> bool:
-    """By the job."""
+    """Return whether the job has left the file's mode, size and mtime unchanged."""
     return (thing.mode, thing.size, thing.mtime) == thing.was
 
 
@@ -324,7 +327,7 @@ def _make(thing: Thing, name: bytes, directory: int) -> int:
 
 
 def _set_attributes(fd: int, thing: Thing, *, keeps_mode: bool) -> bool:
-    """What is different; False where the job's user may not do that."""
+    """Set those attributes of ``thing`` that differ.  Returns False if the job's user lacks permission."""
     path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
     try:
         if (st.st_uid, st.st_gid) != (thing.uid, thing.gid):

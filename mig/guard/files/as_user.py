@@ -1,4 +1,4 @@
-"""Work on home's files with the rights of a job's user: the other end is a node whose root may be anybody."""
+"""Access home's files with the credentials of a job's user, because requests come from a node whose root is not trusted."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ T = TypeVar("T")
 
 
 def as_user(kept: str, what: Callable[[], T]) -> T:
-    """``what()``, with only the rights to files of the user whose checkpoints lie in ``kept``."""
+    """Call ``what`` with the file permissions of the user whose checkpoints are in ``kept``."""
     with acting_as(user_of(Kept(Path(kept)))):
         return what()
 
 
 def readable(kept: str, files: Iterable[tuple[Key, bytes]]) -> set[Key]:
-    """Those that the user may read by these paths."""
+    """Return the keys of those ``files`` (key, path) that the job's user may read by that path."""
     return as_user(kept, lambda: {key for key, path in files if _is_readable(key, path)})
 
 

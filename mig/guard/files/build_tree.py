@@ -1,7 +1,7 @@
-"""Makes the tree in which a job goes on at its guard, of what the guard has stored.
+"""Build from the guard's replica the directory tree in which a job resumes after a takeover.
 
-A file without contents is a *blank*: of the right size, times, mode and owner, and marked.  So is a directory whose names are not known.
-Only a file server that knows these marks (:mod:`mig.guard.files.partial`) may show the tree to somebody.
+A file whose contents were not replicated becomes a *blank*: it has the right size, times, mode and owner, and a marker.  So does a
+directory whose entries are unknown.  Only a file server that knows the marker (:mod:`mig.guard.files.partial`) may serve the tree.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from mig.guard.files.table import Entry, Key, Table
 
 
 def build(table: Table, contents: Callable[[Key], str], tree: Path) -> None:
-    """Make it anew at ``tree``; ``contents`` tells where those of a file are, which get a name there.  Raises :class:`MigError`."""
+    """Recreate the tree of ``table`` at ``tree``, hard-linking each file from the path that ``contents`` returns.  Raises
+    :class:`MigError`.
+    """
     shutil.rmtree(tree, ignore_errors=True)
     paths = [os.fsencode(tree) + path for path in table.paths()]
     first = dict[Key, bytes]()

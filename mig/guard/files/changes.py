@@ -1,6 +1,6 @@
-"""What a job has made of its tree at the guard, in terms of what home has.
+"""Compute what a job has changed in its tree at the guard, relative to home's files.
 
-Files and directories are told by their inodes in the tree, so that home can rename what was renamed: of a blank only home has the contents.
+Files are identified by their inodes in the tree, so that home can repeat renames: only home has the contents of a blank.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Thing(NamedTuple):
     target: bytes
     xattrs: dict[bytes, bytes]
     changed: bool
-    """Attributes, names in it, or contents."""
+    """Whether the job has changed its attributes, entries or contents."""
     is_here: bool
-    """Of a regular file: the guard has its contents."""
+    """Whether it is a regular file whose contents the guard has."""
     origin: bytes
-    """By which path home knows it; "" for what the job has made."""
+    """Its path at home; empty if the job created it."""
     was: tuple[int, int, int]
-    """Mode, size and mtime that it had."""
+    """Its mode, size and mtime at the checkpoint."""
 
 
 class Link(NamedTuple):
@@ -53,20 +53,23 @@ class Link(NamedTuple):
 
 @dataclass
 class Changes:
-    """``things``: all that is mentioned.  ``gone``: names that are there no more, what is below others first.  ``new``: names that were not
-    there, directories before what is in them."""
+    """The difference between a job's tree and the checkpoint from which it was laid out.
+
+    ``things`` has every file that is mentioned.  ``gone`` lists removed entries, children first; ``new`` lists added entries, parents
+    first.
+    """
 
     things: dict[int, Thing] = field(default_factory=dict)
     gone: list[Link] = field(default_factory=list)
     new: list[Link] = field(default_factory=list)
 
     def pack(self) -> bytes:
-        """To travel."""
+        """Serialize the changes for the transfer."""
         return bytes(msgpack.packb((list(self.things.items()), self.gone, self.new)))
 
     @classmethod
     def unpack(cls, packed: bytes | bytearray) -> Changes:
-        """The inverse; raises :class:`MigError`."""
+        """Deserialize and validate the result of :meth:`pack`.  Raises :class:`MigError`."""
         try:
             things, gone, new = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
             out = cls({int(n): Thing(*t) for n, t in things}, [Link(*a) for a in gone], [Link(*a) for a in new])
@@ -80,14 +83,14 @@ class Changes:
 
 @dataclass
 class Laid:
-    """How the tree was laid out: the inode of each entry, and when that was (ns since 1970)."""
+    """The record of a tree's creation: the time (ns since 1970), and the inode number of each table entry."""
 
     when: int
     inodes: list[int]
 
 
 class _Now:
-    """The tree as it is."""
+    """A scan of the tree's current state."""
 
     def __init__(self, tree: str, laid: Laid, table: Table) -> None:
         self._since = laid.when
@@ -96,7 +99,9 @@ class _Now:
             self.was.setdefault(inode, (entry, path or b"/"))
         self.things: dict[int, Thing] = {}
         self.links: dict[tuple[int, bytes], int] = {}
-        """What the job has made has numbers below 0: it may have the inode of something that is gone."""
+        """The file number behind each entry.  Files that the job created have negative numbers, because they may reuse a deleted file's
+        inode.
+        """
         top = os.fsencode(tree)
         for above, name, path in self._walk(top):
             number = self._add(path)
@@ -134,7 +139,7 @@ class _Now:
 
 
 def changes(tree: str, table: Table, laid: Laid) -> Changes:
-    """All since the tree was laid out."""
+    """Return all changes to ``tree`` since it was laid out."""
     now, out = _Now(tree, laid, table), Changes()
     was = {(laid.inodes[e.parent], e.name): inode for e, inode in zip(table.entries, laid.inodes, strict=True) if e.parent >= 0}
     out.gone = [Link(*at, inode) for at, inode in reversed(was.items()) if now.links.get(at) != inode]

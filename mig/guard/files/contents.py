@@ -1,4 +1,4 @@
-"""Contents of files on their way to the guard: blocks, each behind a head.  Neither end believes the other without a limit."""
+"""The wire format of file contents between home and guard: blocks, each with a header.  The receiver bounds every size."""
 
 from __future__ import annotations
 
@@ -13,28 +13,26 @@ from mig.guard.files.table import BLOCK, DIGEST, Key
 
 
 class InFile:
-    """A file that takes what a socket would."""
+    """An adapter that gives a file the interface of a socket, for spooling blocks."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        """As of a socket."""
         return self._file.readinto(buffer)  # type: ignore[attr-defined,no-any-return]
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        """As of a socket."""
         self._file.write(data)
 
 
 _HEAD = Struct("=QQIi")
-"""File, number of the block, bytes that follow, or one of these:"""
+"""The block header: the file's key, the block number, and the length of the data or else ``_ZEROS`` or ``_GONE``."""
 _ZEROS, _GONE = -1, -2
 _END = _HEAD.pack(0, 0, 0, 0)
 
 
 def digest(data: bytes | bytearray | memoryview) -> bytes:
-    """Of a block."""
+    """Return the BLAKE2 digest of a block."""
     return blake2b(data, digest_size=DIGEST).digest()
 
 
@@ -42,7 +40,9 @@ _EMPTY = digest(bytes(BLOCK))
 
 
 def send(to: wire.Writes, key: Key, number: int, data: memoryview, its: bytes) -> int:
-    """A block with its digest; returns the bytes that it took."""
+    """Send block ``number`` of the file ``key`` and return the bytes sent.  A block of zeros, known by its digest ``its``, needs only a
+    header.
+    """
     if its == _EMPTY:
         to.sendall(_HEAD.pack(*key, number, _ZEROS))
         return _HEAD.size
@@ -52,17 +52,17 @@ def send(to: wire.Writes, key: Key, number: int, data: memoryview, its: bytes) -
 
 
 def gone(to: wire.Writes, key: Key) -> None:
-    """The file has been deleted by somebody else, so the tree is without it."""
+    """Report that another process has deleted the file ``key``, so that it is left out of the tree."""
     to.sendall(_HEAD.pack(*key, 0, _GONE))
 
 
 def end(to: wire.Writes) -> None:
-    """That was all."""
+    """Send the end marker."""
     to.sendall(_END)
 
 
 def receive(source: wire.Reads) -> Iterator[tuple[Key, int, bytearray | None]]:
-    """File, number and data of each block, a view of zeros being empty; no data: the file is gone."""
+    """Yield the file key, block number and data of each block.  The data is empty for zeros, and None for a deleted file."""
     while (head := bytes(wire.recv_exact(source, _HEAD.size))) != _END:
         device, inode, number, size = _HEAD.unpack(head)
         if size == _GONE:

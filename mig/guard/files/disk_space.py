@@ -1,4 +1,4 @@
-"""Whether a job's results fit on home's disks, found out before any of them is written."""
+"""Check that a job's results fit on home's disks before any of them is written."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _PAGE = 4096
 
 
 def check(changes: Changes, fds: Mapping[int, int], blocks: Iterable[tuple[int, int, int]]) -> None:
-    """Raises :class:`MigError` where a file system, or the quota of the calling thread's user, has no room.
+    """Raise :class:`MigError` if a file system, or the quota of the calling thread's user, lacks space for the results.
 
-    ``fds``: home's files and directories by number.  ``blocks``: number, offset and size of what is to be written.
+    ``fds`` has home's files and directories by number.  ``blocks`` gives the file number, offset and size of each write.
     """
     above = {link.thing: link.above for link in changes.new}
     written, need, places = Counter[int](), Counter[int](), dict[int, int]()
@@ -47,7 +47,7 @@ def _pages(size: int) -> int:
 
 
 def _try(place: int, size: int) -> None:
-    """Allocate so much beside or in ``place``, and free it again: statvfs(2) knows no quota."""
+    """Allocate ``size`` bytes in or beside ``place`` and free them again, because statvfs(2) ignores quotas."""
     path = os.readlink(f"/proc/self/fd/{place}")
     directory = path if stat.S_ISDIR(os.stat(place).st_mode) else os.path.dirname(path)
     try:

@@ -1,4 +1,4 @@
-"""Which of home's files are meant, while they are renamed and changed: found again after a crash, wherever they are then."""
+"""A journal of file handles (name_to_handle_at(2)), by which home's files are found again after a crash even if they were renamed."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ _THERE, _CHANGING, _BY_PATH, _LEFT = 0, 1, 2, 3
 
 
 class Known:
-    """Files by number, each with an O_PATH descriptor, noted in ``file``.  Raises ``OSError``."""
+    """O_PATH descriptors of files by number, journaled in ``file``.  Raises ``OSError``."""
 
     def __init__(self, file: str) -> None:
         self._file = file
         self.fds: dict[int, int] = {}
         self.changing: set[int] = set()
-        """Those whose contents may be half written."""
+        """The files whose contents may be half written."""
         self._noted: set[int] = set()
         with syscalls.as_root():
             self._notes = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         notes = pread_all(self._notes, os.fstat(self._notes).st_size, 0)
         self.is_again = bool(notes)
-        """Files may have other names already."""
+        """Whether an earlier attempt has left a journal, so that files may already be renamed."""
         self._find(notes)
 
     def _find(self, notes: bytes) -> None:
@@ -72,12 +72,12 @@ class Known:
                 os.close(fd)
 
     def look(self, number: int, path: bytes) -> None:
-        """The file with this path, before anything is changed; nothing if there is none."""
+        """Register the file at ``path``, if there is one, as ``number``.  Call before anything is changed."""
         if (fd := _opened(path)) >= 0:
             self.add(number, fd, path)
 
     def add(self, number: int, fd: int, path: bytes) -> None:
-        """This is it; ``path`` leads to its file system."""
+        """Register the descriptor ``fd`` as the file ``number``.  ``path`` locates its file system."""
         self.fds[number] = fd
         try:
             handle = handles.of(fd)
@@ -87,7 +87,7 @@ class Known:
             self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handle)
 
     def changes(self, number: int) -> None:
-        """Its contents are about to be."""
+        """Record that the contents of the file ``number`` are about to be changed."""
         if number not in self._noted:
             self._noted.add(number)
             self.changing.add(number)
@@ -97,13 +97,13 @@ class Known:
         write_all(self._notes, msgpack.packb(record))
 
     def sync(self) -> None:
-        """Returns when all notes are on the disk."""
+        """Sync the journal to disk."""
         os.fsync(self._notes)
         with syscalls.as_root():
             files.sync(os.path.dirname(self._file))
 
     def close(self, *, over: bool) -> None:
-        """``over``: nobody needs to find anything again."""
+        """Close all descriptors.  ``over``: the work is finished, so the journal is removed."""
         try:
             for number in () if over else self.changing & self.fds.keys():
                 self._note(_LEFT, number, b"", _state(self.fds[number]))
@@ -121,7 +121,7 @@ def _state(fd: int) -> bytes:
 
 
 def _opened(path: bytes) -> int:
-    """O_PATH; -1 if the user finds nothing there."""
+    """Open ``path`` with O_PATH; -1 if the user cannot reach it."""
     try:
         above = syscalls.open_directly(os.path.dirname(path) or b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -135,7 +135,7 @@ def _opened(path: bytes) -> int:
 
 
 def _whole(records: msgpack.Unpacker) -> Iterator[tuple[int, int, bytes, bytes]]:
-    """Without an end that is torn."""
+    """Yield the journal's records, ignoring a torn last one."""
     while True:
         try:
             kind, number, top, handle = records.unpack()
@@ -145,7 +145,7 @@ def _whole(records: msgpack.Unpacker) -> Iterator[tuple[int, int, bytes, bytes]]
 
 
 def _top(path: bytes, device: int) -> bytes:
-    """The highest directory above it on the same file system."""
+    """Return the highest ancestor directory of ``path`` on the same file system."""
     while True:
         above = os.path.dirname(path)
         try:

@@ -1,6 +1,6 @@
-"""Files that the guard has itself, as each node has those of its packages: they need not travel.
+"""Use the guard's own copies of files, such as those of installed packages, instead of transferring them.
 
-Only what everybody here may read counts: the job is another machine's, and its user may be nobody here.
+Only world-readable files qualify: the job belongs to another machine, and its user may not exist here.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mig.kernel.fullio import pread_all
 
 
 def opened(path: bytes, *, size: int, mode: int = -1, mtime: int = -1) -> int:
-    """The file of this node with this path, if it is like that; -1 if not."""
+    """Open this node's file at ``path`` if it is world-readable and has these attributes (-1: any); else return -1."""
     try:
         fd = syscalls.open_directly(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
@@ -31,7 +31,7 @@ def opened(path: bytes, *, size: int, mode: int = -1, mtime: int = -1) -> int:
 
 
 def _is_open(directory: bytes) -> bool:
-    """To everybody."""
+    """Return whether everyone may search ``directory`` and all its ancestors."""
     while True:
         try:
             if not os.stat(directory).st_mode & 0o001:
@@ -44,17 +44,17 @@ def _is_open(directory: bytes) -> bool:
 
 
 def alike(path: bytes, entry: Entry) -> int:
-    """As :func:`opened`, for a file that home has listed."""
+    """Open this node's file at ``path`` if it matches home's ``entry``; else return -1."""
     return opened(path, size=entry.size, mode=entry.mode, mtime=entry.mtime)
 
 
 def digests(fd: int, size: int) -> bytes:
-    """Of all blocks."""
+    """Return the concatenated digests of all blocks of a file."""
     return b"".join(digest(pread_all(fd, BLOCK, at)) for at in range(0, size, BLOCK))
 
 
 def copy(source: int, to: int, size: int) -> None:
-    """All contents, which take no room where the file system can share them.  Raises ``OSError``, also if ``source`` is shorter."""
+    """Copy ``size`` bytes, sharing extents where the file system can.  Raises ``OSError``, also if ``source`` is shorter."""
     done = 0
     with contextlib.suppress(OSError):  # not between these two file systems
         while done < size and (n := os.copy_file_range(source, to, size - done, done, done)):

@@ -1,8 +1,8 @@
-"""A tree of which only a part is there: the copy of home's files at a job's guard (:mod:`mig.guard.files.build_tree`).
+"""Serve a guard's incomplete replica of home's files (:mod:`mig.guard.files.build_tree`), filling blanks on demand.
 
-What is not there must never look as if it did not exist, or were empty.  Files without contents, and directories whose names are not known,
-have a mark, an extended attribute.  Before a guest gets to their inside they are filled from this node's own disk, if that has the same
-file.  Else the guest waits, and somebody is told what for.
+A missing part must never look nonexistent or empty.  Files without contents and directories without entries are marked with an extended
+attribute.  Before the guest accesses one, it is filled from this node's own disk if that has the same file.  Otherwise the guest blocks,
+and the missing path is reported.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from mig.homefs.server import HomeServer, Mount
 from mig.kernel import syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
-"""Tell somebody which path is lacking; the second argument is called, in any thread, when it is there (True) or the guest ends."""
+"""A function that reports a missing path.  Its callback runs in any thread: with True when the file has arrived, False if the guest
+exits.
+"""
 
 
 def nobody_hears(path: str, then: Callable[[bool], None]) -> None:
@@ -40,18 +42,18 @@ def nobody_hears(path: str, then: Callable[[bool], None]) -> None:
 
 
 class Partial:
-    """The requests of one mount for which something may have to be filled."""
+    """The layer of a mount's dispatch table that fills blanks before a request uses them."""
 
     def __init__(self, server: HomeServer, mount: Mount, lacks: Lacks) -> None:
         self._server, self._nodes, self._log, self._lacks = server, mount.nodes, server.undo_log, lacks
         self._root = os.fsencode(os.readlink(f"/proc/self/fd/{server.root_fd}")).rstrip(b"/")
         self._whole = set[int]()
-        """Directories that are."""
+        """Nodes of directories that are known to be complete."""
         self._filling = threading.Lock()
 
     @classmethod
     def of(cls, lacks: Lacks) -> Callable[[HomeServer, Mount], Partial]:
-        """For each mount of a server."""
+        """Return a factory that creates this layer for each mount of a server."""
         origins: dict[Key, Key] = {}
 
         def layer(server: HomeServer, mount: Mount) -> Partial:
@@ -63,7 +65,7 @@ class Partial:
         return layer
 
     def over(self, table: Table) -> Table:
-        """The table of requests, which fills what they need."""
+        """Return ``table`` with handlers that first fill the blanks that they need."""
         return table | {
             p.LOOKUP: self._inside(table[p.LOOKUP], named=True), p.OPENDIR: self._inside(table[p.OPENDIR], named=False),
             p.OPEN: self._opens(table[p.OPEN]), p.SETATTR: self._resizes(table[p.SETATTR]), p.LISTXATTR: self._lists(table[p.LISTXATTR]),
@@ -74,7 +76,7 @@ class Partial:
     # -- requests --------------------------------------------------------------------------------------------------------------------
 
     def _inside(self, do: Do, *, named: bool) -> Do:
-        """Of a directory; ``named``: the request is for a name in it."""
+        """Wrap a handler that needs a directory's entries.  ``named``: the request is for one name in it."""
 
         def looks(q: Request) -> bytes | int | Later:
             if q.node not in self._whole:
@@ -101,7 +103,7 @@ class Partial:
         return resizes
 
     def _needs(self, again: Do, do: Do, q: Request, *, empties: bool) -> bytes | int | Later:
-        """The contents of a file, unless it ``empties`` them."""
+        """Run ``do`` once the file has its contents, which are not needed if the request ``empties`` it."""
         node = self._nodes.get(q.node)
         made = _mark(node) if node.regular else None
         if made is None:
@@ -135,13 +137,13 @@ class Partial:
         return os.path.dirname(self._root) + b"/" + os.fsencode(name)
 
     def _path(self, node: Node) -> bytes:
-        """At home."""
+        """Return the node's path as it is at home."""
         with syscalls.as_root():
             path = os.fsencode(os.readlink(f"/proc/self/fd/{node.fd}"))
         return path.removeprefix(self._root) or b"/"
 
     def _fill(self, node: Node, made: bytes) -> bool:
-        """From this node's own disk, or from what was fetched since; False if neither has the same file."""
+        """Fill a blank from this node's own disk or from a later fetch.  Returns False if neither has the same file."""
         with self._filling, syscalls.as_root():
             if _mark(node) is None:
                 return True
@@ -156,7 +158,7 @@ class Partial:
         return True
 
     def _source(self, node: Node, made: bytes) -> Callable[[str], None] | None:
-        """What fills it."""
+        """Return a function that fills the blank, or None if there is no source."""
         path, (size, mode, mtime) = self._path(node), MADE.unpack(made)
         if node.regular and (fd := local_copies.opened(path, size=size, mode=mode, mtime=mtime)) >= 0:
             return functools.partial(_copy, fd, size)
@@ -177,7 +179,7 @@ class Partial:
     # -- waiting ---------------------------------------------------------------------------------------------------------------------
 
     def _wait(self, do: Do, q: Request, path: bytes) -> Later:
-        """Until somebody has put it there."""
+        """Report ``path`` as missing, and return a deferred reply that repeats the request once it has arrived."""
         again = Request(q.node, q.unique, q.uid, q.pid, body=memoryview(bytes(q.body)), buffer=memoryview(b""))
         who = syscalls.setfsuid(-1), syscalls.setfsgid(-1)
         there = True
@@ -202,7 +204,7 @@ class Partial:
 
 
 def _hidden(do: Do, at: int) -> Do:
-    """The mark is nothing that the guest has made.  ``at``: where a request has the name of an attribute."""
+    """Wrap an xattr handler so that it hides the blank marker.  ``at`` is the offset of the attribute's name in the request."""
 
     def hides(q: Request) -> bytes | int | Later:
         if p.name_at(q.body, at) == BLANK.encode():
@@ -223,7 +225,7 @@ def _now(reply: bytes | int | Later) -> bytes:
 
 
 def _origins(root: str) -> dict[Key, Key]:
-    """What the files of the tree were at home."""
+    """Map the key of each file in the tree to its key at home."""
     store = Store(os.path.dirname(root))
     device = os.stat(root).st_dev
     return {(device, inode): entry.key for entry, inode in zip(store.table.entries, store.laid().inodes, strict=True)}
@@ -239,7 +241,7 @@ def _copy(source: int, size: int, path: str) -> None:
 
 
 def _list(source: int, notes: bytes, path: str) -> None:
-    """A directory gets the names of another, which are blank where they may be; ``notes``: a file for what home has there."""
+    """Create blanks in the directory ``path`` for the entries of ``source``, and append :class:`Listed` records to the file ``notes``."""
     above, listed = os.stat(path).st_ino, list[bytes]()
     there = f"/proc/self/fd/{source}"
     try:
@@ -271,7 +273,7 @@ def _list(source: int, notes: bytes, path: str) -> None:
 
 
 def _mark(node: Node) -> bytes | None:
-    """Its value; None: all is there."""
+    """Return the value of a node's blank marker, or None if the node is complete."""
     return _mark_of(node.fd)
 
 

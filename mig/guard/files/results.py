@@ -1,4 +1,4 @@
-"""What a job has done at its guard comes home, when home is back and the job has ended."""
+"""Transfer a job's file changes from its guard to its home, once the job has exited and home is back."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from mig.messages.message import read
 from mig.migration import workdir
 
 _WHOLE = "came-back-whole"
-"""A file that tells what came of it: the guard may not have heard that all has come."""
+"""The file in which home records a finished transfer, in case the guard has missed the acknowledgement."""
 
 
 @dataclass
 class Taken:
-    """``conflicts``: paths of what others at home have changed, too; it is as they have left it."""
+    """The outcome of a transfer of results.  ``conflicts`` lists paths that others at home have changed too, and that were left alone."""
 
     files: int = 0
     bytes: int = 0
@@ -36,7 +36,10 @@ class Taken:
 
 
 def give(conn: socket.socket, store: Store, tree: str) -> None:
-    """The guard's end; nobody changes the tree any more.  Returns when home has read all back from its disk.  Raises as :func:`take`."""
+    """Send the job's changes to ``tree`` from the guard, and return once home has verified them on its disk.
+
+    Nothing may change the tree any more.  Raises like :func:`take`.
+    """
     changed = changes(tree, *store.given())
     packed = changed.pack()
     wire.send(conn, **replicas.Results(size=len(packed), files=sum(t.size for t in changed.things.values() if t.is_here)).to_map())
@@ -61,17 +64,17 @@ def give(conn: socket.socket, store: Store, tree: str) -> None:
 
 
 def _paths(tree: str) -> dict[int, str]:
-    """By inode."""
+    """Return the path of each file in ``tree``, by inode number."""
     return {os.lstat(p).st_ino: p for d, _, names in os.walk(tree) for p in (f"{d}/{name}" for name in names)}
 
 
 def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Taken:
-    """Home's end.  Its files are as they were at the checkpoint from which the guard went on, but for what others have changed since.
+    """Receive and apply the job's changes at home, whose files must be rolled back to the checkpoint of the takeover.
 
-    ``kept``: the directory of the job's checkpoints, which is needed until the guard has heard that all has come.  ``apart``: one for the
-    job's version of what others have changed, too; made if it is needed.  Needs root, but does all as the job's user.
+    ``kept`` is the job's checkpoint directory, needed until the guard has the acknowledgement.  ``apart`` receives the job's versions of
+    conflicting files, and is created on demand.  Needs root, but works as the job's user.
 
-    Raises :class:`MigError`, ``OSError`` and ``EOFError``; it can be called again then, with another connection.
+    Raises :class:`MigError`, ``OSError`` and ``EOFError``; it can then be called again with a new connection.
     """
     told = replicas.Results.from_map(wire.recv(conn))
     packed_changes = wire.recv_exact(conn, _within(told.size))
@@ -86,7 +89,7 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Take
 
 
 def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: str) -> Taken:
-    """As the job's user, who may do no more than the job could."""
+    """Spool, apply and verify the changes.  Runs as the job's user, so it can do no more than the job could."""
     taken, is_over = Taken(), False
     with syscalls.as_root():
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
@@ -128,7 +131,7 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
 
 
 def _merged(came: dict[int, bytes], had: bytes, size: int) -> bytes:
-    """The digests of the guard's copy of a file: it has not sent the blocks that home ``had`` already."""
+    """Return the digests of the guard's copy of a file: those of the blocks that ``came``, and for the rest those that home ``had``."""
     return b"".join(came.get(n) or had[n * DIGEST : (n + 1) * DIGEST] for n in range(blocks(size)))
 
 

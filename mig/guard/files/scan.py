@@ -1,6 +1,6 @@
-"""Home's directories that a job uses, with all names in them, as they are found while the job goes on.
+"""Scan the directories that a job uses at home, while the job keeps running.
 
-:mod:`mig.guard.files.tree_at_mark` makes of it what they were at a mark.
+:mod:`mig.guard.files.tree_at_mark` turns the result into the tree as of a checkpoint mark.
 """
 
 from __future__ import annotations
@@ -19,66 +19,68 @@ from mig.kernel import openers, syscalls
 from mig.os_errors import shortage
 
 PARTS = (b".py", b".pyc", b".so", b".pl", b".pm", b".rb", b".jar", b".jl", b".lua", b".tcl")
-"""Of programs that load more of their kind later, from the same directory and those below it."""
+"""Suffixes of modules and libraries.  A program that has loaded one is likely to load more from the same directory or below."""
 BESIDE = {True: 8_000, False: 1_000}
-"""Names at the most that are looked at although their directories have not been used yet, below parts of programs and below others.  Each
-takes 30 us of CPU time, at each checkpoint."""
+"""Maximum names to scan in directories that the job has not used: below directories of modules (True), and below others (False).
+
+Each name costs 30 us of CPU time at every checkpoint.
+"""
 SMALL = 1 << 20
-"""Bytes of a file that the guard gets before the job has used it, if it is a part of a program, or below the job's working directory."""
+"""Maximum size of a file that is replicated before its first use, if it lies among modules or below the job's working directory."""
 MOST_NAMES = 1_000_000
 _QUICK = 100
-"""Tries that take some microseconds."""
+"""Attempts to open a directory that is being renamed; each takes microseconds."""
 _PROC = 0x9FA0
 _MADE_UP = {0x62656572, 0x63677270, 0x27E0EB, 0x64626720, 0x74726163, 0x73636673}
-"""sysfs, cgroups and others, whose files are made when they are read: their sizes mean nothing."""
+"""Magic numbers of sysfs, cgroups and other file systems whose files are generated on read and have no meaningful size."""
 _MADE_UP_MOST = 1 << 16
 
 
 @dataclass(slots=True)
 class Fact:
-    """What was found of a file."""
+    """The attributes of one file as the scan found them."""
 
     st: os.stat_result
     path: bytes
     target: bytes = b""
     xattrs: dict[bytes, bytes] = field(default_factory=dict)
     text: bytes | None = None
-    """What is in a file that is made up when it is read."""
+    """The contents of a generated file, such as one in sysfs."""
 
 
 @dataclass
 class Seen:
-    """All that was found."""
+    """The result of a scan."""
 
     root: Key
     names: dict[Key, dict[bytes, Key]] = field(default_factory=dict)
-    """By directory."""
+    """The entries of each scanned directory."""
     facts: dict[Key, Fact] = field(default_factory=dict)
     named: dict[Key, list[tuple[Key, bytes]]] = field(default_factory=dict)
-    """By file: the directories and names in which it was."""
+    """For each file, the directories and names under which it was found."""
     parts: list[Key] = field(default_factory=list)
     """Files that the job may want soon."""
 
 
 class TooMany(Exception):
-    """There are more than :data:`MOST_NAMES`."""
+    """The scan has found more than :data:`MOST_NAMES` names."""
 
 
 class Look:
-    """At the tree below ``root``.  Needs root's rights.  Raises :class:`TooMany`."""
+    """A scanner of the tree below ``root``.  Needs root's privileges.  Methods raise :class:`TooMany`."""
 
     def __init__(self, root: str, used: Set[Key], near: Set[Key] = frozenset(), user: User = ROOT) -> None:
-        """``used``: directories and files; ``near``: directories whose files the job may want soon; ``user``: the job's."""
+        """``used``: what the job has accessed.  ``near``: directories whose files it may need soon.  ``user``: the job's user."""
         top = os.fsencode(os.path.realpath(root))
         fact = look_at(top)
         self.seen = Seen((fact.st.st_dev, fact.st.st_ino))
         self.seen.facts[self.seen.root] = fact
         self.used, self._near, self.user = used, near, user
         self._below: deque[tuple[Key, bool]] = deque()
-        """Directories that are not used, and whether they are parts of a program."""
+        """Unused subdirectories of used ones, each with whether its parent holds modules."""
 
     def at(self, directories: Iterable[tuple[Key, bytes]]) -> None:
-        """At these, which are used, by their present paths; and at those below them that are."""
+        """Scan ``directories`` (key, current path) and, recursively, their used subdirectories."""
         waiting = deque(directories)
         while waiting:
             key, path = waiting.popleft()
@@ -89,14 +91,14 @@ class Look:
                 )
 
     def find(self, directory: Key, paths: Sequence[bytes]) -> None:
-        """At a used directory that is renamed between these paths, perhaps all the time."""
+        """Scan a used directory that may be renamed back and forth between ``paths``."""
         for _ in range(_QUICK):
             self.at((directory, path) for path in paths)
             if directory in self.seen.names or not paths:
                 return
 
     def beside(self) -> None:
-        """At directories that are not used yet: parts of programs first, then what is below others."""
+        """Scan directories that the job has not used, up to :data:`BESIDE`: first those below modules, then the others."""
         for parts, most in BESIDE.items():
             end = len(self.seen.facts) + most
             waiting = deque(key for key, is_part in self._below if is_part == parts)
@@ -118,7 +120,7 @@ class Look:
         return out
 
     def _list(self, key: Key, path: bytes) -> dict[bytes, Key] | None:
-        """None: it is known already, or not there any more."""
+        """Read and record a directory's entries.  Returns None if it is already scanned or no longer at ``path``."""
         seen = self.seen
         if key in seen.names:
             return None
@@ -175,7 +177,7 @@ class Look:
 
 
 def look_at(name: bytes, directory: int | None = None, path: bytes = b"") -> Fact:
-    """At one file."""
+    """Return the attributes, symlink target and extended attributes of one file."""
     st = os.stat(name, dir_fd=directory, follow_symlinks=False)
     fact = Fact(st, path or name)
     if stat.S_ISLNK(st.st_mode):
@@ -186,8 +188,10 @@ def look_at(name: bytes, directory: int | None = None, path: bytes = b"") -> Fac
 
 
 def _closed(path: bytes, key: Key) -> Fact:
-    """A mount point that cannot be examined: a user's FUSE mount (sshfs, rclone), or one whose server is gone.  The guard gets a directory
-    that nobody may enter, so that a job which tries gets an error."""
+    """Return a placeholder for a mount point that cannot be examined: a user's FUSE mount (sshfs, rclone), or one whose server is gone.
+
+    The guard gets a directory that nobody may enter, so that a job which tries gets an error.
+    """
     times = {"st_atime_ns": 0, "st_mtime_ns": 0, "st_ctime_ns": 0, "st_rdev": 0}
     return Fact(os.stat_result((stat.S_IFDIR, key[1], key[0], 2, 0, 0, 0, 0, 0, 0), times), path)
 
@@ -205,7 +209,7 @@ def _xattrs(path: bytes) -> dict[bytes, bytes]:
 
 
 def _text(name: bytes, directory: int) -> bytes | None:
-    """None: it cannot be read."""
+    """Return the contents of a generated file, or None if it cannot be read."""
     try:
         fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
     except OSError:

@@ -1,16 +1,16 @@
-"""The guard's end: the files that a job uses at home, as they were at its last checkpoint, on this node's disk.
+"""The replica on the guard's disk: the files that a job uses at home, as of its last checkpoint.
 
 ::
 
-    table           the tree that counts (:class:`mig.guard.files.table.Table`)
+    table           the committed tree (:class:`mig.guard.files.table.Table`)
     contents/       its files, by device and inode at home
     coming/         a tree that is being received
-    7/              a whole one, that of checkpoint 7, which does not count yet: what is to be done to get from the last one there
+    7/              the complete but uncommitted tree of checkpoint 7, as a difference from the committed one
         table
-        new/        files that were not there
-        blocks      and what has changed in the others
+        new/        new files
+        blocks      changed blocks of the other files
 
-It counts by :meth:`Store.settle`, which can be done again after a crash.
+:meth:`Store.settle` commits a tree, and can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -41,8 +41,10 @@ _ZEROS = bytes(BLOCK)
 
 
 class Store:
-    """Of one job.  ``directory``: on one file system, root's alone.  All of it blocks, and raises :class:`MigError` or
-    ``OSError``."""
+    """The replica of one job's files in ``directory``, which must be on one file system and accessible only to root.
+
+    All methods block, and raise :class:`MigError` or ``OSError``.
+    """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self.directory = Path(directory)
@@ -52,16 +54,16 @@ class Store:
 
     @property
     def mark(self) -> int | None:
-        """The checkpoint whose tree counts."""
+        """The number of the checkpoint whose tree is committed, or None."""
         return None if self.table.mark < 0 else self.table.mark
 
     # -- from home -------------------------------------------------------------------------------------------------------------------
 
     def receive(self, conn: socket.socket, *, most: int = 1 << 62) -> int:
-        """The other end of :func:`mig.guard.files.send.send`; returns the checkpoint's number.
+        """Receive a tree from :func:`mig.guard.files.send.send`, and return its checkpoint's number.
 
-        Its tree is on the disk then, and waits for :meth:`settle`; one that has waited until now is dropped.  ``most``: bytes that
-        all files may have together.  Raises ``EOFError``, too; ``conn`` is of no use then.
+        The tree is then on disk but not committed (:meth:`settle`); an earlier uncommitted one is dropped.  ``most`` limits the total
+        size of the files in bytes.  Also raises ``EOFError``; after an error ``conn`` is unusable.
         """
         if not (self.directory / "contents").exists():
             self.table = Table()  # they have been laid out
@@ -73,7 +75,7 @@ class Store:
         wire.send(conn, **replicas.Have(size=len(had)).to_map())
         conn.sendall(had)
         try:
-            coming = _Coming(self, conn)
+            coming = _TreeReceiver(self, conn)
             coming.check(most)
             number = coming.run()
         except (MigError, OSError) as e:
@@ -93,7 +95,7 @@ class Store:
     # -- what counts -----------------------------------------------------------------------------------------------------------------
 
     def settle(self, number: int) -> None:
-        """The tree of this checkpoint counts, and no other is kept.  Idempotent: call it again after a crash."""
+        """Commit the tree of the checkpoint ``number`` and drop all others.  Idempotent: call it again after a crash."""
         self._drop_others(number)
         new = self.directory / str(number)
         if new.exists():
@@ -128,9 +130,9 @@ class Store:
     # -- taking over -------------------------------------------------------------------------------------------------------------------
 
     def lay_out(self, tree: Path) -> None:
-        """Make the tree that counts at ``tree``, a place on the same file system, unless it is there.
+        """Build the committed tree at ``tree``, on the same file system, unless it exists.
 
-        It has the only copy of the files then: the job changes them.
+        That tree then has the only copy of the files, and the job changes them.
         """
         if not tree.exists():
             fresh = tree.with_name(f"{tree.name}.new")
@@ -150,15 +152,17 @@ class Store:
             files.sync(str(self.directory))
 
     def lacking(self) -> list[str]:
-        """Paths for which the job waits, as far as they were not fetched yet."""
+        """Return the paths that the job waits for and that have not been fetched yet."""
         try:
             return sorted({os.fsdecode(path) for path in (self.directory / LACKING).read_bytes().split(b"\0") if path})
         except FileNotFoundError:
             return []
 
     def fetch(self, conn: socket.socket) -> None:
-        """Get what the job is :meth:`lacking` from home, which is back: the other end of :func:`mig.guard.files.send.supply`.  The
-        job's file server finds it by itself.  Raises as :meth:`receive`."""
+        """Fetch the :meth:`lacking` paths from home; the peer of :func:`mig.guard.files.send.supply`.
+
+        The job's file server finds them by itself.  Raises like :meth:`receive`.
+        """
         wire.send(conn, **replicas.Wanted(paths=self.lacking()).to_map())
         place = self.directory / MORE / str(time.time_ns())
         more = Store(place)
@@ -167,7 +171,7 @@ class Store:
         (self.directory / LACKING).unlink(missing_ok=True)
 
     def laid(self) -> Laid:
-        """How that was done.  Raises :class:`MigError` where it was not."""
+        """Return the record that :meth:`lay_out` has stored.  Raises :class:`MigError` if there is none."""
         try:
             when, inodes = msgpack.unpackb((self.directory / "laid").read_bytes())
         except (OSError, ValueError) as e:
@@ -175,7 +179,7 @@ class Store:
         return Laid(when, inodes)
 
     def given(self) -> tuple[Table, Laid]:
-        """All that home has given for the tree, later names too."""
+        """Return the table and the inode numbers of everything that came from home, including entries that were fetched later."""
         laid, entries = self.laid(), list(self.table.entries)
         places = {inode: n for n, inode in enumerate(laid.inodes)}
         records = msgpack.Unpacker(use_list=False, max_buffer_size=0)
@@ -189,13 +193,13 @@ class Store:
         return Table(self.table.mark, entries), laid
 
     def forget(self) -> None:
-        """Remove all of it."""
+        """Remove the whole replica."""
         shutil.rmtree(self.directory, ignore_errors=True)
         self.table = Table()
 
 
-class _Coming:
-    """A tree on its way here."""
+class _TreeReceiver:
+    """The receiver of one tree."""
 
     def __init__(self, store: Store, conn: socket.socket) -> None:
         self._store, self._conn, self._old = store, conn, store.table
@@ -210,7 +214,7 @@ class _Coming:
         self.bytes = 0
 
     def check(self, most: int) -> None:
-        """Whether there is room."""
+        """Raise :class:`MigError` if the tree exceeds ``most`` bytes or does not fit on the disk."""
         size = sum(c.size for c in self._table.contents.values())
         if size > most:
             raise MigError(f"the job uses files of {size >> 20} MiB at home, and its guard takes {most >> 20} MiB")
@@ -246,7 +250,7 @@ class _Coming:
         return number
 
     def _take_own(self) -> None:
-        """Of what is new here, this node may have files of its own."""
+        """Seed new files from this node's own files of the same path and size, so that only differing blocks are transferred."""
         with _Files(self._place / "new") as new:
             for entry, path in zip(self._table.entries, self._table.paths(), strict=True):
                 content = self._table.contents.get(entry.key)
@@ -260,7 +264,7 @@ class _Coming:
                     self._own[entry.key] = local_copies.digests(new.of(entry.key), content.size)
 
     def _lacking_parts(self) -> list[Key]:
-        """Those of which this node has no such file itself."""
+        """Return the not yet used files (:attr:`Table.parts`) of which this node has no matching copy."""
         out, wanted = [], set(self._parts)
         for entry, path in zip(self._table.entries, self._table.paths(), strict=True):
             if entry.key in wanted:
@@ -286,7 +290,7 @@ class _Coming:
             pwrite_all(new.of(key), data or _ZEROS, number * BLOCK)
 
     def _all_digests(self, key: Key, size: int) -> bytes:
-        """What did not come is as it was."""
+        """Return the digests of all blocks of a file; blocks that were not received keep their previous digest."""
         came = self._digests.get(key, {})
         was = self._old.contents[key].digests if key in self._old.contents else self._own.get(key, b"")
         if key in self._gone:
@@ -298,13 +302,13 @@ class _Coming:
 
 
 class _Files:
-    """Open for writing, one at a time."""
+    """A cache of one writable descriptor for the files in ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._key, self._fd = directory, (0, 0), -1
 
     def of(self, key: Key) -> int:
-        """A descriptor, until the next one is wanted."""
+        """Return a descriptor of the file ``key``, valid until another file is requested."""
         if key != self._key:
             self._close()
             self._fd = os.open(self._directory / _name(key), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -324,7 +328,7 @@ class _Files:
 
 
 def _check(directory: Path) -> None:
-    """Raises :class:`MigError` where no tree can be laid out."""
+    """Raise :class:`MigError` if the file system of ``directory`` lacks the extended attributes that mark blanks."""
     try:
         os.setxattr(directory, BLANK, MADE.pack(0, 0, 0))
     except OSError as e:
@@ -332,7 +336,7 @@ def _check(directory: Path) -> None:
 
 
 def write_out(directory: Path) -> None:
-    """Returns when all below it is on the disk: to wait for each of thousands of files would take minutes."""
+    """Sync the whole file system of ``directory``; syncing thousands of files one by one would take minutes."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         syscalls.syncfs(fd)

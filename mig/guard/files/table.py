@@ -1,4 +1,4 @@
-"""What a tree of files consists of, without contents: as home tells its guard, and as that keeps it."""
+"""The listing of a tree of files without their contents, as home sends it and the guard stores it."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ import msgpack
 from mig.errors import MigError
 
 Key = tuple[int, int]
-"""st_dev, st_ino, as home has them."""
+"""A file's ``st_dev`` and ``st_ino`` at home."""
 BLOCK = 1 << 18
-"""Bytes of contents that are compared, and travel, together."""
+"""Size in bytes of the blocks in which contents are compared and transferred."""
 DIGEST = 16
 """Bytes of the BLAKE2 of a block."""
 MOST = 1 << 30
-"""Bytes of a table."""
+"""Maximum size of a table in bytes."""
 
 
 class Entry(NamedTuple):
-    """A name.  The first entry is the root, without one."""
+    """One directory entry with its file's attributes.  The first entry is the root, which has no name."""
 
     parent: int
-    """The entry of its directory, which comes before it."""
+    """The index of the parent directory's entry, which comes earlier."""
     name: bytes
     key: Key
     mode: int
@@ -37,45 +37,45 @@ class Entry(NamedTuple):
     mtime: int
     rdev: int
     target: bytes
-    """Of a symbolic link."""
+    """The target of a symbolic link."""
     known: bool
-    """Of a directory: these are all its names.  Of a regular file: its contents are here."""
+    """Whether the replica has all entries of this directory, or the contents of this regular file."""
     xattrs: dict[bytes, bytes]
 
 
 class Content(NamedTuple):
-    """Of a regular file."""
+    """The version and block digests of a regular file."""
 
     size: int
     mtime: int
     ctime: int
     sure: bool
-    """Whether other contents would have given it another ctime."""
+    """Whether the ctime is old enough that any later change would have altered it."""
     digests: bytes
-    """Of its blocks, where they are known."""
+    """The concatenated digests of the file's blocks, if known."""
 
     def is_same(self, now: Content) -> bool:
-        """Whether home need not look at the file again."""
+        """Return whether the file is certainly unchanged, so that home need not read it again."""
         return self.sure and self[:3] == now[:3]
 
 
 @dataclass
 class Table:
-    """A tree at the mark of a checkpoint."""
+    """The listing of a tree of files as of a checkpoint mark."""
 
     mark: int = -1
     entries: list[Entry] = field(default_factory=list)
     contents: dict[Key, Content] = field(default_factory=dict)
     parts: list[Key] = field(default_factory=list)
-    """Files among them that home sends only if the guard has no such file itself: the job has not used them yet."""
+    """Files that the job has not used yet, which home sends only if the guard has no matching file of its own."""
 
     def pack(self) -> bytes:
-        """To travel, or for the disk."""
+        """Serialize and compress the table, for the transfer or the disk."""
         return zlib.compress(msgpack.packb((self.mark, self.entries, [(*k, *c) for k, c in self.contents.items()], self.parts)), 1)
 
     @classmethod
     def unpack(cls, packed: bytes | bytearray) -> Table:
-        """The inverse; raises :class:`MigError` for anything that is no tree."""
+        """Deserialize the result of :meth:`pack`.  Raises :class:`MigError` unless it is a valid tree."""
         try:
             mark, entries, contents, parts = msgpack.unpackb(_whole(packed), use_list=False, strict_map_key=False)
             found = {(int(a), int(b)): Content(*c) for a, b, *c in contents}
@@ -96,13 +96,13 @@ class Table:
                 raise ValueError(f"there are no contents of {e.name!r}")
 
     def took(self, parts: Set[Key], others: Set[Key]) -> None:
-        """The contents of these :attr:`parts` have come, those of the others have not."""
+        """Resolve :attr:`parts`: the contents of ``parts`` were received, those of ``others`` were not."""
         self.entries = [e._replace(known=True) if e.key in parts else e for e in self.entries]
         self.contents = {key: c for key, c in self.contents.items() if key not in others}
         self.parts = []
 
     def remove(self, gone: Set[Key]) -> None:
-        """Without these files."""
+        """Remove the files ``gone`` from the table."""
         if gone:
             places = {-1: -1}
             kept = list[Entry]()
@@ -114,7 +114,7 @@ class Table:
             self.contents = {key: c for key, c in self.contents.items() if key not in gone}
 
     def paths(self) -> list[bytes]:
-        """Of all entries."""
+        """Return the path of each entry, in the same order."""
         out = list[bytes]()
         for e in self.entries:
             out.append(b"%s/%s" % (out[e.parent], e.name) if e.name else b"")
@@ -130,5 +130,5 @@ def _whole(packed: bytes | bytearray) -> bytes:
 
 
 def blocks(size: int) -> int:
-    """How many there are in so many bytes."""
+    """Return the number of blocks that ``size`` bytes take."""
     return -(-size // BLOCK)

@@ -1,4 +1,4 @@
-"""The tree of home's files as it was at a mark: what was found later, put right by what the undo log tells.  No I/O."""
+"""Compute the tree of home's files as of a checkpoint mark, by correcting a later scan with the undo log.  No I/O."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from mig.guard.files.table import Content, Entry, Key, Table
 from mig.homefs.undo.records import Found
 
 SETTLE_NS = 20_000_000
-"""The clock of file systems stands still for up to 10 ms (CONFIG_HZ)."""
+"""Age after which a timestamp is reliable: the file system clock only ticks every 10 ms at worst (CONFIG_HZ)."""
 _NOTHING = (0, 0)
 
 
 class Log(Protocol):
-    """What is needed of :class:`mig.homefs.undo.old_contents.Past`."""
+    """The part of :class:`mig.homefs.undo.old_contents.Past` that this module uses."""
 
     found: dict[Key, Found]
     made: set[Key]
@@ -26,9 +26,9 @@ class Log(Protocol):
 
 
 def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone: Mapping[Key, Fact]) -> tuple[Table, set[Key]]:
-    """The tree, and the files of which too little is known: of those that have lost their names since, ``gone`` must tell.
+    """Return the table as of ``mark``, and the files for which the scan lacks information.
 
-    ``began``: when the mark was made, ns since 1970.
+    ``began`` is the time of the mark in ns since 1970.  ``gone`` has the attributes of files that were deleted since.
     """
     table, lacking, parts = Table(mark), set[Key](), set(seen.parts)
     root = _entry(-1, b"", seen.root, seen.facts.get(seen.root), log.found.get(seen.root), used, known=True)
@@ -62,7 +62,7 @@ def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone:
 
 
 def names_then(seen: Seen, log: Log, directory: Key) -> dict[bytes, Key]:
-    """All names in a directory."""
+    """Return the entries that ``directory`` had at the mark."""
     found = {} if directory in log.removed else seen.names.get(directory, {})
     # a neighbour's new file may have the inode of one that the job has made and deleted since the mark
     names = {name: key for name, key in found.items() if key not in log.made}
@@ -71,7 +71,7 @@ def names_then(seen: Seen, log: Log, directory: Key) -> dict[bytes, Key]:
 
 
 def _entry(above: int, name: bytes, key: Key, fact: Fact | None, found: Found | None, used: Set[Key], *, known: bool) -> Entry | None:
-    """None: too little is known."""
+    """Return a file's table entry as of the mark, or None if too little is known."""
     if found is None and fact is None:
         return None
     mode = found.mode if found else fact.st.st_mode if fact else 0

@@ -90,7 +90,7 @@ class UndoLog:
             try:
                 self._writers = Writers(self._shared)
             except (OSError, RuntimeError) as e:
-                log.warning("nobody can tell who else writes to the guest's files, so it may not be recoverable after a power failure: %s", e)
+                log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
         if self._generation is None:
             self.stayed = retained_dirs.Hidden(directory, user)
         fresh = Generation(directory, number, self._generation)
