@@ -1,4 +1,4 @@
-"""``omdiscd``: one per node, root, in the foreground.  The command line; the daemon itself is imported only to be run."""
+"""The command line of ``omdiscd``, which runs once per node, as root, in the foreground. The daemon is imported only when it is run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mig.errors import MigError
 
 
 def main() -> int:
-    """The console script."""
+    """Run the ``omdiscd`` command and return its exit status."""
     args = parser().parse_args()
     try:
         if args.print_config or args.print_unit or args.check_config:
@@ -24,7 +24,7 @@ def main() -> int:
             return status
         return _run(args)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # who reads our output has seen enough
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader has closed the pipe
         return 141
     except MigError as e:
         print("\n".join(f"omdiscd: {line}" if i == 0 else line for i, line in enumerate(e.lines())), file=sys.stderr)
@@ -32,8 +32,8 @@ def main() -> int:
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
-    p = argparse.ArgumentParser(prog="omdiscd", description="the node daemon: finds peers, tells its load, moves processes")
+    """Build the argument parser."""
+    p = argparse.ArgumentParser(prog="omdiscd", description="the node daemon: finds peers, reports its load, moves processes")
     p.add_argument(
         "-i",
         dest="interfaces",
@@ -47,11 +47,11 @@ def parser() -> argparse.ArgumentParser:
     p.add_argument(
         "--check-config",
         action="store_true",
-        help="print the configuration as understood, and from which file each value comes; status 2 when it is not valid",
+        help="print the configuration in effect and the file that sets each value; exit with status 2 if it is invalid",
     )
     p.add_argument("--print-config", action="store_true", help="print a configuration file with every key, its default and what it means")
-    p.add_argument("--print-unit", action="store_true", help="print a unit for systemd that runs this omdiscd")
-    p.add_argument("--debug", action="store_true", help="log more")
+    p.add_argument("--print-unit", action="store_true", help="print a systemd unit that runs this omdiscd")
+    p.add_argument("--debug", action="store_true", help="log debug messages too")
     p.add_argument("--version", action="version", version=f"omdiscd {mig.__version__}")
     return p
 
@@ -70,12 +70,12 @@ def _print(args: argparse.Namespace) -> int:
         return 0
     print(in_force(load_all(args.config)), end="")
     if os.geteuid() == 0:
-        keys.load()  # raises for a key that is none, or that others may read
+        keys.load()  # raises if the key is invalid or readable by others
     return 0
 
 
 def _escaped(e: UnicodeError) -> tuple[str, int]:
-    """A letter that the terminal's encoding lacks, as TOML writes it in a string, so that the output means the same."""
+    """Replace characters that the terminal's encoding lacks with TOML escapes, so that the output keeps its meaning."""
     assert isinstance(e, UnicodeEncodeError)
     return "".join(f"\\u{ord(c):04X}" if ord(c) < 0x10000 else f"\\U{ord(c):08X}" for c in e.object[e.start : e.end]), e.end
 
@@ -97,10 +97,10 @@ def _run(args: argparse.Namespace) -> int:
         raise MigError("omdiscd must run as root: it freezes, dumps and restores processes of all users")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # helpers have a descriptor for each connection of a guest
-    forkserver.conceive()
+    forkserver.prefork()
     daemon = Daemon(config, args.interfaces, args.config)
     asyncio.run(daemon.run())
-    if daemon.anew:  # in the same process: whoever watches it sees no end, guests and their helpers see nothing at all
+    if daemon.restarting:  # same PID: the supervisor sees no exit, and guests and their helpers notice nothing
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     return 0
 

@@ -1,4 +1,4 @@
-"""An event as one line of the log, for people and for grep: what happened to which process, between which nodes, in which move."""
+"""Formats an event as one log line, for people and for grep: what happened to which process, between which nodes, in which move."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from mig import escaping
 _BAD = {"lost": logging.ERROR} | dict.fromkeys(("unknown", "rolled-back", "failed", "frozen", "dead"), logging.WARNING)
 _FIGURES = ("pause_ms", "total_ms", "bytes", "rounds", "mode", "status", "addr")
 _LONGEST = 400
-"""Characters of a reason or an error."""
+"""Maximum characters logged of a reason or an error."""
 
 
 def level(e: Mapping[str, Any]) -> int:
-    """The severity: a lost guest is an error, a move that was rolled back a warning."""
+    """Return the log level of event ``e``: for example, error for a lost guest and warning for a move that was rolled back."""
     return _BAD.get(str(e.get("outcome")), logging.INFO)
 
 
 def line(e: Mapping[str, Any]) -> str:
-    """``move 1-42-1764: process 42 (awk) n1 -> n2 arrived, pause_ms=45 …, because …``; what would steer a terminal is escaped."""
+    """Format event ``e`` with control characters escaped: ``move 1-42-1764: process 42 (awk) n1 -> n2 arrived, pause_ms=45 …, because
+    …``.
+    """
     head = str(e.get("kind", "event")) + (f" {e['mid']}" if e.get("mid") else "")
     words = []
     if e.get("pid"):

@@ -1,4 +1,4 @@
-"""What happened here lately, for ``mosctl events``: a ring of the last events, and queues for those who follow."""
+"""The event log behind ``mosctl events``: a ring buffer of recent events, and a queue for each follower."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from omdiscd.event_text import level, line
 log = logging.getLogger("omdiscd")
 
 KEEP = 1000
-_BEHIND = 200
-"""Events that a follower may be behind before it is cut off."""
+_MAX_BACKLOG = 200
+"""Maximum backlog of a follower, in events, before it is disconnected."""
 
 
 class Events:
-    """Those of this node, its agents and its keepers."""
+    """The recent events of this node, its agents and its keepers."""
 
     def __init__(self) -> None:
         self._ring: deque[EventMap] = deque(maxlen=KEEP)
         self._followers: set[asyncio.Queue[EventMap | None]] = set()
 
     def add(self, kind: str, **event: Any) -> None:
-        """Record an event of this node, now."""
+        """Record an event of this node with the current time."""
         self.relay({"t": time.time(), "kind": kind, **event})
 
     def relay(self, event: EventMap) -> None:
@@ -34,22 +34,22 @@ class Events:
         log.log(level(event), "%s", line(event))
         self._ring.append(event)
         for q in list(self._followers):
-            if q.qsize() >= _BEHIND:
+            if q.qsize() >= _MAX_BACKLOG:
                 self._followers.discard(q)
                 q.put_nowait(None)
             else:
                 q.put_nowait(event)
 
     def since(self, t: float) -> list[EventMap]:
-        """All remembered events with a time after ``t``."""
+        """Return the buffered events that are later than wall time ``t``."""
         return [e for e in self._ring if float(e.get("t", 0)) > t]
 
     def follow(self) -> asyncio.Queue[EventMap | None]:
-        """A queue of all events from now on; None in it means: you were too slow.  Give it back to :meth:`unfollow`."""
+        """Return a queue that receives all future events, and None if its reader falls too far behind. Release it with :meth:`unfollow`."""
         q: asyncio.Queue[EventMap | None] = asyncio.Queue()
         self._followers.add(q)
         return q
 
     def unfollow(self, q: asyncio.Queue[EventMap | None]) -> None:
-        """End following."""
+        """Stop delivering events to queue ``q``."""
         self._followers.discard(q)

@@ -1,8 +1,8 @@
-"""What omdiscd does at SIGHUP and ``mosctl reload``: read configuration and keys again, use what can be changed while it runs.
+"""Reloads the configuration and the cluster keys at SIGHUP or ``mosctl reload``.
 
-One :class:`Config` object is shared by all parts, which look its values up when they need them: the values of :data:`LIVE` are replaced in
-it.  The others were used at the start (addresses, sockets, what this node is); they are named, and wait for a restart.  Only a node that
-has just become one of a pool starts anew by itself.
+All components share one :class:`Config` object and read it on each use, so the keys in :data:`LIVE` are updated in place. The other keys
+(addresses, sockets, identity) are used only at startup; changes to them are reported and wait for a restart. omdiscd restarts by itself
+only when the node has just joined a pool.
 """
 
 from __future__ import annotations
@@ -25,47 +25,47 @@ LIVE = frozenset({
     "mem_total", "sample_s", "allow_uids", "allow_gids", "allow_root_guests", "allow_from", "remote_orders", "max_guests", "max_memory",
     "auto", "never", "balance_s", "min_age_s", "rest_s", "transfers", "move_timeout_s", "checkpoint_on",
 })  # fmt: skip
-"""Keys whose value is looked up whenever it is needed."""
+"""Configuration keys that take effect without a restart."""
 
 
 def changes(now: Config, fresh: Config) -> dict[str, tuple[Any, Any]]:
-    """The keys that differ: value in use, value in the file."""
+    """Return the configuration keys that differ, each with its value in use and its value in the file."""
     names = [f.name for f in dataclasses.fields(Config)]
     return {n: (getattr(now, n), getattr(fresh, n)) for n in names if getattr(now, n) != getattr(fresh, n)}
 
 
 _ANSWERED = 0.1
-"""Seconds in which who asked has the answer."""
+"""Seconds by which a restart is delayed, so that the requester gets its answer first."""
 
 
 class Reloader:
-    """``file``: as given on the command line.  ``config`` is changed in place.  ``anew`` has omdiscd start again, for the reason given."""
+    """The handler that reloads ``file`` (as given on the command line) into ``config``. ``anew(reason)`` requests a restart of omdiscd."""
 
     def __init__(self, file: Path | None, config: Config, seal: Seal, has_key: bool, anew: Callable[[str], None]) -> None:
         self.file, self.config, self.seal, self.has_key, self._anew = file, config, seal, has_key, anew
 
     def reload(self) -> list[str]:
-        """Do it; returns what to tell.  Raises :class:`MigError` for a file that is not valid, and then nothing has changed."""
+        """Reload, and return a line for each change. Raises :class:`MigError` for an invalid file, in which case nothing changes."""
         fresh, cluster = load(self.file), keys.load()
-        said = []
+        lines = []
         differ = changes(self.config, fresh)
         if cluster and (not self.has_key or (fresh.joined and "joined" in differ)):
             asyncio.get_running_loop().call_later(_ANSWERED, self._anew, "it has joined a pool")
             return ["this node is one of a pool now: omdiscd starts anew"]
         for name, (old, new) in differ.items():
             if name not in LIVE:
-                said.append(f"{name} = {new!r}: when omdiscd is started again (now {old!r})")
+                lines.append(f"{name} = {new!r}: when omdiscd is started again (now {old!r})")
             else:
-                object.__setattr__(self.config, name, new)  # frozen against everybody else
-                said.append(f"{name} = {new!r} (was {old!r})")
-        said += self._keys(cluster)
-        said = said or ["nothing has changed"]
-        for line in said:
+                object.__setattr__(self.config, name, new)  # Config is frozen for all other code
+                lines.append(f"{name} = {new!r} (was {old!r})")
+        lines += self._keys(cluster)
+        lines = lines or ["nothing has changed"]
+        for line in lines:
             log.info("reload: %s", line)
-        return said
+        return lines
 
     def at_signal(self) -> None:
-        """As :meth:`reload`, with what fails in the log."""
+        """Reload in response to SIGHUP, logging an error instead of raising it."""
         try:
             self.reload()
         except MigError as e:

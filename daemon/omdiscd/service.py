@@ -1,4 +1,4 @@
-"""omdiscd as a service: what it tells systemd, the unit, and why the unit is as it is."""
+"""omdiscd as a systemd service: the unit file, state notifications and the watchdog."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ WantedBy=multi-user.target
 
 
 def unit() -> str:
-    """The unit, for the omdiscd that is running now."""
+    """Return the text of a systemd unit for the omdiscd executable that is running."""
     program = os.path.abspath(sys.argv[0])
     return UNIT.format(program=program, directory=os.path.dirname(program))
 
 
 def notify(text: str) -> None:
-    """sd_notify: tell systemd our state, when it wants to know."""
+    """Send ``text`` to systemd as sd_notify(3) does, if ``NOTIFY_SOCKET`` is set."""
     path = os.environ.get("NOTIFY_SOCKET")
     if path:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as s:
@@ -78,30 +78,30 @@ def notify(text: str) -> None:
 
 
 def reloading() -> None:
-    """Tell that a reload begins; :func:`ready` tells its end."""
+    """Notify systemd that a reload has begun; :func:`ready` reports its end."""
     notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
 
-def starting_anew() -> None:
-    """Tell that this process begins from the beginning; no sign of life comes until a whole start later."""
+def reexecuting() -> None:
+    """Notify systemd that omdiscd re-executes itself, and extend the watchdog timeout to cover a whole startup."""
     reloading()
     if watchdog_interval():
         notify(f"WATCHDOG_USEC={timeouts.STARTED() * 1e6:.0f}")
 
 
 def ready() -> None:
-    """Tell that all is in place, and that systemd is to wait for signs of life as long as the unit says."""
+    """Notify systemd that omdiscd is ready, and reset the watchdog timeout to the unit's value."""
     interval = watchdog_interval()
     notify("READY=1" + (f"\nWATCHDOG_USEC={interval * 2e6:.0f}" if interval else ""))
 
 
 def draining(guests: int) -> None:
-    """Tell that the stop takes longer, because guests are being sent away."""
+    """Ask systemd to extend the stop timeout while the remaining ``guests`` are evicted."""
     notify(f"STOPPING=1\nSTATUS=sending guests away, {guests} left\nEXTEND_TIMEOUT_USEC={60 * timeouts.factor() * 1e6:.0f}")
 
 
 def watchdog_interval() -> float:
-    """Seconds between two signs of life that systemd wants: half of what it waits; 0 when it wants none."""
+    """Return the seconds between watchdog heartbeats, which is half of systemd's timeout, or 0 if the watchdog is off."""
     usec, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
     if not usec.isdigit() or (pid and pid != str(os.getpid())):
         return 0.0
@@ -109,7 +109,7 @@ def watchdog_interval() -> float:
 
 
 async def watchdog() -> None:
-    """Signs of life, from the loop that everything runs in, until cancelled."""
+    """Send watchdog heartbeats to systemd from the main event loop until cancelled."""
     interval = watchdog_interval()
     while True:
         if not interval:

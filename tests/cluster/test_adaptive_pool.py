@@ -241,7 +241,7 @@ def test_for_whom_nobody_has_memory_is_stored_on_homes_disk_and_brought_back(des
             s.begin("[len(got), len(heap), heap[77], r.read()]")
             desk.signal("n1", s.pid, signal.SIGUSR1)
             desk.run("n1", "echo two >> /tmp/log", uid=1000, check=True)  # a file that it has open grows
-            time.sleep(2 * stored_guests.LOOK)
+            time.sleep(2 * stored_guests.POLL_S)
             assert not s.answered() and row(desk, s.pid)["state"] == "stored", "nobody has room"
             asked = desk.run("n1", ["migrate", str(s.pid), "balance"])
             assert asked.returncode == 2 and "as soon as a node has room" in asked.stderr, asked.stderr

@@ -144,7 +144,7 @@ def test_switches_and_speed(lab: Any) -> None:
     assert lab.run("n1", "mosctl getspeed", check=True).stdout == "2.50\n", "kept over a restart"
     assert lab.run("n1", "mosctl status", check=True).stdout.splitlines()[-1].endswith("here: stay, lstay")
     job = lab.spawn("n1", ["mosrun", "awk", AWK])
-    lab.wait_for(lambda: "this node lets nothing go" in lab.run("n1", f"mosctl why {job}").stdout, what="n1 says why it stays")
+    lab.wait_for(lambda: "moves from this node are disabled" in lab.run("n1", f"mosctl why {job}").stdout, what="n1 says why it stays")
     for bad in ("-1", "nan", "1e9"):
         r = lab.run("n1", f"mosctl setspeed -- {bad}")
         assert r.returncode == 2 and "speed" in r.stderr, r.stderr

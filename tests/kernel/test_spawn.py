@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from omdiscd.guests.forkserver import Nursery
+from omdiscd.guests.forkserver import ForkServer
 
 from mig import timeouts
 from mig.kernel import procfs
@@ -104,11 +104,11 @@ class Born:
 
     def __init__(self) -> None:
         self.told: dict[int, int] = {}
-        self.nursery = Nursery(self.told.__setitem__)
+        self.server = ForkServer(self.told.__setitem__)
 
     async def ready(self) -> None:
-        self.nursery.begin()
-        await self.until(lambda: self.nursery.ready)
+        self.server.begin()
+        await self.until(lambda: self.server.ready)
 
     async def until(self, true: Callable[[], object]) -> None:
         async with asyncio.timeout(60):
@@ -119,7 +119,7 @@ class Born:
         """A helper: its pid, pidfd, and what it says comes out of the third."""
         r, w = os.pipe()
         with open(log, "ab") as out:
-            got = self.nursery.fork("says", [str(w), end], (w,), {**os.environ, **(env or {})}, out.fileno())
+            got = self.server.fork("says", [str(w), end], (w,), {**os.environ, **(env or {})}, out.fileno())
         os.close(w)
         if got is None:
             os.close(r)
@@ -133,7 +133,7 @@ def with_nursery(life: Callable[[Born], Awaitable[None]]) -> None:
         try:
             await life(b)
         finally:
-            b.nursery.close()
+            b.server.close()
 
     asyncio.run(go())
 
@@ -149,7 +149,7 @@ def test_a_helper_of_the_nursery(module: Path, tmp_path: Path) -> None:
             await b.until(lambda: pid in b.told)  # noqa: B023  # run in this turn
             said = json.loads(os.read(r, 65536))
             assert b.told[pid] == status and os.read(r, 1) == b""
-            assert said["pid"] == said["sid"] == pid and said["ppid"] == b.nursery.pid and said["cwd"] == "/" and said["mark"] == "x"
+            assert said["pid"] == said["sid"] == pid and said["ppid"] == b.server.pid and said["cwd"] == "/" and said["mark"] == "x"
             assert said["title"] and said["argv"][1] == str(said["fds"][3])
             with pytest.raises(ProcessLookupError):
                 signal.pidfd_send_signal(pidfd, 0)
@@ -166,17 +166,17 @@ def test_a_nursery_that_dies_is_replaced_and_its_helpers_live(module: Path, tmp_
     async def life(b: Born) -> None:
         await b.ready()
         with open(tmp_path / "log", "ab") as out:
-            got = b.nursery.fork("sleeps", [], (), dict(os.environ), out.fileno())
+            got = b.server.fork("sleeps", [], (), dict(os.environ), out.fileno())
         assert got is not None
         pid, pidfd = got
-        first = b.nursery.pid
+        first = b.server.pid
         await b.until(lambda: b"sleeps" in procfs.cmdline(pid))
         os.kill(first, signal.SIGKILL)
-        await b.until(lambda: b.nursery.pid != first)
+        await b.until(lambda: b.server.pid != first)
         assert b.fork("return", tmp_path / "log") is None  # that starts the next
         await b.ready()
         after = b.fork("return", tmp_path / "log")
-        assert after is not None and b.nursery.pid not in (0, first)
+        assert after is not None and b.server.pid not in (0, first)
         os.close(after[1])
         os.close(after[2])
         assert procfs.state(pid) not in (None, "Z"), "a helper outlives its nursery"
@@ -191,16 +191,16 @@ def test_a_nursery_that_hangs_starts_nothing_that_nobody_knows_of(module: Path, 
 
     async def life(b: Born) -> None:
         await b.ready()
-        first = b.nursery.pid
+        first = b.server.pid
         os.kill(first, signal.SIGSTOP)
         r, w = os.pipe()
         with open(tmp_path / "log", "ab") as out:
-            assert b.nursery.fork("says", [str(w), "return"], (w,), dict(os.environ), out.fileno()) is None
+            assert b.server.fork("says", [str(w), "return"], (w,), dict(os.environ), out.fileno()) is None
         os.close(w)
         assert os.read(r, 1) == b"", "it never ran"
         os.close(r)
         await b.ready()
-        assert b.nursery.pid not in (0, first)
+        assert b.server.pid not in (0, first)
 
     with_nursery(life)
 

@@ -1,4 +1,4 @@
-"""Sends processes away from here when that pays: drives the policy, asks targets for their live state, orders the moves."""
+"""The load balancer: it runs the policy, queries target nodes for their live state, and starts the moves that are worthwhile."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 
 class Balancer:
-    """Decides every ``balance_s``."""
+    """The task that decides every ``balance_s`` seconds which processes leave this node."""
 
     def __init__(
         self, config: Config, sampler: Sampler, guests: Guests, jobs: Jobs, mover: Mover, targets: Targets, events: Events,
@@ -47,13 +47,13 @@ class Balancer:
 
     @property
     def reasons(self) -> dict[int, list[str]]:
-        """Why a process cannot move, as last seen, by pid."""
+        """Return the last known reasons why processes cannot move, by PID."""
         return self.candidates.reasons
 
     async def run(self) -> None:
         """Balance until cancelled."""
         while True:
-            # a little chance keeps nodes that were started together from deciding together
+            # jitter keeps nodes that started together from deciding at the same time
             await asyncio.sleep(self.config.balance_s * self._rng.uniform(0.8, 1.2))
             self.jobs.sweep()
             self.candidates.forget()
@@ -65,7 +65,7 @@ class Balancer:
                 self.gaps.forget()
 
     def situation(self) -> Situation:
-        """What this node knows now."""
+        """Return the policy's input: this node, the other nodes and the candidates, as known now."""
         k, mem = self.mover.leaving()
         me, others = self.sampler.mine().plus(-k, -mem), self.targets.views()
         short = usher.shortage(me, self.targets.knobs.mem_reserve) > 0
@@ -76,12 +76,12 @@ class Balancer:
         )  # fmt: skip
 
     def _active(self) -> int:
-        """Moves away from here that are under way; starts are hardly anything to send."""
+        """Count the outgoing moves in progress, without job starts, which transfer very little."""
         return max(0, len(self.mover.active) - self.jobs.starting)
 
     async def balance(self) -> None:
-        """One decision: start the moves that pay, as many as may run at once."""
-        situation = self.situation()  # also when nothing may move: it is how long a difference lasts that counts
+        """Run one balancing round: start the worthwhile moves, up to the limit on concurrent transfers."""
+        situation = self.situation()  # even if nothing may move: this tracks how long each load gap has lasted
         most = min(manager.MOVES, self.config.transfers - self._active())
         if most <= 0 or not situation.candidates:
             return
@@ -89,16 +89,16 @@ class Balancer:
         decision = Dialogue(manager.moves(self.policy, situation, most=most))
         while (step := decision.step) is not None:
             if isinstance(step, Ask):
-                decision.answer(await self.targets.ask(nodes[step.node], self._who(step.candidate.pid)))
+                decision.answer(await self.targets.ask(nodes[step.node], self._reservation_key(step.candidate.pid)))
             else:
                 decision.answer(await self._start(step, nodes[step.target.id]))
 
     async def _start(self, x: Enact, to: NodeInfo) -> bool:
-        """Reserve the place and begin; False when it cannot be done."""
+        """Reserve capacity on ``to`` and start the move in the background. Return False if the process cannot move or ``to`` refuses."""
         c = x.candidate
         if await self.candidates.cannot(c.pid):
             return False
-        refused, _ = await self.targets.reserve(to, self._who(c.pid), c.k, c.rss)
+        refused, _ = await self.targets.reserve(to, self._reservation_key(c.pid), c.k, c.rss)
         if refused:
             log.debug("process %d (%s) does not go to %s: %s", c.pid, c.comm, to.name, "; ".join(refused))
             return False
@@ -126,8 +126,8 @@ class Balancer:
             log.warning("process %d (%s) did not go to %s: %s %s", c.pid, c.comm, to.name, e, "; ".join(reasons))
             self.candidates.failed(c.pid, start, (reasons or [str(e)]) if isinstance(e, CannotMove) else [])
 
-    def _who(self, pid: int) -> str:
-        """The name under which a place for it is reserved."""
+    def _reservation_key(self, pid: int) -> str:
+        """Return the key under which capacity is reserved for process ``pid``."""
         if (keeper := self.guests.keeper(pid)) and keeper.state:
             home = self.targets.named(keeper.state.home)
             return reservation(home.id if home else 0, keeper.state.pid)
@@ -136,9 +136,9 @@ class Balancer:
     # -- for ``why`` ----------------------------------------------------------------------------------------------------------------
 
     def candidate(self, pid: int, comm: str) -> Candidate:
-        """The figures of a process here."""
+        """Return the measurements of local process ``pid`` as the policy sees them."""
         return self.candidates.one(pid, comm)
 
     async def why_not(self, pid: int) -> list[str]:
-        """Every rule that keeps the balancer from ``pid`` at present."""
+        """Return every reason why the balancer does not move ``pid`` at present."""
         return await self.candidates.why_not(pid)

@@ -1,4 +1,4 @@
-"""Which processes here may be moved without an order, and why the others may not."""
+"""Selects the local processes that the balancer may move, and explains why the others are excluded."""
 
 from __future__ import annotations
 
@@ -20,55 +20,56 @@ from omdiscd.moves.jobs import Job, Jobs
 from omdiscd.moves.mover import Mover
 
 CPU_BOUND = 0.6
-"""Runnable threads on average, below which a process is not limited by the CPU: more of it would not help."""
-_AGAIN = 30.0
-"""Seconds for which the reasons against a process are believed."""
-_DRAWN = 0.1
-"""Share of its time that a guest must lose to I/O with home to be looked at though it does not want a CPU all the time."""
+"""Mean runnable threads below which a process is not CPU-bound, and would not gain from more CPU."""
+_CACHE_S = 30.0
+"""Seconds for which the reasons why a process cannot move are cached."""
+_MIN_DRAG = 0.1
+"""Fraction of its time that a guest must lose to I/O with home to be a candidate although it is not CPU-bound."""
 _SETTLED = 5.0
-"""Seconds after an arrival in which the CPU time of a guest's helpers is that of the move."""
+"""Seconds after a guest's arrival during which its helpers' CPU time is attributed to the move, not to I/O."""
 
 
 @record()
-class Rest:
-    """Why a process is left alone until ``until`` (monotonic)."""
+class Cooldown:
+    """A period in which the balancer skips a process that it just moved or failed to move. ``until`` is monotonic time."""
 
     until: float
     failures: int = 0
 
 
 class Candidates:
-    """Looks at the process table, the jobs and the rules."""
+    """The filter that derives the balancer's candidates from the process table, the jobs and the configuration."""
 
     def __init__(self, config: Config, sampler: Sampler, guests: Guests, jobs: Jobs, mover: Mover, switches: Switches) -> None:
         self.config, self.sampler, self.guests, self.jobs, self.mover, self.switches = config, sampler, guests, jobs, mover, switches
         self.reasons: dict[int, list[str]] = {}
-        """Why a process cannot move, as last seen."""
-        self._looked: dict[int, float] = {}
-        self._rest: dict[tuple[int, int], Rest] = {}
+        """The last known reasons why processes cannot move, by PID."""
+        self._inspected_at: dict[int, float] = {}
+        self._cooldowns: dict[tuple[int, int], Cooldown] = {}
 
     def forget(self) -> None:
-        """Forget what is over."""
+        """Drop the entries of exited processes, and cached reasons that have expired."""
         now, alive = time.monotonic(), self.sampler.table.processes
-        self._rest = {k: r for k, r in self._rest.items() if k[0] in alive and alive[k[0]].start == k[1]}
-        self._looked = {p: t for p, t in self._looked.items() if p in alive and now - t < _AGAIN}
-        self.reasons = {p: r for p, r in self.reasons.items() if p in self._looked}
+        self._cooldowns = {k: r for k, r in self._cooldowns.items() if k[0] in alive and alive[k[0]].start == k[1]}
+        self._inspected_at = {p: t for p, t in self._inspected_at.items() if p in alive and now - t < _CACHE_S}
+        self.reasons = {p: r for p, r in self.reasons.items() if p in self._inspected_at}
 
     def moved(self, pid: int, start: int) -> None:
-        """It has just been moved."""
-        self._rest[pid, start] = Rest(time.monotonic() + self.config.rest_s)
+        """Start the cooldown of a process that has just been moved."""
+        self._cooldowns[pid, start] = Cooldown(time.monotonic() + self.config.rest_s)
 
     def failed(self, pid: int, start: int, reasons: list[str]) -> None:
-        """A move failed; ``reasons``: what speaks against any."""
+        """Record a failed move and lengthen the process's cooldown. ``reasons`` are obstacles to any move, not only to this one."""
         if reasons:
-            self.reasons[pid], self._looked[pid] = reasons, time.monotonic()
-        failures = self._rest.get((pid, start), Rest(0)).failures + 1
-        self._rest[pid, start] = Rest(time.monotonic() + self.config.rest_s * 10 * failures, failures)
+            self.reasons[pid], self._inspected_at[pid] = reasons, time.monotonic()
+        failures = self._cooldowns.get((pid, start), Cooldown(0)).failures + 1
+        self._cooldowns[pid, start] = Cooldown(time.monotonic() + self.config.rest_s * 10 * failures, failures)
 
     def all(self, *, idle: bool = False) -> list[Candidate]:
-        """Processes that are worth the question, by what the process table and the rules say; no look at their descriptors yet.
+        """Return the processes that the balancer should consider, judged by the process table and the rules; their fds are not inspected
+        yet.
 
-        ``idle``: also those that do not want a CPU, for when memory is short.
+        ``idle`` includes processes that are not CPU-bound, for use when memory is short.
         """
         processes = self.sampler.table.processes
         inside = self._guests_inside()
@@ -78,14 +79,14 @@ class Candidates:
             if root is None or root.pid in out or (p.runnable < CPU_BOUND and root.pid not in inside and not idle):
                 continue
             c = self.one(root.pid, root.comm)
-            if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or c.drag >= _DRAWN):
+            if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or c.drag >= _MIN_DRAG):
                 continue
             if root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
                 out[root.pid] = c
         return list(out.values())
 
     def one(self, pid: int, comm: str) -> Candidate:
-        """The figures of process ``pid``."""
+        """Return the measurements of process ``pid`` as the policy sees them."""
         job = self.jobs.of(pid, self.sampler.table.ancestors(pid))
         c = self.mover.candidate(pid, comm, placed=bool(job and job.placed), only=self._only(pid, job))
         keeper = self.guests.keeper(pid)
@@ -93,7 +94,7 @@ class Candidates:
         return replace(c, home=home, drag=self._drag(keeper, c.threads), dirty=self.mover.targets.measured.dirty)
 
     def _only(self, pid: int, job: Job | None) -> frozenset[str]:
-        """Names of the nodes to which it may go; empty: any."""
+        """Return the names of the nodes to which process ``pid`` may move; empty means any node."""
         allowed, me = frozenset(job.nodes if job else ()), self.mover.targets.me()
         if all(n.can == me.can for n in self.mover.targets.open()):
             return allowed
@@ -104,10 +105,10 @@ class Candidates:
         return frozenset(fit & allowed if allowed else fit) or frozenset({me.name})
 
     def _drag(self, keeper: Link | None, threads: float) -> float:
-        """The share of its time that a guest loses to I/O with home.
+        """Estimate the fraction of its time that a guest loses to I/O with home.
 
-        What its helpers here work, home's work as much again, and the guest waits meanwhile: so twice their CPU time, in proportion to
-        all that the guest does.
+        Home's helpers work about as much as those here, and the guest waits for both. So the loss is twice the local helpers' CPU time,
+        relative to the guest's total.
         """
         s = keeper.state if keeper else None
         if s is None or s.home == self.sampler.info.name or time.time() - s.since < _SETTLED:
@@ -119,7 +120,7 @@ class Candidates:
         return min(DRAG_MAX, waits / (waits + max(threads, 0.01))) if waits > 0.02 else 0.0
 
     def _guests_inside(self) -> dict[int, int]:
-        """Every process of every guest that runs here, with the pid here of the guest that it belongs to."""
+        """Map each process of the guests that run here to the local PID of its guest's root process."""
         out: dict[int, int] = {}
         for k in self.guests.keepers():
             if k.state and k.state.host_pid:
@@ -130,11 +131,11 @@ class Candidates:
     # -- rules ----------------------------------------------------------------------------------------------------------------------
 
     def excluded(self, p: Process, guest: bool) -> str:
-        """Why the balancer does not look at ``p``; "" when it does."""
+        """Return why the balancer skips process ``p``, or "" if it does not."""
         now = time.monotonic()
         if self.switches.stay:
-            return "this node lets nothing go by itself (mosctl stay)"
-        if (rest := self._rest.get((p.pid, p.start))) and now < rest.until:
+            return "automatic moves from this node are disabled (mosctl stay)"
+        if (rest := self._cooldowns.get((p.pid, p.start))) and now < rest.until:
             return "it was moved, or could not be moved, a moment ago"
         if p.pid in self.mover.active:
             return "it is moving"
@@ -142,7 +143,7 @@ class Candidates:
 
     def _own_excluded(self, p: Process) -> str:
         if self.switches.lstay:
-            return "this node lets none of its own processes go by itself (mosctl lstay)"
+            return "automatic moves of this node's own processes are disabled (mosctl lstay)"
         if age(p) < self.config.min_age_s:
             return f"it is younger than {self.config.min_age_s:g} s"
         line = [p.pid, *self.sampler.table.ancestors(p.pid)]
@@ -181,9 +182,9 @@ class Candidates:
         return ""
 
     async def cannot(self, pid: int) -> bool:
-        """Whether something in the process speaks against a move; what was found is believed for :data:`_AGAIN` seconds."""
+        """Return whether process ``pid`` uses something that prevents a move. Obstacles are cached for :data:`_CACHE_S` seconds."""
         if self.guests.keeper(pid) is not None:
-            return False  # it came here by a move; whether it can go on its keeper knows
+            return False  # it has moved once; its keeper knows whether it can move again
         if pid in self.reasons:
             return True
         try:
@@ -191,24 +192,24 @@ class Candidates:
         except (ProcessLookupError, MigError):
             return True
         if found := [*facts.reasons, *facts.compares]:
-            self.reasons[pid], self._looked[pid] = found, time.monotonic()
+            self.reasons[pid], self._inspected_at[pid] = found, time.monotonic()
         return bool(found)
 
     async def why_not(self, pid: int) -> list[str]:
-        """Every rule that keeps the balancer from ``pid`` at present."""
+        """Return every reason why the balancer does not move ``pid`` at present."""
         p = self.sampler.table.processes.get(pid)
         if p is None:
             return ["it is not in the process table yet"]
         out = [r] if (r := self.excluded(p, self.guests.keeper(pid) is not None)) else []
         c = self.one(pid, p.comm)
-        if c.threads < CPU_BOUND and c.drag < _DRAWN:
+        if c.threads < CPU_BOUND and c.drag < _MIN_DRAG:
             out.append(f"it is not limited by the CPU: {c.threads:.2f} runnable threads on average")
-        # the processes are looked at only where no rule of ours has the last word
+        # inspect the process only if no rule has excluded it
         if not out and await self.cannot(pid):
             out += self.reasons.get(pid, [])
         return out
 
 
 def age(p: Process) -> float:
-    """Seconds since the process was started."""
+    """Return the seconds since process ``p`` started."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) - p.start * TICK

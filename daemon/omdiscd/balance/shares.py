@@ -1,9 +1,9 @@
-"""Local share by age (:mod:`mig.economy.shares`): jobs and guests that have had their share of the CPU stand back for those that have not.
+"""CPU weights by age (:mod:`mig.economy.shares`): jobs and guests that have used much CPU time yield to younger ones.
 
-A job that is old enough gets a cgroup of its own whose weight falls with its CPU time; a young one stays where it is.  Whoever is not a job
-is never touched.  v1 (hybrid machines, containers): ``cpu.shares``, in a child of the job's own group.  cgroup v2: ``cpu.weight``; a group
-with processes can have no weighted children, so it lies beside the job's own, and a job that would so leave a unit of systemd or a limit
-gets none.  Where neither is to be had nothing is done, and the log says so once.
+A job that is old enough gets its own cgroup, whose weight falls with its CPU time. Young jobs, and processes that are not jobs, are left
+alone. With cgroup v1 (hybrid machines, containers), ``cpu.shares`` is set in a child of the job's group. With cgroup v2, ``cpu.weight``
+is set in a sibling, because a group with processes cannot have weighted children; a job that would thereby escape a systemd unit or a
+limit gets no group. If neither is available, nothing is done and a warning is logged once.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ log = logging.getLogger(__name__)
 
 PREFIX = paths.AGE_GROUP
 _V2, _V1 = 100, 1024
-"""The weights of an ordinary group."""
+"""The default cgroup weights of v2 and v1."""
 
 
 @record(frozen=True)
-class Wanted:
-    """The processes ``pids`` of the job or guest ``root`` together get ``part`` of the weight of one new job."""
+class TargetWeight:
+    """A target weight: the processes ``pids`` of job or guest ``root`` together get the fraction ``part`` of a new job's weight."""
 
     root: int
     pids: tuple[int, ...]
@@ -44,23 +44,23 @@ class Wanted:
 
 
 class Shares:
-    """``wanted`` is made of what the loop knows; ``apply`` writes files and may run in a thread."""
+    """The manager of the age cgroups. :meth:`wanted` reads the event loop's state; :meth:`apply` writes files and may run in a thread."""
 
     def __init__(self, jobs: Jobs, guests: Guests, sampler: Sampler) -> None:
         self.jobs, self.guests, self.sampler = jobs, guests, sampler
         self.guest_weight: Callable[[int], float] = lambda count: float(_V2)
-        """cgroup v2: the weight of a new guest, given how many guests are here."""
+        """Returns the cgroup v2 weight of a new guest, given the number of guests on this node."""
         self._v1 = own_cgroup("cpu") or _v1_root()
         self._groups: set[Path] = set(top.rglob(f"{PREFIX}*")) if (top := _v1_root()) is not None else set()
-        self._said = False
+        self._warned = False
 
     @property
     def used(self) -> bool:
-        """Whether there are groups of ours, perhaps of something that has ended."""
+        """Return whether any age cgroup exists, possibly of a job that has exited."""
         return bool(self._groups)
 
-    def wanted(self) -> list[Wanted]:
-        """All jobs and guests here that have a share of their own."""
+    def wanted(self) -> list[TargetWeight]:
+        """Return the target weights of all local jobs and guests that are old enough to be throttled."""
         table, me = self.sampler.table, self.sampler.info.name
         away = {a.state.pid for a in self.guests.agents() if a.state and (a.state.where != me or a.state.state != "running")}
         states = [k.state for k in self.guests.keepers() if k.state]
@@ -71,11 +71,11 @@ class Shares:
             tree = [p for p in (root, *table.below(root)) if p in table.processes and (p == root or p not in roots)]
             cpu_s = sum(table.processes[p].cpu_s for p in tree)
             if tree and (part := share(cpu_s)) < 1.0:
-                out.append(Wanted(root, tuple(tree), part * max(1.0, sum(table.processes[p].runnable for p in tree)), guest))
+                out.append(TargetWeight(root, tuple(tree), part * max(1.0, sum(table.processes[p].runnable for p in tree)), guest))
         return out
 
-    def apply(self, wanted: list[Wanted]) -> None:
-        """Make it so, and remove groups of those that have ended."""
+    def apply(self, wanted: list[TargetWeight]) -> None:
+        """Write the weights to the cgroups, and remove the groups of jobs that have exited."""
         used: set[Path] = set()
         for w in wanted:
             try:
@@ -84,15 +84,15 @@ class Shares:
             except ProcessLookupError:
                 continue  # ended meanwhile
             except OSError as e:
-                if not self._said:
-                    self._said = True
+                if not self._warned:
+                    self._warned = True
                     log.warning("jobs share the CPU as everybody does: %s: %s", e.filename, e.strerror)
         for group in self._groups - used:
-            with contextlib.suppress(OSError):  # somebody is in it still: next time
+            with contextlib.suppress(OSError):  # not empty yet: retry next time
                 group.rmdir()
         self._groups = {g for g in self._groups | used if g.exists()}
 
-    def _set(self, w: Wanted, count: int) -> Path | None:
+    def _set(self, w: TargetWeight, count: int) -> Path | None:
         # a group does not inherit what nice(1) took from its members
         w = replace(w, part=w.part / 1.25 ** os.getpriority(os.PRIO_PROCESS, w.root))
         if self._v1 is not None:
@@ -101,17 +101,17 @@ class Shares:
             group = parent.path / f"{PREFIX}{w.root}"
             group.mkdir(exist_ok=True)
             _put(group / "cpu.shares", str(max(2, round(_V1 * w.part))))
-            _gather(group, tuple(set(w.pids).intersection(Cgroup(parent.path).procs())))
+            _move_into(group, tuple(set(w.pids).intersection(Cgroup(parent.path).procs())))
             return group
         own = cgroup.of(w.root)
         if own.parent.name.startswith(paths.CELL_GROUP):
-            # a cell is a group already, from which nobody is taken who is to stand still with it; one of idle priority has no weight
+            # A cell has its own cgroup, and its processes must stay there to be frozen with it. An idle cgroup has no weight.
             if (own.parent / "cpu.idle").exists() and (own.parent / "cpu.idle").read_text().strip() == "1":
                 return None
             whole = self.guest_weight(count) if w.guest else _V2
             _put(own.parent / "cpu.weight", str(min(10000, max(1, round(whole * w.part)))))
             return None
-        if own == cgroup.root() or own.name.startswith((paths.CAPTURED_GROUP, paths.HOME_GROUP)) or _binding(own):
+        if own == cgroup.root() or own.name.startswith((paths.CAPTURED_GROUP, paths.HOME_GROUP)) or _must_stay(own):
             return None
         group = own if own.name == f"{PREFIX}{w.root}" else own.parent / f"{PREFIX}{w.root}"
         if not group.exists():
@@ -120,18 +120,18 @@ class Shares:
                 controllers.write_text("+cpu")
             group.mkdir()
         _put(group / "cpu.weight", str(min(10000, max(1, round(_V2 * w.part)))))
-        _gather(group, w.pids)
+        _move_into(group, w.pids)
         return group
 
 
-def _binding(own: Path) -> bool:
-    """Whether a job must stay in this v2 group: somebody stops it by the group, or has given the group limits."""
+def _must_stay(own: Path) -> bool:
+    """Return whether a job must stay in the v2 cgroup ``own``, because it belongs to a systemd unit or has limits."""
     if any(name.endswith((".scope", ".service")) for name in own.relative_to(cgroup.root()).parts):
         return True
     return bool(cgroup_limits.read([Membership((), own.parent, own)]).controllers)
 
 
-def _gather(group: Path, pids: tuple[int, ...]) -> None:
+def _move_into(group: Path, pids: tuple[int, ...]) -> None:
     inside = set((group / "cgroup.procs").read_text().split())
     for p in pids:
         if str(p) not in inside:
@@ -144,6 +144,6 @@ def _put(path: Path, text: str) -> None:
 
 
 def _v1_root() -> Path | None:
-    """Where a v1 cpu hierarchy is mounted in whose root we are."""
+    """Return the mount point of the v1 cpu hierarchy, or None. Used when omdiscd is in that hierarchy's root group."""
     found = mounts.v1_cpu()
     return Path(found.where) if found else None

@@ -1,6 +1,7 @@
-"""Where a new job starts (``mosrun -b``, ``-j``): asked before its first instruction runs, one after the other, so that a burst spreads.
+"""Placement of new jobs (``mosrun -b``, ``-j``) before their first instruction. Jobs are placed one at a time, so that a burst spreads
+out.
 
-What was just started here is counted although no sample shows it yet; what goes elsewhere is reserved there.
+Jobs just started here are counted before load samples show them; for jobs sent elsewhere, capacity is reserved there.
 """
 
 from __future__ import annotations
@@ -17,23 +18,23 @@ from mig.economy.price import NodeView
 from mig.errors import CannotMove
 from mig.model import NodeInfo
 from omdiscd.balance.balancer import Balancer
-from omdiscd.moves.reservations import SETTLED, Place, reservation
+from omdiscd.moves.reservations import SETTLED, Reservation, reservation
 
 START_MEM = 50 << 20
-"""Bytes that a job is guessed to need before it runs."""
-_AGAIN = 0.1
+"""Bytes of memory that a job is assumed to need before it has run."""
+_RETRY_S = 0.1
 
 
 class Starts:
-    """Chooses."""
+    """The scheduler that chooses the node on which a new job starts."""
 
     def __init__(self, balancer: Balancer) -> None:
         self.balancer, self.targets, self.sampler = balancer, balancer.targets, balancer.sampler
-        self._here: list[Place] = []
-        self._one = asyncio.Lock()
+        self._here: list[Reservation] = []
+        self._lock = asyncio.Lock()
 
     def here(self) -> NodeView:
-        """This node with what was just started here."""
+        """Return this node's load, including jobs that were started too recently to show in a sample."""
         now = time.monotonic()
         self._here = [p for p in self._here if p.until > now]
         k = sum(max(0.0, p.k - self.sampler.table.runnable_of(p.pid)) for p in self._here)
@@ -41,30 +42,32 @@ class Starts:
         return replace(me, k=max(me.k, self.sampler.runnable) + k)
 
     async def choose(self, pid: int, names: list[str]) -> NodeInfo | None:
-        """The node for the job ``pid``, where its place is now reserved; None: here.  ``names``: only these; empty: any.
+        """Choose a node for job ``pid`` and reserve capacity there. Return None for this node.
 
-        Raises :class:`CannotMove` when none of ``names`` takes it.
+        ``names`` restricts the choice unless it is empty. Raises :class:`CannotMove` if none of those nodes accepts the job.
         """
         deadline = time.monotonic() + timeouts.BETTER_PLACE()
         to, wait = None, True
         while wait and time.monotonic() < deadline:
-            async with self._one:
-                # a crowd that was before us may have used up our patience: then it starts here
+            async with self._lock:
+                # waiting for the lock may have used up the timeout; the job then starts here
                 if time.monotonic() < deadline:
                     to, wait = await self._try(pid, names)
             if wait:
-                await asyncio.sleep(_AGAIN)
+                await asyncio.sleep(_RETRY_S)
         me = self.targets.me()
         if to is not None and to.id != me.id:
             return to
         if names and me.name not in names:
             reasons = [r for n in names for r in self.targets.against(self.targets.find(n))]
             raise CannotMove(f"none of {', '.join(names)} takes the job now", reasons=reasons)
-        self._here.append(Place(time.monotonic() + SETTLED * self.sampler.config.sample_s, 1.0, START_MEM, True, pid))
+        self._here.append(Reservation(time.monotonic() + SETTLED * self.sampler.config.sample_s, 1.0, START_MEM, True, pid))
         return None
 
     async def _try(self, pid: int, names: list[str]) -> tuple[NodeInfo | None, bool]:
-        """The best node that takes it, and whether a better one would do so in a moment."""
+        """Return the best node that accepts the job (None for this node), and whether to retry because a better node will accept it
+        shortly.
+        """
         nodes = {n.id: n for n in self.targets.open() if not names or n.name in names}
         me, here = self.targets.me(), self.here()
         s = Situation(here, [v for v in self.targets.views() if v.id in nodes], (), self.targets.knobs, len(self.targets.nodes()))

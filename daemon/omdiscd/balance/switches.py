@@ -1,4 +1,4 @@
-"""openMosix's switches of a node, and the speed that an administrator set: kept over a restart of omdiscd, not over a boot."""
+"""A node's openMosix switches and its speed override. They survive a restart of omdiscd, but not a reboot."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WORDS = {
 
 @record()
 class Switches(Mapped):
-    """``speed`` 0: as measured or configured."""
+    """The administrator's overrides for the balancer. A ``speed`` of 0 means the measured or configured speed."""
 
     stay: bool = False
     lstay: bool = False
@@ -33,22 +33,22 @@ class Switches(Mapped):
 
     @classmethod
     def load(cls) -> Switches:
-        """As an earlier omdiscd of this boot left them."""
+        """Load the switches that were saved since the last boot, or return the defaults."""
         f = paths.RUN / "switches.json"
         with contextlib.suppress(FileNotFoundError):
             try:
                 return cls.from_map(json.loads(f.read_text()))
             except (ValueError, TypeError) as e:
-                log.warning("%s is not readable, switches are as at the boot: %s", f, e)
+                log.warning("%s is not readable, switches are reset to their defaults: %s", f, e)
         return cls()
 
     def save(self) -> None:
-        """Keep them."""
+        """Write the switches to the runtime directory."""
         f = paths.RUN / "switches.json"
         temporary = f.with_suffix(".new")
         temporary.write_text(json.dumps(dataclasses.asdict(self)))
         os.replace(temporary, f)
 
     def on(self) -> list[str]:
-        """Names of the switches that are on."""
+        """Return the names of the switches that are on."""
         return [name for name in WORDS if getattr(self, name)]

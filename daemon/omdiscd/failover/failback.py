@@ -1,4 +1,4 @@
-"""The guard of a job has taken it over, and somebody at its home wants it back there: the copy here ends before the other one begins."""
+"""The guard's side of failback: home wants back a job that the guard took over. The copy here exits before the one at home starts."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from omdiscd.guests.registry import Link
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
-class Yielding:
-    """``agent``: of the process with this number."""
+class FailbackHandler:
+    """The guard's handler for failback requests. ``agent`` looks up a process's agent by PID."""
 
     def __init__(self, agent: Callable[[int], Link | None], events: Events) -> None:
         self._agent, self._events = agent, events
@@ -36,7 +36,7 @@ class Yielding:
 
     @contextlib.contextmanager
     def beginning(self, root: str) -> Iterator[None]:
-        """A job that has its files there is being started here."""
+        """Mark the job whose file tree is ``root`` as starting on this node, so that a failback waits for it."""
         self._beginning.append(root)
         try:
             yield
@@ -44,12 +44,15 @@ class Yielding:
             self._beginning.remove(root)
 
     def asked(self, job: str, *, back: bool) -> bool:
-        """Whether the copy here has ended; ``back``: it is this node's again, as home could not start it."""
+        """Start terminating this node's copy of ``job``, and return whether it has exited.
+
+        With ``back``, home failed to start the job, and it is restarted here instead.
+        """
         if back:
             if state.yielded(job) == state.HELD:
                 state.note_yielded(job, "")
                 self._ending.pop(job, None)
-                self._tasks.spawn(self._go_on(job))
+                self._tasks.spawn(self._restart(job))
             return True
         if not state.yielded(job):
             state.note_yielded(job, state.HELD)
@@ -58,19 +61,19 @@ class Yielding:
         return self._ending[job].done()
 
     async def _end(self, job: str) -> None:
-        """As when this machine is shut down: its checkpoint stays."""
+        """Terminate this node's copy of ``job`` as at a shutdown, keeping its checkpoint."""
         while str(state.tree(job)) in self._beginning:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         if (who := await asyncio.to_thread(takeover.stand_in, job)) is None:
             return
-        log.info("job %s goes on at its home: process %d ends here", job, who.pid)
+        log.info("job %s fails back to its home: process %d is terminated here", job, who.pid)
         if (agent := self._agent(who.pid)) is not None and agent.state is not None:
             os.kill(agent.state.helper, signal.SIGTERM)
         while pidfd.still(who) or not (agent is None or agent.closed):
-            await asyncio.sleep(_LOOK_S)
-        await asyncio.sleep(stands_after(timeouts.factor()))  # its host may not have heard of it
+            await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(stands_after(timeouts.factor()))  # its host may have missed the order: wait for the lease to expire
 
-    async def _go_on(self, job: str) -> None:
+    async def _restart(self, job: str) -> None:
         tree = str(state.tree(job))
         for kept in await asyncio.to_thread(disk.everything):
             with contextlib.suppress(Damaged):

@@ -1,6 +1,6 @@
-"""After a restart of this machine, or the death of a home agent, jobs of ``mosrun -A`` go on from their last checkpoint, with nobody there.
+"""Restarts jobs of ``mosrun -A`` from their last checkpoint, unattended, after a reboot or the death of their agent.
 
-Each is started as ``mosctl recover`` would be by its user, whose terminal is gone: it writes into a file where it was started.
+Each job is started by running ``mosctl recover`` as its user. Its terminal is gone, so its output goes to a file in its start directory.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ log = logging.getLogger(__name__)
 
 _started: set[str] = set()
 waiting: dict[str, str] = {}
-"""Jobs that may not go on here as long as nobody decides: why, and what to do, by the name of their checkpoints."""
+"""The reason and remedy for each job that cannot restart here until someone decides, by checkpoint name."""
 SETTLED_S = 5.0
-"""Seconds after the start of omdiscd: it knows the other nodes then, on which the jobs go on."""
+"""Seconds to wait after omdiscd starts, so that the nodes on which jobs can resume are known."""
 
 
-async def revive(events: Events) -> None:
-    """Start them all again."""
+async def after_reboot(events: Events) -> None:
+    """Restart all jobs with periodic checkpoints that a reboot interrupted."""
     await asyncio.sleep(SETTLED_S)
-    await asyncio.gather(*(_permitted(kept, about, events) for kept, about in _waiting()))
+    await asyncio.gather(*(_start_when_permitted(kept, about, events) for kept, about in _interrupted_jobs()))
 
 
-async def go_on(who: ProcessId, events: Events) -> None:
-    """The agent of this process was killed, and its deputy and guest have ended with it."""
+async def after_agent_death(who: ProcessId, events: Events) -> None:
+    """Restart job ``who`` from its last periodic checkpoint, after its agent was killed and its deputy and guest died with it."""
     kept = Kept.of(who)
     try:
         if kept.numbers() and (about := kept.about()).every and not about.failed:
-            await _permitted(kept, about, events)
+            await _start_when_permitted(kept, about, events)
     except Damaged as e:
         log.warning("%s", e)
 
 
-def _waiting() -> Iterator[tuple[Kept, About]]:
+def _interrupted_jobs() -> Iterator[tuple[Kept, About]]:
     for kept in disk.everything():
         try:
             about = kept.about()
@@ -59,13 +59,13 @@ def _waiting() -> Iterator[tuple[Kept, About]]:
             yield kept, about
 
 
-async def _permitted(kept: Kept, about: About, events: Events) -> None:
-    """Start one again, if it has no guard that has taken it over."""
-    said = ""
+async def _start_when_permitted(kept: Kept, about: About, events: Events) -> None:
+    """Restart a job as soon as that is permitted, unless its guard has taken it over."""
+    reported = ""
     try:
         while (why := await failback.refused(kept, about)) is not None:
-            if why.message != said:
-                said = why.message
+            if why.message != reported:
+                reported = why.message
                 events.add("recover", pid=about.pid, comm=about.comm, outcome="waits", reason="; ".join([why.message, *why.reasons]))
             if why.final:
                 if not about.root:
@@ -74,21 +74,21 @@ async def _permitted(kept: Kept, about: About, events: Events) -> None:
             waiting[kept.name] = "; ".join([*why.reasons, why.hint])
             await asyncio.sleep(SETTLED_S)
             if not kept.directory.exists():
-                return  # somebody has decided
+                return  # the checkpoint was recovered or dropped by hand
     finally:
         waiting.pop(kept.name, None)
     await start(kept, about, events)
 
 
 def output(kept: Kept, about: About, *, on_guard: bool) -> str:
-    """Create the file for what the job wrote to pipes and terminal, as its user; returns the path.  Blocking; raises ``OSError``."""
+    """Create, as the job's user, the file that replaces the job's pipes and terminal, and return its path. Blocks; raises ``OSError``."""
     fd, path = as_user(str(kept.directory), lambda: open_output(about, on_guard=on_guard))
     os.close(fd)
     return path
 
 
 async def start(kept: Kept, about: About, events: Events) -> None:
-    """Have it go on, and wait for its end; once, whoever asks for it."""
+    """Restart a job from its checkpoint and wait for it to exit. Does nothing if this daemon is already running that job."""
     if kept.name in _started:
         return
     _started.add(kept.name)
@@ -102,19 +102,19 @@ async def start(kept: Kept, about: About, events: Events) -> None:
             extra_groups=about.groups, cwd=os.path.dirname(file), stdin=asyncio.subprocess.PIPE, start_new_session=True,
         )  # fmt: skip
         assert child.stdin is not None
-        with contextlib.closing(child.stdin):  # it waits for that
+        with contextlib.closing(child.stdin):  # the shell waits for EOF before it execs
             was = Placement.from_map(about.placement)
-            # on a guard the record is another machine's word: it names no group of this one
+            # on a guard, the record comes from another machine and must not name a local cgroup
             if why := await restart_cgroups.place(child.pid, about.uid, Placement(limits=was.limits) if about.root else was):
-                events.add("limits", pid=about.pid, comm=about.comm, outcome="failed", reason=f"it goes on without its limits: {why}")
+                events.add("limits", pid=about.pid, comm=about.comm, outcome="failed", reason=f"it resumes without its limits: {why}")
     except OSError as e:
         events.add("recover", pid=about.pid, comm=about.comm, outcome="failed", error=str(e), reason=f"{kept.name} stays")
         return
     finally:
         if child is None:
             _started.discard(kept.name)
-    log.info("%s goes on from its checkpoint %s; it writes to %s", what, kept.name, file)
+    log.info("%s is restarted from its checkpoint %s; it writes to %s", what, kept.name, file)
     status = await child.wait()
     _started.discard(kept.name)
     if status:
-        events.add("recover", pid=about.pid, comm=about.comm, outcome="ended", status=status, reason=f"its last words are in {file}")
+        events.add("recover", pid=about.pid, comm=about.comm, outcome="ended", status=status, reason=f"its last output is in {file}")

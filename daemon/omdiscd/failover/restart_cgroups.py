@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 async def place(pid: int, uid: int, was: Placement) -> str:
-    """Move a process that has not started anything yet; returns why its limits do not hold any more, or ""."""
+    """Move a process that has no children yet into the cgroups of ``was``. Return why the limits could not be restored, or ""."""
     leave_unit(pid)
     try:
         if groups := was.still_there():
@@ -45,7 +45,7 @@ def _join(pid: int, groups: list[Path]) -> None:
 
 @contextlib.asynccontextmanager
 async def _scope(uid: int, limits: Limits) -> AsyncIterator[list[Path]]:
-    """The groups of a new scope, which a placeholder keeps alive meanwhile."""
+    """Create a systemd scope with ``limits`` and yield its cgroups. A placeholder process keeps the scope alive during the block."""
     properties = [f"MemoryMax={limits.memory}", f"MemorySwapMax={limits.swap}"] if limits.memory else []
     properties += [f"TasksMax={limits.pids or 'infinity'}"] + ([f"CPUQuota={max(1, round(limits.cpus * 100))}%"] if limits.cpus else [])
     placeholder = await asyncio.create_subprocess_exec(
@@ -55,11 +55,11 @@ async def _scope(uid: int, limits: Limits) -> AsyncIterator[list[Path]]:
     )  # fmt: skip
     assert placeholder.stdout is not None
     try:
-        said = b""
+        output = b""
         while (line := await asyncio.wait_for(placeholder.stdout.readline(), timeouts.HELPER())) != b"ready\n":
-            said += line
+            output += line
             if not line:
-                raise OSError(f"systemd-run: {said.decode(errors='replace').strip()}")
+                raise OSError(f"systemd-run: {output.decode(errors='replace').strip()}")
         yield [g.path for g in hierarchies.of(placeholder.pid)]
     finally:
         with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Which addresses and interfaces this machine has, asked anew each time: cables, DHCP and tunnels come and go."""
+"""This machine's network interfaces and addresses. Nothing is cached, because cables, DHCP leases and tunnels come and go."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import psutil
 
-_INSIDE = re.compile(r"docker\d|br-[0-9a-f]{12}$|veth|virbr|lxcbr|lxdbr|incusbr|podman|cni\d|vnet\d")
-"""Bridges and wires that containers and virtual machines are given: what is sent there stays inside this machine."""
+_VIRTUAL = re.compile(r"docker\d|br-[0-9a-f]{12}$|veth|virbr|lxcbr|lxdbr|incusbr|podman|cni\d|vnet\d")
+"""Names of the bridges and virtual links of containers and VMs, whose traffic stays inside this machine."""
 
 
-class Card(NamedTuple):
+class Interface(NamedTuple):
     """An interface, with its first IPv4 and its first global IPv6 address; "" where it has none."""
 
     name: str
@@ -22,31 +22,31 @@ class Card(NamedTuple):
     v6: str
 
 
-def leads_out(name: str, flags: Iterable[str]) -> bool:
-    """Whether another machine can hear what is sent to a group on this interface.  Tunnels (``pointopoint``) seldom carry that."""
+def reaches_other_machines(name: str, flags: Iterable[str]) -> bool:
+    """Return whether multicast on an interface can reach other machines. Tunnels (``pointopoint``) seldom carry multicast."""
     f = set(flags)
-    return {"up", "running", "multicast"} <= f and not {"loopback", "pointopoint"} & f and not _INSIDE.match(name)
+    return {"up", "running", "multicast"} <= f and not {"loopback", "pointopoint"} & f and not _VIRTUAL.match(name)
 
 
-def cards() -> list[Card]:
-    """The interfaces on which other machines may be, each with an address."""
+def multicast_interfaces() -> list[Interface]:
+    """Return the interfaces that have an address and can reach other machines by multicast."""
     stats, out = psutil.net_if_stats(), []
     for name, have in psutil.net_if_addrs().items():
-        if name in stats and leads_out(name, stats[name].flags.split(",")):
+        if name in stats and reaches_other_machines(name, stats[name].flags.split(",")):
             v4 = next((str(a.address) for a in have if a.family == socket.AF_INET), "")
             v6 = next((str(a.address) for a in have if a.family == socket.AF_INET6 and not _link_local(a.address)), "")
             if v4 or v6:
-                out.append(Card(name, v4, v6))
+                out.append(Interface(name, v4, v6))
     return out
 
 
 def mine() -> set[str]:
-    """All addresses of this machine."""
+    """Return all IP addresses of this machine."""
     return {a.address.partition("%")[0] for have in psutil.net_if_addrs().values() for a in have if a.family != psutil.AF_LINK}
 
 
-def towards(addr: str) -> str:
-    """Our address from which the kernel would speak to ``addr``; "" where no route leads there."""
+def source_address(addr: str) -> str:
+    """Return the source address that the kernel would use to reach ``addr``, or "" if there is no route."""
     with socket.socket(socket.AF_INET6 if ":" in addr else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as s:
         try:
             s.connect((addr, 9))  # connecting a UDP socket only looks up the route
@@ -56,7 +56,7 @@ def towards(addr: str) -> str:
 
 
 def interface_of(addr: str) -> str:
-    """The interface that has this address; "" when none has."""
+    """Return the name of the interface that has address ``addr``, or "" if none has."""
     for name, addresses in psutil.net_if_addrs().items():
         if any(a.address.partition("%")[0] == addr for a in addresses):
             return name
@@ -64,8 +64,9 @@ def interface_of(addr: str) -> str:
 
 
 def first_address(interface: str) -> str:
-    """The first IPv4 address of an interface, else its first global IPv6 one; raises ``LookupError`` when there is no such interface, or
-    it has none."""
+    """Return an interface's first IPv4 address, or else its first global IPv6 address. Raises ``LookupError`` if it has none or does not
+    exist.
+    """
     addresses = psutil.net_if_addrs().get(interface)
     if addresses is None:
         raise LookupError(f"there is no interface {interface}")
@@ -79,16 +80,16 @@ def first_address(interface: str) -> str:
 
 
 def default_address() -> str:
-    """The address from which this machine talks to others: of the default route (IPv4, then IPv6), else of a card on which others may be,
-    else any but loopback, else loopback.
+    """Return the address that this machine most likely uses to reach others.
 
-    The host name is never asked: ``127.0.1.1`` in /etc/hosts is what Debian gives it.
+    In order of preference: that of the default route (IPv4, then IPv6), of a multicast interface, of any interface, loopback. The host
+    name is never resolved, because Debian maps it to ``127.0.1.1``.
     """
     for far in ("192.0.2.1", "2001:db8::1"):  # documentation prefixes; an isolated network has no default route
-        addr = towards(far)
+        addr = source_address(far)
         if addr and not ipaddress.ip_address(addr).is_loopback and addr not in ("0.0.0.0", "::"):
             return addr
-    for card in cards():
+    for card in multicast_interfaces():
         return card.v4 or card.v6
     for name in psutil.net_if_addrs():
         if name != "lo":
@@ -100,7 +101,7 @@ def default_address() -> str:
 
 
 def others(interface: str) -> list[str]:
-    """Interfaces beside this one and loopback that are up and have an address: where nobody hears us unless we are told to speak there."""
+    """Return the interfaces that are up and have an address, except ``interface`` and loopback."""
     stats = psutil.net_if_stats()
     out = []
     for name in psutil.net_if_addrs():

@@ -1,4 +1,4 @@
-"""Runs the pool's machine (:mod:`mig.pool`) on real sockets and the real clock: sealed going out, opened coming in."""
+"""Drives the gossip state machine (:mod:`mig.pool`) with real sockets and the real clock, encrypting and decrypting its datagrams."""
 
 from __future__ import annotations
 
@@ -20,79 +20,81 @@ from mig.pool.message import ACK, PING, Message
 from mig.pool.pool import GROUP, Actions, Changed, Knock, Pool, Send
 from mig.trust.rejected_peers import Strangers
 from omdiscd.gossip import addresses
-from omdiscd.gossip.advertised_address import Near
+from omdiscd.gossip.advertised_address import AdvertisedAddress
 from omdiscd.gossip.seal import OtherKey, Outlived, Reflected, Seal, SealError, SeenBefore
-from omdiscd.gossip.sockets import GossipSockets, Wire
+from omdiscd.gossip.sockets import Binding, GossipSockets
 
 log = logging.getLogger(__name__)
 
 _SHORTEST = 0.01
-"""Seconds between two ticks at least."""
+"""Minimum seconds between two ticks."""
 _QUIET = 60.0
 """Seconds before the same line is logged again."""
 _OTHERS = 16
-"""Addresses of other pools that are remembered."""
-_AGAIN = 0.5
-"""Seconds until a question that was not answered is sent again."""
+"""Maximum number of remembered addresses that belong to other pools."""
+_RETRANSMIT_S = 0.5
+"""Seconds before an unanswered ping is retransmitted."""
 _OUR_NUMBERS = itertools.count(1 << 24)
-"""Of questions that are not the pool's probes, which have smaller ones."""
+"""Sequence numbers for this module's pings, above those of the state machine's own probes."""
 
 
 def clock() -> float:
-    """Seconds of a clock that goes on while the machine is suspended."""
+    """Return seconds on a monotonic clock that includes time in suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Discovery:
-    """``me`` gives our own fresh entry, ``changed`` hears of every change."""
+    """The gossip service of this node. ``me`` returns the node's current entry; ``changed`` is called at each membership change."""
 
     def __init__(
         self,
         pool: Pool,
         seal: Seal,
-        wires: list[Wire],
+        bindings: list[Binding],
         *,
         me: Callable[[], NodeInfo],
         changed: Callable[[Changed], None],
     ) -> None:
-        self.pool, self.seal, self.wires, self._me, self._changed = pool, seal, wires, me, changed
-        self._sockets = [GossipSockets(w, pool.me.port, self.received) for w in wires]
-        self.near = Near()
+        self.pool, self.seal, self.bindings, self._me, self._changed = pool, seal, bindings, me, changed
+        self._sockets = [GossipSockets(w, pool.me.port, self.received) for w in bindings]
+        self.advertised = AdvertisedAddress()
         self.rejected = 0
-        """Datagrams that were not sealed with our key, damaged or repeated."""
+        """Number of datagrams rejected as sealed with another key, damaged or replayed."""
         self.strangers = Strangers()
         self.multicast_heard = 0
         self.last_heard: dict[int, float] = {}
-        """When each node spoke to us itself, by :func:`clock`."""
+        """Time (:func:`clock`) of the last datagram received directly from each node, by node id."""
         self._other_keys: dict[str, float] = {}
-        self._asked: dict[int, asyncio.Future[None]] = {}
-        self._said: dict[str, float] = {}
+        self._pings: dict[int, asyncio.Future[None]] = {}
+        self._logged_at: dict[str, float] = {}
         self._knocking: set[asyncio.Task[None]] = set()
         self._ended: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._turn_at = 0.0
+        self._tick_at = 0.0
 
     @property
     def interfaces(self) -> list[str]:
-        """Where hellos go to a group."""
+        """Return the interfaces on which hellos are multicast."""
         return list(dict.fromkeys(name for s in self._sockets if s.group for name in s.interfaces))
 
     @property
     def groups(self) -> list[str]:
-        """To which hellos go."""
+        """Return the multicast groups to which hellos are sent."""
         return [s.group for s in self._sockets if s.group and s.interfaces]
 
-    def follow(self, wires: list[Wire]) -> None:
-        """Speak and hear on the interfaces of ``wires`` (otherwise as those of the beginning), which may have been away, or be new."""
-        for sockets, wire_ in zip(self._sockets, wires, strict=False):
-            for name, error in sockets.follow(wire_.interfaces):
+    def follow(self, bindings: list[Binding]) -> None:
+        """Switch multicast to the interfaces of ``bindings``, joining those that are new or have come back. Addresses and groups do not
+        change.
+        """
+        for sockets, binding in zip(self._sockets, bindings, strict=False):
+            for name, error in sockets.follow(binding.interfaces):
                 if error is None:
-                    log.info("the group %s is heard on %s from now on", sockets.group, name)
+                    log.info("joined multicast group %s on %s", sockets.group, name)
                 else:
-                    self.say(f"no multicast on {name}: {error.strerror}")
+                    self.warn(f"no multicast on {name}: {error.strerror}")
 
     async def start(self) -> None:
-        """Bind; raises ``OSError`` when the port is taken or the address is not ours."""
+        """Bind the gossip sockets. Raises ``OSError`` if the port is in use or the address is not local."""
         for s in list(self._sockets):
             try:
                 await s.open()
@@ -104,7 +106,7 @@ class Discovery:
     async def run(self) -> None:
         """Gossip until cancelled."""
         self._ended = asyncio.get_running_loop().create_future()
-        self._turn()
+        self._tick()
         try:
             await self._ended
         finally:
@@ -112,7 +114,7 @@ class Discovery:
                 self._timer.cancel()
                 self._timer = None
 
-    def _turn(self) -> None:  # several times a second for ever: a callback costs half of what waking a task does
+    def _tick(self) -> None:  # several times a second for ever: a callback costs half of what waking a task does
         try:
             self._apply(self.pool.tick(clock(), self._me()))
         except Exception as e:
@@ -123,57 +125,57 @@ class Discovery:
         self._arm(self.pool.due())
 
     def _arm(self, due: float) -> None:
-        self._turn_at = due
-        self._timer = asyncio.get_running_loop().call_later(max(_SHORTEST, due - clock()), self._turn)
+        self._tick_at = due
+        self._timer = asyncio.get_running_loop().call_later(max(_SHORTEST, due - clock()), self._tick)
 
     def urgent(self) -> None:
-        """Tell everybody now."""
+        """Announce this node's current entry to the pool immediately."""
         self._apply(self.pool.urgent(clock(), self._me()))
 
     def nodes(self) -> list[NodeInfo]:
-        """All known nodes, ourselves included, with their ages."""
+        """Return all known nodes, including this one, each with the age of its entry."""
         return self.pool.nodes(clock())
 
     def records(self) -> list[NodeInfo]:
-        """What seldom changes of all known nodes, ourselves included."""
+        """Return the rarely changing part of each known node's entry, including this node's."""
         return self.pool.records()
 
     def other_keys(self) -> list[str]:
-        """Addresses from which a datagram came lately that is sealed with a key which we have not."""
+        """Return the addresses that recently sent a datagram sealed with an unknown cluster key."""
         return [addr for addr, when in self._other_keys.items() if clock() - when < _QUIET]
 
     def silent_for(self, node: int) -> float:
-        """Seconds since it has spoken to us."""
+        """Return the seconds since the last datagram from ``node``; infinity if there was none."""
         return clock() - self.last_heard.get(node, -math.inf)
 
     async def answers(self, node: NodeInfo, timeout: float) -> bool:
-        """Whether a node answers when it is asked now, several times."""
+        """Ping ``node`` repeatedly, and return whether it answers within ``timeout`` seconds."""
         number = next(_OUR_NUMBERS)
-        answer = self._asked[number] = asyncio.get_running_loop().create_future()
+        answer = self._pings[number] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(timeout):
                 while not answer.done():
                     self._send(Send((node.addr, node.port), Message(PING, number=number)))
-                    await asyncio.wait([answer], timeout=_AGAIN)
+                    await asyncio.wait([answer], timeout=_RETRANSMIT_S)
         except TimeoutError:
             return False
         finally:
-            del self._asked[number]
+            del self._pings[number]
         return True
 
     def received(self, data: bytes, source: tuple[Any, ...], group: bool) -> None:
-        """A datagram came in."""
+        """Decrypt an incoming datagram and pass it to the state machine. ``group`` is true if it came by multicast."""
         try:
             body = self.seal.open(data)
             message = wire.decode(body)
         except Reflected:
-            # what we say to the group comes back by itself, and what we say to a seed that is another address of ours
+            # our own multicast loops back, as do datagrams to a seed that is another local address
             if not group and not addresses.interface_of(source[0]):
                 self._refuse(source, "sends our own datagrams back to us")
             return
         except SealError as e:
             if group and isinstance(e, SeenBefore) and not isinstance(e, Outlived):
-                return  # two of our cards are on one wire
+                return  # two local interfaces are on the same link
             if isinstance(e, OtherKey):
                 self._other_keys.pop(source[0], None)
                 self._other_keys[source[0]] = clock()
@@ -182,21 +184,21 @@ class Discovery:
             self._refuse(source, f"its datagrams are ignored: {e}")
             return
         except ValueError as e:
-            self._refuse(source, f"its datagrams make no sense: {e}")
+            self._refuse(source, f"its datagrams are malformed: {e}")
             return
         me = self.pool.me
         if group and message.sender != me.id:
             self.multicast_heard += 1
         if message.sender != me.id:
-            self.near.heard(clock(), source[0])
+            self.advertised.heard(clock(), source[0])
             self.last_heard[message.sender] = clock()
-        if message.kind == ACK and (asked := self._asked.get(message.number)) and not asked.done():
+        if message.kind == ACK and (asked := self._pings.get(message.number)) and not asked.done():
             asked.set_result(None)
         outcome = self.pool.datagram(clock(), (source[0], source[1]), message, group=group)
         if self.pool.clash:
-            self.say(f"node {self.pool.clash} uses our id {me.id}: give one of the two another id in its configuration")
+            self.warn(f"node {self.pool.clash} uses our id {me.id}: give one of the two another id in its configuration")
         self._apply(outcome)
-        if self._timer is not None and (due := self.pool.news.due()) < self._turn_at:
+        if self._timer is not None and (due := self.pool.news.due()) < self._tick_at:
             self._timer.cancel()
             self._arm(due)
 
@@ -211,13 +213,13 @@ class Discovery:
         for t in self._knocking:
             t.cancel()
 
-    def say(self, text: str) -> None:
-        """Log a warning, the same one not more often than once a minute."""
+    def warn(self, text: str) -> None:
+        """Log a warning, at most once a minute for the same text."""
         now = time.monotonic()
-        if now - self._said.get(text, -_QUIET) >= _QUIET:
-            if len(self._said) > 1000:
-                self._said.clear()
-            self._said[text] = now
+        if now - self._logged_at.get(text, -_QUIET) >= _QUIET:
+            if len(self._logged_at) > 1000:
+                self._logged_at.clear()
+            self._logged_at[text] = now
             log.warning("%s", text)
 
     # -- inside -------------------------------------------------------------------------------------------------------------------
@@ -239,14 +241,14 @@ class Discovery:
                 self._socket(send.to[0]).send(self.seal.seal(body), send.to)
             except OSError as e:
                 # a full buffer, a route that is gone, an ICMP answer to an earlier datagram: the next interval tries again
-                self.say(f"cannot send to {send.to[0]}: {e.strerror}")
+                self.warn(f"cannot send to {send.to[0]}: {e.strerror}")
             return
         for s in self._sockets:
             for name in s.interfaces if s.group else ():
                 try:
-                    s.send_to_group(self.seal.seal(body), name)  # each its own: who hears two of them would take one for a repetition
+                    s.send_to_group(self.seal.seal(body), name)  # sealed per interface: a peer that gets both would reject one as a replay
                 except OSError as e:
-                    self.say(f"no hello on {name}: {e.strerror}")
+                    self.warn(f"no hello on {name}: {e.strerror}")
 
     def _socket(self, addr: str) -> GossipSockets:
         for s in self._sockets:
@@ -255,7 +257,7 @@ class Discovery:
         raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
 
     async def _knock(self, k: Knock) -> None:
-        """Whether its kernel takes a connection: that needs no daemon that gets CPU time."""
+        """Probe a silent node with a TCP connect, which its kernel accepts even if its daemon is starved of CPU."""
         family = socket.AF_INET6 if ":" in k.to[0] else socket.AF_INET
         answered = False
         with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK) as s:

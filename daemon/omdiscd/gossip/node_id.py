@@ -1,4 +1,4 @@
-"""Who this node is: an id that stays over restarts and changes of address, and which life of the node this is."""
+"""This node's identity: an id that survives restarts and address changes, a boot id, and an incarnation number."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _FILE = "node.json"
 
 
 def boot() -> str:
-    """Which life of this node it is: changes when the machine boots, and when the container that the node is in is started anew.
+    """Return an id that changes when the machine reboots or the node's container restarts.
 
-    Containers share the kernel's boot id, so the start time of their first process is part of it.
+    Containers share the kernel's boot id, so the start time of PID 1 is included.
     """
     return hashlib.blake2s(f"{pidfd.boot_id()} {procfs.stat(1).start}".encode(), digest_size=8).hexdigest()
 
 
 def from_address(addr: str) -> int:
-    """An id from an address: the low 16 bits of IPv4, a checksum of IPv6; never 0."""
+    """Derive a nonzero node id from an address: the low 16 bits for IPv4, a hash for IPv6."""
     if ":" in addr:
         return int.from_bytes(hashlib.blake2s(addr.encode(), digest_size=2).digest(), "big") or 1
     return int.from_bytes(socket.inet_aton(addr)[2:], "big") or 1
 
 
 def choose(configured: int, addr: str) -> int:
-    """The id for this start of omdiscd: the ``configured`` one, or without one :func:`stable`.
+    """Return the node id for this run of omdiscd: ``configured`` if set, else :func:`stable`.
 
-    A newly configured id waits while the node has guests here or away: their helpers know it by the old one, and could not move them.
+    A newly configured id is deferred while the node has guests, here or away: their helpers know the old id, and could not move them.
     """
     file = paths.RUN / "node-id"
     node = configured or stable(addr)
@@ -54,10 +54,10 @@ def choose(configured: int, addr: str) -> int:
 
 
 def stable(addr: str) -> int:
-    """The id that this machine had before, else one from its address, which it then keeps when the address changes.
+    """Return this machine's stored node id, or derive one from ``addr`` and store it.
 
-    What an earlier address gave is believed only on the machine that it was given to: a disk that was cloned together with its machine id
-    is found out by :func:`forget`, when two nodes with one id meet.
+    A stored id is trusted only on the machine that stored it. A disk cloned together with its machine id is handled by :func:`forget`,
+    when the two nodes meet.
     """
     derived = from_address(addr)
     try:
@@ -71,41 +71,41 @@ def stable(addr: str) -> int:
     except (OSError, ValueError, KeyError, TypeError) as e:
         log.warning("%s is not readable (%s): the id is made from the address again", paths.STATE / _FILE, e)
     if not ipaddress.ip_address(addr).is_loopback:  # all machines have that one: a node without a key gets its id when it has joined
-        _keep(derived, addr)
+        _store(derived, addr)
     return derived
 
 
 def incarnation() -> int:
-    """The number of the life that begins now, greater than those of all before: the wall time in milliseconds, unless that was set back."""
+    """Return a new incarnation number, greater than all earlier ones: the wall time in milliseconds, unless the clock was set back."""
     file = paths.STATE / "incarnation"
     now = time.time_ns() // 1_000_000
     try:
         now = max(now, int(file.read_text()) + 1)
     except (OSError, ValueError):
-        pass  # the first life, or one that could not be noted
+        pass  # the first start, or the last number could not be stored
     _write(file, f"{now}\n")
     return now
 
 
 def forget(node: int, addr: str) -> bool:
-    """Two nodes have our id: give it up if it is not what our address gives, so that the other one, or the first owner, keeps it.
+    """Resolve an id conflict by giving up id ``node``, unless it is the one derived from ``addr``.
 
-    Whether we gave it up, and shall start again with the id of our address.
+    Return whether the id was given up; omdiscd must then restart with the derived id.
     """
     derived = from_address(addr)
     if node == derived:
         return False
-    _keep(derived, addr)
+    _store(derived, addr)
     return True
 
 
-def _keep(node: int, addr: str) -> None:
+def _store(node: int, addr: str) -> None:
     if why := _write(paths.STATE / _FILE, json.dumps({"id": node, "addr": addr, "machine": _machine()}) + "\n"):
         log.warning("cannot keep this node's id in %s: %s; it changes with the address", paths.STATE, why)
 
 
 def _write(file: Path, text: str) -> str:
-    """Replace a file of our state as a whole; why that cannot be done, "" when it is."""
+    """Replace a state file atomically. Return the error text, or "" on success."""
     try:
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         new = file.with_name(f"{file.name}.new")
@@ -117,7 +117,7 @@ def _write(file: Path, text: str) -> str:
 
 
 def _machine() -> str:
-    """The machine id, hashed: it shall not leave the machine as it is."""
+    """Return a keyed hash of the machine id, which must not be exposed in the clear."""
     try:
         return hashlib.blake2s(Path("/etc/machine-id").read_bytes().strip(), key=b"omdiscd", digest_size=8).hexdigest()
     except OSError:

@@ -1,4 +1,4 @@
-"""Whether the others hear us and take our connections, asked now: ``mosctl doctor`` names who does not, and why that may be."""
+"""Connectivity checks for ``mosctl doctor``: which nodes answer datagrams and accept connections, and likely causes if they do not."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from mig.records import record
 from mig.trust import links
 from omdiscd.gossip.discovery import Discovery
 
-_MOST = 48
-"""Nodes that are asked; of a larger pool some at random."""
+_MAX_NODES = 48
+"""Maximum number of nodes to probe; a larger pool is sampled at random."""
 _LATELY = 30.0
-"""Seconds: who spoke to us within them is heard."""
-_ASK = 4.0
-"""Seconds in which a busy node answers, too."""
+"""Seconds since a node's last datagram within which it counts as heard."""
+_TIMEOUT_S = 4.0
+"""Timeout of a probe in seconds, long enough for a busy node."""
 _CLOCK = 60.0
-"""Seconds by which clocks may differ before it is worth a line."""
+"""Clock skew in seconds above which a warning is shown."""
 
 
 @record(frozen=True)
-class Seen:
-    """What we found of one node.
+class ProbeResult:
+    """The result of probing one node.
 
-    ``refused``: why there was no connection, "" when there was; ``ahead``: seconds of its clock; ``hears``: it says that it hears us.
+    ``refused`` is why the TCP connection failed, or "". ``ahead`` is how many seconds its clock is ahead. ``hears`` is whether it
+    reports receiving this node's datagrams.
     """
 
     name: str
@@ -44,7 +45,7 @@ class Seen:
 
 @record(frozen=True)
 class Check:
-    """One line: what was looked at, whether it is well (None: it works, with less), what was seen, what to do."""
+    """One line of ``mosctl doctor``: the subject, whether it passed (None: degraded), the observation and the remedy."""
 
     name: str
     ok: bool | None
@@ -52,46 +53,46 @@ class Check:
     remedy: str = ""
 
 
-async def look(discovery: Discovery, nodes: Iterable[NodeInfo]) -> list[Seen]:
-    """Ask ``nodes``; those that are gone and silent are not worth a line."""
+async def look(discovery: Discovery, nodes: Iterable[NodeInfo]) -> list[ProbeResult]:
+    """Probe ``nodes``, skipping those that are dead or have left and are also silent."""
     some = [n for n in nodes if n.state in ("alive", "suspect") or discovery.silent_for(n.id) < _LATELY]
-    return list(await asyncio.gather(*(_ask(discovery, n) for n in random.sample(some, min(len(some), _MOST)))))
+    return list(await asyncio.gather(*(_ask(discovery, n) for n in random.sample(some, min(len(some), _MAX_NODES)))))
 
 
-async def _ask(discovery: Discovery, n: NodeInfo) -> Seen:
-    answers = await discovery.answers(n, _ASK)
-    refused, ahead, hears = await _connect(n)  # afterwards: what we have just said it has heard now, or does not hear
-    return Seen(n.name, n.addr, n.port, discovery.silent_for(n.id) < _LATELY, answers, refused, ahead, hears)
+async def _ask(discovery: Discovery, n: NodeInfo) -> ProbeResult:
+    answers = await discovery.answers(n, _TIMEOUT_S)
+    refused, ahead, hears = await _connect(n)  # after the ping, so that the node can report whether it received it
+    return ProbeResult(n.name, n.addr, n.port, discovery.silent_for(n.id) < _LATELY, answers, refused, ahead, hears)
 
 
 async def _connect(n: NodeInfo) -> tuple[str, float, bool]:
     try:
-        async with asyncio.timeout(_ASK):
+        async with asyncio.timeout(_TIMEOUT_S):
             s = await links.connect(n.id, n.addr, n.port)
             try:
                 began = time.time()
                 await wire.asend(s, **AskInfo().to_map())
-                said = read(await wire.arecv(s), Info)
+                reply = read(await wire.arecv(s), Info)
             finally:
                 s.close()
     except (OSError, EOFError, TypeError) as e:
         return str(e) or "no answer in time", 0.0, False
-    theirs, silent = (said.now, said.silent_for) if said else (None, None)
+    theirs, silent = (reply.now, reply.silent_for) if reply else (None, None)
     ahead = theirs - (began + time.time()) / 2 if theirs is not None else 0.0
-    return "", ahead, silent is not None and silent < 2 * _ASK
+    return "", ahead, silent is not None and silent < 2 * _TIMEOUT_S
 
 
-def findings(me: NodeInfo, seen: list[Seen]) -> list[Check]:
-    """What is wrong between us and others, a line for each node; all that is well is one line."""
+def findings(me: NodeInfo, seen: list[ProbeResult]) -> list[Check]:
+    """Turn probe results into checks: one for each faulty node or skewed clock, and one for all healthy nodes together."""
     deaf = [s for s in seen if s.heard and not s.answers and not s.hears]
     if len(deaf) == len(seen) > 1:
         names = ", ".join(s.name for s in deaf)
         here = f"let UDP out to port {me.port} in this node's firewall; the others know this node at {me.addr}"
         return [Check("network", False, f"{names} are heard here, but none of them hears this node", here)]
     out = [_about(me, s) for s in seen if not s.answers or s.refused]
-    well = sum(s.answers and not s.refused for s in seen)
-    if well:
-        out.append(Check("network", True, f"{well} node{'s' * (well > 1)} heard, answered and connected to"))
+    healthy = sum(s.answers and not s.refused for s in seen)
+    if healthy:
+        out.append(Check("network", True, f"{healthy} node{'s' * (healthy > 1)} heard, answered and connected to"))
     for s in seen:
         if abs(s.ahead) > _CLOCK:
             text = f"that of {s.name} is {_span(abs(s.ahead))} {'ahead of' if s.ahead > 0 else 'behind'} this node's"
@@ -100,7 +101,7 @@ def findings(me: NodeInfo, seen: list[Seen]) -> list[Check]:
     return out
 
 
-def _about(me: NodeInfo, s: Seen) -> Check:
+def _about(me: NodeInfo, s: ProbeResult) -> Check:
     who = f"{s.name} ({s.addr})"
     if s.answers:
         remedy = f"let TCP in to port {s.port} and to the unprivileged ports in the firewall of {s.name}"

@@ -1,9 +1,9 @@
-"""Datagrams that only holders of a cluster key can make and read, and that count only once.
+"""Authenticated encryption of gossip datagrams with the cluster key, with replay protection.
 
-A datagram is ``"m2"``, a random nonce of 24 bytes, and a libsodium secret box (XSalsa20, Poly1305) around a msgpack map.  Every map
-carries the sender's node id ``f``, its incarnation ``i`` (wall time of its start, so that it grows over restarts) and a counter ``c``.
-A receiver takes each counter of a sender's newest incarnation once, and nothing of an older one; a datagram of its own that somebody sends
-back is refused as well.
+A datagram is ``"m2"``, a random nonce of 24 bytes, and a libsodium secret box (XSalsa20, Poly1305) around a msgpack map. Every map
+carries the sender's node id ``f``, its incarnation ``i`` (the wall time of its start, so that it grows across restarts) and a counter
+``c``. A receiver accepts each counter of a sender's newest incarnation once. It rejects older incarnations, and its own datagrams if
+they are reflected.
 """
 
 from __future__ import annotations
@@ -17,38 +17,38 @@ from nacl.secret import SecretBox
 from mig.records import record
 
 MAX_DATAGRAM = 1400
-"""Bytes: fits an Ethernet frame under a tunnel's header, so nothing is fragmented."""
+"""Maximum datagram size in bytes. It fits an Ethernet frame with a tunnel header, so nothing is fragmented."""
 MAGIC = b"m2"
 OVERHEAD = len(MAGIC) + SecretBox.NONCE_SIZE + SecretBox.MACBYTES
-"""Bytes of a datagram that are not the map."""
+"""Bytes that sealing adds to the encoded map."""
 WINDOW = 128
-"""Datagrams of one sender by which one may be late.  Networks with several paths reorder a few; each costs a bit of memory."""
+"""Size of the anti-replay window, in datagrams per sender. Multipath networks reorder a few; each slot costs one bit."""
 _LARGEST = 1 << 62
 
 
 class SealError(ValueError):
-    """A datagram that is not ours, damaged, or seen before."""
+    """A datagram was rejected as foreign, damaged or replayed."""
 
 
 class OtherKey(SealError):
-    """Of another pool, or noise."""
+    """A datagram does not decrypt with any cluster key: it is from another pool, or noise."""
 
 
 class SeenBefore(SealError):
-    """A repeated datagram: a network that repeats, two cards on one wire, or somebody who recorded it."""
+    """A datagram is a duplicate, caused by the network, by two interfaces on one link, or by a replay attack."""
 
 
 class Outlived(SeenBefore):
-    """One of an incarnation that is over: somebody recorded it, or the node has forgotten its last start and its clock was set back."""
+    """A datagram is from an older incarnation: it was replayed, or its sender lost its state and had its clock set back."""
 
 
 class Reflected(SealError):
-    """A datagram of our own: our own hello to the group, or somebody who sends back what we said."""
+    """A datagram is this node's own: looped-back multicast, or a reflection by another host."""
 
 
 @record()
 class _Sender:
-    """What was taken of one node: its incarnation, the highest counter, and a bit for each of the ``WINDOW`` counters up to it."""
+    """The anti-replay state for one sender: its incarnation, its highest counter, and a bitmap of the last ``WINDOW`` counters."""
 
     incarnation: int
     newest: int = 0
@@ -67,7 +67,7 @@ class _Sender:
 
 
 class Seal:
-    """Seals and opens the datagrams of one node.  ``keys``: one, or several of which the first seals and all open."""
+    """The cipher for one node's datagrams. The first of ``keys`` encrypts; all of them are tried for decryption."""
 
     def __init__(self, keys: bytes | list[bytes], node: int, incarnation: int) -> None:
         self.node, self.incarnation = node, incarnation
@@ -76,21 +76,24 @@ class Seal:
         self.change([keys] if isinstance(keys, bytes) else keys)
 
     def change(self, keys: list[bytes]) -> None:
-        """Other keys from now on: the first seals, all open."""
+        """Replace the cluster keys. The first encrypts; all of them are tried for decryption."""
         self.keys = list(keys)
         self._boxes = [SecretBox(k) for k in keys]
 
     def seal(self, body: dict[str, Any]) -> bytes:
-        """One datagram; raises ``ValueError`` when it would be longer than :data:`MAX_DATAGRAM`."""
+        """Encrypt ``body`` into one datagram. Raises ``ValueError`` if it would exceed :data:`MAX_DATAGRAM`."""
         self._counter += 1
-        # a name that is no UTF-8 must not silence this node, nor what it says be dropped by all others
+        # a name that is not UTF-8 must neither fail here nor make peers drop the datagram
         payload = cast(bytes, msgpack.packb({**body, "f": self.node, "i": self.incarnation, "c": self._counter}, unicode_errors="replace"))
         if OVERHEAD + len(payload) > MAX_DATAGRAM:
             raise ValueError(f"datagram of {OVERHEAD + len(payload)} bytes")
         return MAGIC + bytes(self._boxes[0].encrypt(payload))
 
     def open(self, datagram: bytes) -> dict[str, Any]:
-        """The map inside; raises :class:`SealError`.  A *different* sender that has our node id is let through: the caller reports it."""
+        """Decrypt and verify a datagram, and return its map. Raises :class:`SealError`.
+
+        A different sender that uses this node's id is accepted, so that the caller can report the conflict.
+        """
         m = self._map(self._decrypt(datagram))
         node, incarnation, counter = (_number(m, k) for k in "fic")
         if node == self.node and incarnation == self.incarnation:

@@ -1,4 +1,4 @@
-"""The UDP sockets of the gossip: one on the node's address, or on all of a family, and one in the multicast group, on chosen interfaces."""
+"""The gossip's UDP sockets: a unicast socket on one address or the wildcard, and a multicast socket on the chosen interfaces."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from mig.config import Config
-from omdiscd.gossip.addresses import Card
+from omdiscd.gossip.addresses import Interface
 
 log = logging.getLogger(__name__)
 
@@ -20,32 +20,31 @@ _IP_ADD_MEMBERSHIP = 35
 _IP_MULTICAST_ALL = 49
 _IPV6_MULTICAST_ALL = 29
 _BUFFER = 1 << 20
-"""Bytes of receive buffer: a daemon that is starved for a second shall find what others said in the meantime."""
+"""Receive buffer size in bytes, large enough that a daemon starved of CPU for a second loses no datagrams."""
 
 Received = Callable[[bytes, tuple[Any, ...], bool], None]
 
 
-class Wire(NamedTuple):
-    """Where one pair of sockets speaks and hears: an address, or all of a family's; the group ("": none) and the interfaces for it."""
+class Binding(NamedTuple):
+    """The binding of one socket pair: the local or wildcard address, the multicast group ("" for none) and the group's interfaces."""
 
     addr: str
     group: str
     interfaces: list[str]
 
 
-def all_wires(config: Config, cards: list[Card]) -> list[Wire]:
-    """Both families on all cards."""
-    v4, v6 = [c.name for c in cards if c.v4], [c.name for c in cards if c.v6]
-    return [Wire("0.0.0.0", config.multicast, v4), Wire("::", config.multicast6, v6)]
+def wildcard_bindings(config: Config, interfaces: list[Interface]) -> list[Binding]:
+    """Return wildcard bindings for IPv4 and IPv6 on all the given interfaces."""
+    v4, v6 = [c.name for c in interfaces if c.v4], [c.name for c in interfaces if c.v6]
+    return [Binding("0.0.0.0", config.multicast, v4), Binding("::", config.multicast6, v6)]
 
 
 class GossipSockets:
-    """Opened on one address, where a change of address needs new ones, or on all of IPv4's (``0.0.0.0``) or IPv6's (``::``)."""
+    """The unicast and multicast sockets of one address family. If bound to a specific address, they must be recreated when it changes."""
 
-    def __init__(self, wire: Wire, port: int, received: Received) -> None:
+    def __init__(self, wire: Binding, port: int, received: Received) -> None:
         addr, self.group, self.interfaces = wire.addr, wire.group, list(wire.interfaces)
         self.addr, self.port, self._received = addr, port, received
-        """Where the group was joined, after :meth:`open`."""
         self.v6 = ":" in addr
         self._family = socket.AF_INET6 if self.v6 else socket.AF_INET
         self._transports: list[asyncio.DatagramTransport] = []
@@ -53,7 +52,7 @@ class GossipSockets:
         self._member: socket.socket | None = None
 
     async def open(self) -> None:
-        """Bind and join; raises ``OSError`` when the port is taken or the address is not ours."""
+        """Bind, and join the multicast group. Raises ``OSError`` if the port is in use or the address is not local."""
         s = self._new()
         s.bind((self.addr, self.port))
         self._sock = s
@@ -62,17 +61,17 @@ class GossipSockets:
             await self._join(s)
 
     def close(self) -> None:
-        """Close all."""
+        """Close both sockets."""
         for t in self._transports:
             t.close()
 
     def send(self, datagram: bytes, to: tuple[str, int]) -> None:
-        """To one address; raises ``OSError``."""
+        """Send a datagram to one address. Raises ``OSError``."""
         assert self._sock is not None
         self._sock.sendto(datagram, to)
 
     def send_to_group(self, datagram: bytes, interface: str) -> None:
-        """To the group on one interface; raises ``OSError``."""
+        """Send a datagram to the multicast group on one interface. Raises ``OSError``."""
         assert self._sock is not None
         index = socket.if_nametoindex(interface)
         if self.v6:
@@ -82,15 +81,16 @@ class GossipSockets:
         self._sock.sendto(datagram, (self.group, self.port))
 
     def follow(self, interfaces: list[str]) -> Iterator[tuple[str, OSError | None]]:
-        """Speak and hear there, and nowhere else, from now on.  Yields those that are new or were away, and those that cannot be heard,
-        with the reason."""
+        """Use exactly ``interfaces`` for multicast from now on. Yield (name, None) for each newly joined one, and (name, error) for each
+        failure.
+        """
         self.interfaces = [name for name in self.interfaces if name in interfaces]
         for name in interfaces if self._member is not None else ():
             assert self._member is not None
             try:
                 self._add(self._member, name)
             except OSError as e:
-                if e.errno != errno.EADDRINUSE:  # joined already, as ever
+                if e.errno != errno.EADDRINUSE:  # EADDRINUSE: already a member, the usual case
                     yield name, e
                 continue
             if name not in self.interfaces:
@@ -102,7 +102,7 @@ class GossipSockets:
         s.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         if self.v6:
             s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        # without this we would hear what other programs joined the group on
+        # otherwise this socket would also receive multicast for other programs' memberships
         if self.v6:
             s.setsockopt(socket.IPPROTO_IPV6, _IPV6_MULTICAST_ALL, 0)
         else:
@@ -112,7 +112,8 @@ class GossipSockets:
     async def _join(self, sender: socket.socket) -> None:
         m = self._new()
         m.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # several nodes on one machine, as in tests
-        # one that is on all addresses is in the way of the group's, unless both allow it; later nobody else shall bind the port
+        # A wildcard bind conflicts with the group's unless both set SO_REUSEADDR. Clear it afterwards, so that nobody else can bind the
+        # port.
         sender.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         m.bind((self.group, self.port))
         sender.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)

@@ -1,12 +1,11 @@
-"""``python -m omdiscd.guests.forkserver FD``: a process that has imported every helper, and forks one at a word of omdiscd's.
+"""The fork server (``python -m omdiscd.guests.forkserver FD``): a process that has imported every helper and forks one on request.
 
-A message on the SEQPACKET socket FD asks for one helper; its descriptors come along: the log, which becomes standard output, then those
-that it is to have, with the numbers that they are to have.  The answer is the pid with a pidfd; the helper runs only once that is sent, so
-that no answer means no helper.  When one ends we say its status.  Helpers outlive us, and we end with omdiscd.
+Each message on the SEQPACKET socket FD requests one helper and carries its descriptors: first the log, which becomes standard output,
+then those that the helper inherits, under the requested numbers. The reply is the PID and a pidfd. The helper runs only after the reply
+is sent, so no reply means no helper. The server reports each helper's exit status. It exits with omdiscd; helpers outlive both.
 
-The first one is forked from omdiscd itself as soon as that has imported its own modules (:func:`conceive`), most of which it needs too.
-
-:class:`Nursery` is omdiscd's side.
+The first server is forked from omdiscd right after its imports (:func:`prefork`), most of which the server needs too. :class:`ForkServer`
+is omdiscd's handle on the server.
 """
 
 from __future__ import annotations
@@ -48,38 +47,38 @@ MODULES = (
 )  # fmt: skip
 _PACKET, _FDS = 65536, 16
 _IDLE = 19
-"""Nice value for the importing, which nobody waits for."""
-_LOOK = 0.05
+"""Nice value while the server imports the helpers in the background."""
+_POLL_S = 0.05
 _ROOM = "-" * 240
-"""An argument whose place the helpers' titles take."""
+"""A padding argument that reserves space for the helpers' process titles."""
 _PR_SET_MM, _PR_SET_MM_MAP = 35, 14
 _MM_MAP = struct.Struct("@12QIi")
 """``struct prctl_mm_map``: addresses of code, data, heap, stack, arguments and environment; the rest stays as it is."""
 _GO = b"go"
 
-_unborn: tuple[socket.socket, spawn.Process] | None = None
+_preforked: tuple[socket.socket, spawn.Process] | None = None
 _title: mmap.mmap | None = None
 
 
-def conceive() -> None:
-    """Fork the first nursery, which does nothing until omdiscd wants it.  Call it before there are threads, sockets or secrets."""
-    global _unborn
+def prefork() -> None:
+    """Fork the first fork server, which idles until omdiscd activates it. Call this before there are threads, sockets or secrets."""
+    global _preforked
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     pid = os.fork()
     if not pid:
         os.setsid()
         os.chdir("/")
         try:
-            _make_room()
+            _reserve_title_space()
         except OSError:
             os._exit(1)  # a kernel without CONFIG_CHECKPOINT_RESTORE, which CRIU needs too: omdiscd executes one
         spawn.run(__name__, [str(theirs.fileno()), _GO.decode()], [theirs.fileno()])
     theirs.close()
-    _unborn = ours, spawn.Forked(pid)
+    _preforked = ours, spawn.Forked(pid)
 
 
-def _make_room() -> None:
-    """Place for titles, and a name, as if Python had been executed with :data:`_ROOM`: helpers must be told from each other."""
+def _reserve_title_space() -> None:
+    """Reserve space for process titles, as if Python had been executed with :data:`_ROOM`, so that helpers can be told apart in ``ps``."""
     global _title
     _title = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     begin = ctypes.addressof(ctypes.c_char.from_buffer(_title))
@@ -93,28 +92,28 @@ def _make_room() -> None:
     libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, ctypes.addressof(of), _MM_MAP.size)
 
 
-class Nursery:
-    """omdiscd's side.  ``ended(pid, status)`` is called when a helper has ended, as long as the nursery lives."""
+class ForkServer:
+    """omdiscd's handle on the fork server. While the server lives, ``ended(pid, status)`` is called for each helper that exits."""
 
     def __init__(self, ended: Callable[[int, int], None]) -> None:
         self._ended = ended
         self._process: spawn.Process | None = None
         self._sock: socket.socket | None = None
         self.ready = False
-        """Whether it can fork."""
-        self._failed = False  # the last one ended before it could
+        """Whether the server has finished importing and can fork helpers."""
+        self._failed = False  # the last server exited before it was ready
 
     def begin(self) -> None:
-        """Start it, unless it runs; it is of use as soon as it has imported everything."""
+        """Start the fork server unless it is running. It becomes ready once it has imported all helpers."""
         if self._sock is not None:
             return
-        ours, self._process = _born() or _executed()
+        ours, self._process = _activate_preforked() or _execute()
         ours.settimeout(timeouts.FORK())
         self._sock = ours
-        asyncio.get_running_loop().add_reader(ours, self._hear)
+        asyncio.get_running_loop().add_reader(ours, self._on_readable)
 
     async def wait(self) -> None:
-        """Wait until it can fork, as somebody needs it now: it gets our priority.  Returns as well when it never will."""
+        """Raise the fork server to this process's priority, and wait until it is ready or has failed."""
         self.begin()
         if self._failed:
             return
@@ -123,22 +122,23 @@ class Nursery:
         async def news() -> None:
             while not self.ready and self.pid == first:
                 with contextlib.suppress(PermissionError):
-                    os.setpriority(os.PRIO_PROCESS, first, os.getpriority(os.PRIO_PROCESS, 0))  # it puts itself last when it begins
-                await asyncio.sleep(_LOOK)
+                    # repeated, because the server lowers its own priority when it starts
+                    os.setpriority(os.PRIO_PROCESS, first, os.getpriority(os.PRIO_PROCESS, 0))
+                await asyncio.sleep(_POLL_S)
 
         try:
             await progress.of(news(), lambda: progress.used(first), timeouts.HELPER())
         except TimeoutError as e:
-            log.warning("the nursery does not get ready (%s): helpers are started one by one", e)
+            log.warning("the fork server did not become ready (%s): helpers are executed instead", e)
             self._failed = True
 
     @property
     def pid(self) -> int:
-        """Of the nursery, 0 when there is none."""
+        """Return the fork server's PID, or 0 if none is running."""
         return self._process.pid if self._process is not None else 0
 
     def fork(self, module: str, args: list[str], fds: tuple[int, ...], env: dict[str, str], out: int) -> tuple[int, int] | None:
-        """A helper's pid and a pidfd of it; None when it must be started otherwise (then it does not run)."""
+        """Fork a helper and return its PID and a pidfd. Return None if none was started; the caller must then execute it."""
         if self._sock is None or not self.ready:
             self.begin()
             return None
@@ -149,23 +149,23 @@ class Nursery:
                 if isinstance(news, Forked):
                     os.set_inheritable(got[0], False)
                     return news.pid, got[0]
-                asyncio.get_running_loop().call_soon(self._take, news)
+                asyncio.get_running_loop().call_soon(self._handle, news)
         except (OSError, EOFError) as e:
-            log.warning("the nursery does not answer (%s): another is started", e or type(e).__name__)
+            log.warning("the fork server does not answer (%s): another is started", e or type(e).__name__)
             self.close()
             self.begin()
             return None
 
-    def _hear(self) -> None:
+    def _on_readable(self) -> None:
         assert self._sock is not None
         try:
-            self._take(_recv(self._sock, *NEWS)[0])
+            self._handle(_recv(self._sock, *NEWS)[0])
         except (OSError, EOFError):
-            log.warning("the nursery has ended; the next helper starts another")
+            log.warning("the fork server has exited; the next helper starts another")
             self._failed = not self.ready
             self.close()
 
-    def _take(self, news: Message) -> None:
+    def _handle(self, news: Message) -> None:
         match news:
             case Ready():
                 self.ready, self._failed = True, False
@@ -173,9 +173,9 @@ class Nursery:
                 self._ended(pid, status)
 
     def close(self) -> None:
-        """End it; its helpers go on."""
+        """Kill the fork server. Its helpers keep running."""
         if self._sock is None:
-            self._sock, self._process = _born() or (None, None)
+            self._sock, self._process = _activate_preforked() or (None, None)
         if self._sock is not None:
             asyncio.get_running_loop().remove_reader(self._sock)
             self._sock.close()
@@ -186,10 +186,10 @@ class Nursery:
         self.ready = False
 
 
-def _born() -> tuple[socket.socket, spawn.Process] | None:
-    """The one that waits since :func:`conceive`; None when it was taken, or could not be as it must."""
-    global _unborn
-    first, _unborn = _unborn, None
+def _activate_preforked() -> tuple[socket.socket, spawn.Process] | None:
+    """Activate and return the server that :func:`prefork` forked, or None if it was already used or has failed."""
+    global _preforked
+    first, _preforked = _preforked, None
     if first is not None:
         try:
             first[0].send(_GO)
@@ -200,7 +200,7 @@ def _born() -> tuple[socket.socket, spawn.Process] | None:
     return first
 
 
-def _executed() -> tuple[socket.socket, spawn.Process]:
+def _execute() -> tuple[socket.socket, spawn.Process]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         command = [sys.executable, "-m", "omdiscd.guests.forkserver", str(theirs.fileno()), _ROOM]
@@ -212,7 +212,7 @@ def _send(sock: socket.socket, m: Message, *fds: int) -> None:
 
 
 def _recv(sock: socket.socket, *known: type[M]) -> tuple[M, list[int]]:
-    """The next message, which its first field tells, and its descriptors."""
+    """Receive the next message and its descriptors. The message's type is recognized by its first field."""
     packet, fds, _, _ = socket.recv_fds(sock, _PACKET, _FDS)
     if not packet:
         raise EOFError
@@ -227,7 +227,7 @@ def _recv(sock: socket.socket, *known: type[M]) -> tuple[M, list[int]]:
 
 
 def main() -> None:
-    """Serve until omdiscd is gone."""
+    """Import all helpers, then serve fork requests until omdiscd exits."""
     control = socket.socket(fileno=int(sys.argv[1]))
     if sys.argv[2:] == [_GO.decode()] and control.recv(len(_GO)) != _GO:
         return  # omdiscd has ended before it wanted us
@@ -243,7 +243,7 @@ def main() -> None:
     try:
         os.setpriority(os.PRIO_PROCESS, 0, before)
     except PermissionError:
-        return  # without us helpers have their priority
+        return  # helpers would inherit the low priority; let omdiscd execute them instead
     gc.collect()
     gc.freeze()  # pages that no collection writes to stay shared
     _send(control, Ready())
@@ -278,7 +278,7 @@ def _fork(control: socket.socket, request: Fork, fds: list[int]) -> tuple[int, i
     if not pid:
         os.close(go)
         if os.read(ready, 1) != b"g":
-            os._exit(1)  # nobody knows of us
+            os._exit(1)  # omdiscd never learned this PID
         _become(request, fds)
     pidfd = os.pidfd_open(pid)
     os.close(ready)

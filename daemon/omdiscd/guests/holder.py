@@ -1,8 +1,7 @@
-"""``python -m omdiscd.guests.holder --pid P --cgroup DIR --fd N``: lets a job stand still at the start of its program (``mosrun -b``).
+"""``python -m omdiscd.guests.holder --pid P --cgroup DIR --fd N`` freezes a job at the exec of its program (``mosrun -b``).
 
-Says ``R`` on the socket when the job may exec, ``H`` when it stands frozen there, ``E`` and a text when it cannot.  Then it waits: ``D``
-means that an agent has taken over; an end of the stream before that means that omdiscd died, and the job is let go so that it runs at
-home.
+It writes ``R`` to the socket when the job may exec, ``H`` when the job is frozen, or ``E`` and a text on failure. Then it waits. ``D``
+means that an agent has taken over. EOF before that means that omdiscd died, and the job is released to run at home.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ def release(group: Cgroup) -> None:
 
 
 def main() -> int:
-    """Hold one job."""
+    """Freeze one job at its exec, and hold it until an agent takes over."""
     p = argparse.ArgumentParser(prog="omdiscd-holder", description="holds a job at its exec (started by omdiscd)")
     p.add_argument("--pid", type=int, required=True)
     p.add_argument("--cgroup", type=Path, required=True, help="a cgroup of its own for the job")

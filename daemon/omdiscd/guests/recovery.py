@@ -1,4 +1,4 @@
-"""What dead agents leave at home: processes that stand frozen until the journal of their first move has been read, or for ever."""
+"""Cleans up after agents that died at home. Their processes stay frozen until the journal of their first move is resolved."""
 
 from __future__ import annotations
 
@@ -25,17 +25,20 @@ log = logging.getLogger(__name__)
 
 
 class Recovery:
-    """Starts one recovering helper a move, and never a second one: it would thaw the process in the middle of its next move."""
+    """The starter of recovery helpers. It runs at most one per move, because a second could thaw the process during its next move."""
 
     def __init__(self, node: int, guests: Guests, spawner: Spawner) -> None:
         self.node, self.guests, self.spawner = node, guests, spawner
         self.on_lost: Callable[[ProcessId, str, str], None] = lambda who, comm, where: None
-        """Told of each process that had to be ended, as its copy had run elsewhere."""
+        """Callback for each process that had to be killed because its copy had already run on another node."""
         self._tasks = Tasks()
 
     def look(self) -> None:
-        """Start what is missing, and forget moves that had ended.  One whose agent lives, or may be about to listen, is left alone."""
-        moves = [f.stem for f in paths.JOURNAL.glob("*.source")]  # before the next line: what begins in between has not ended
+        """Start a recovery helper for each unfinished move, and delete the journals of finished ones. Skip moves whose agent may be
+        alive.
+        """
+        # list first: a move that begins between these two lines must not look finished
+        moves = [f.stem for f in paths.JOURNAL.glob("*.source")]
         unfinished = journal.unfinished()
         for mid in moves:
             home, pid, *_ = *mid.split("-"), ""
@@ -43,7 +46,7 @@ class Recovery:
                 continue  # a hop from here to elsewhere: its home decides
             if self.guests.agent(int(pid)) or (paths.AGENTS / f"{pid}.sock").exists() or self.spawner.starting(int(pid)):
                 continue
-            if journal.Journal(mid, "source").names()[:1] == [journal.DAMAGED]:  # nobody knows whom to ask: it stays as it is
+            if journal.Journal(mid, "source").names()[:1] == [journal.DAMAGED]:  # the destination is unknown, so the process stays frozen
                 if procfs.state(int(pid)) in (None, "Z"):
                     self._tasks.spawn(asyncio.to_thread(_end_captured, int(pid)))
                     journal.Journal(mid, "source").forget()
@@ -53,7 +56,7 @@ class Recovery:
                 journal.Journal(mid, "source").forget()  # its agent died right after it had noted the outcome
 
     def _resolve(self, mid: str, pid: str) -> None:
-        if (lock := _take(journal.Journal(mid, "source").path)) is None:
+        if (lock := _lock_journal(journal.Journal(mid, "source").path)) is None:
             return
         log.warning("move %s was left unfinished by its agent: it is resolved now", mid)
         try:
@@ -69,9 +72,9 @@ class Recovery:
             self.on_lost(ProcessId(int(begin["pid"]), int(begin["start"]), pidfd.boot_id()), comm, str(begin["to"]["name"]))
 
     def end_original(self, pid: int, start: int) -> bool:
-        """End the process of a guest that has left, where no deputy could be made of it; False where there is no such process.
+        """Kill the frozen original of a guest that has left, which could not be turned into a deputy. Return False if there is none.
 
-        It stands frozen, and only its agent knew.
+        Only the dead agent knew about this process.
         """
         try:
             group = Cgroup(cgroup.of(pid))
@@ -84,14 +87,14 @@ class Recovery:
 
 
 def _end_captured(pid: int) -> None:
-    """End what is left of the tree of a process that is gone, in whichever unit that was."""
+    """Kill what remains of the captured tree of the exited process ``pid``, wherever its cgroup is."""
     for where, _, _ in os.walk(cgroup.root()):
         if os.path.basename(where) == f"{paths.CAPTURED_GROUP}{pid}":
             held_memory.end_group(Cgroup(where))
 
 
 def _comm(pid: int) -> str | None:
-    """None of a process that somebody has ended already, and so has told of it."""
+    """Return the command name of ``pid``, or None if it has been killed already and its loss therefore reported."""
     try:
         stat = procfs.stat(pid)
     except ProcessLookupError:
@@ -99,8 +102,8 @@ def _comm(pid: int) -> str | None:
     return None if stat.is_exiting else stat.comm
 
 
-def _take(file: Path) -> int | None:
-    """A descriptor of the journal with its lock; None while a helper has that, who may have been started by an omdiscd before us."""
+def _lock_journal(file: Path) -> int | None:
+    """Open and lock a journal. Return None if it is gone or locked by a helper, which an earlier omdiscd may have started."""
     try:
         fd = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

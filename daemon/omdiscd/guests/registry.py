@@ -1,6 +1,6 @@
-"""All agents and keepers of this node, found by their sockets: so a restarted omdiscd finds every guest again.
+"""The registry of this node's agents and keepers. They are discovered by their sockets, so a restarted omdiscd finds every guest again.
 
-An agent serves a guest whose home is here, a keeper one that runs here; a guest that has come home has both.
+An agent serves a guest whose home is here, a keeper one that runs here. A guest that has come home has both.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ from mig.tasks import beat
 log = logging.getLogger(__name__)
 
 SCAN = 0.5
-"""Seconds between two looks into the socket directories."""
+"""Seconds between scans of the socket directories."""
 _STALE = 0.4
-"""Seconds after which a socket on which nobody listens is removed: its owner was killed.  One that was just bound is not listened on for
-microseconds."""
+"""Seconds after which a socket without a listener is removed, because its owner was killed. A new socket lacks one only for
+microseconds.
+"""
 
 
 class Link:
@@ -39,18 +40,18 @@ class Link:
         self.state: GuestState | None = None
         self.known = asyncio.Event()  # set with the first state
         self.closed = False
-        self.dead = ""  # the host of whose death it was told
+        self.dead = ""  # the last host that was reported to this agent as dead
         self._orders: dict[int, asyncio.Queue[wire.Map | None]] = {}
         self._ids = itertools.count(1)
         self._lock = asyncio.Lock()
 
     async def send(self, m: Message, **number: int) -> None:
-        """Send one message; raises ``ConnectionError`` when the other side is gone."""
+        """Send one message to the helper. Raises ``ConnectionError`` if it has disconnected."""
         async with self._lock:
             await wire.asend(self.sock, **m.to_map(), **number)
 
     async def order(self, m: Message) -> tuple[int, asyncio.Queue[wire.Map | None]]:
-        """Send an order with a fresh id; its answers come through the queue, None when the other side is gone."""
+        """Send an order to the helper. Return its id and a queue that receives the answers, and None if the helper disconnects."""
         i = next(self._ids)
         q: asyncio.Queue[wire.Map | None] = asyncio.Queue()
         self._orders[i] = q
@@ -61,16 +62,16 @@ class Link:
         return i, q
 
     def done(self, i: int) -> None:
-        """No more answers to order ``i`` are wanted."""
+        """Stop collecting answers to order ``i``."""
         self._orders.pop(i, None)
 
     def answer(self, m: wire.Map) -> None:
-        """Give an answer to whoever ordered."""
+        """Queue the helper's answer ``m`` for the sender of the matching order."""
         if q := self._orders.get(int(m.get("id") or 0)):
             q.put_nowait(m)
 
     def end(self) -> None:
-        """The other side is gone."""
+        """Close the connection, and wake everyone who waits for the helper's state or answers."""
         self.closed = True
         self.known.set()
         self.sock.close()
@@ -78,7 +79,7 @@ class Link:
             q.put_nowait(None)
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         return not procfs.stat(pid).is_exiting
     except ProcessLookupError:
@@ -86,14 +87,14 @@ def _lives(pid: int) -> bool:
 
 
 class Guests:
-    """Watches the directories, keeps the links, passes events on."""
+    """The registry that connects to every agent and keeper on this node, tracks their state and forwards their events."""
 
     def __init__(self, me: Callable[[], NodeInfo], event: Callable[[EventMap], None], changed: Callable[[], None]) -> None:
         self._me, self._event, self._changed = me, event, changed
         self.on_agent_gone: Callable[[int, GuestState | None], None] = lambda pid, state: None
-        """Told the pid at home and the last state of every agent that is gone, whatever the reason."""
+        """Callback for every agent that exits, for any reason. It gets the guest's home PID and last state."""
         self.on_costs: Callable[[Costs], None] = lambda costs: None
-        """Told what a guest's move away from here cost."""
+        """Callback that gets the measured cost of each guest's move away from this node."""
         self.links: dict[Path, Link] = {}
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._refused: dict[Path, float] = {}
@@ -109,9 +110,9 @@ class Guests:
         for directory, role in ((paths.AGENTS, "agent"), (paths.KEEPERS, "keeper")):
             for f in directory.iterdir():
                 if f.suffix == ".sock" and f not in self._tasks:
-                    self._tasks[f] = asyncio.ensure_future(self._attend(f, role))
+                    self._tasks[f] = asyncio.ensure_future(self._serve(f, role))
 
-    async def _attend(self, path: Path, role: str) -> None:
+    async def _serve(self, path: Path, role: str) -> None:
         loop = asyncio.get_running_loop()
         s = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         try:
@@ -128,8 +129,8 @@ class Guests:
                 m = await wire.arecv(s)
                 try:
                     self._message(link, m)
-                except (ValueError, TypeError) as e:  # of another version; whoever says it is there
-                    log.warning("%s %s says what is not understood: %s", role, path.stem, e)
+                except (ValueError, TypeError) as e:  # a helper of another version; it is alive, so keep the connection
+                    log.warning("%s %s sent a message that is not understood: %s", role, path.stem, e)
         except (EOFError, OSError) as e:
             log.info("%s %s has ended the connection: %s", role, path.stem, e)
         finally:
@@ -137,7 +138,7 @@ class Guests:
             self._tasks.pop(path, None)
             link.end()
             self._changed()
-        if role == "agent" and not (path.exists() and link.state and _lives(link.state.helper)):  # else the next look finds it again
+        if role == "agent" and not (path.exists() and link.state and _is_alive(link.state.helper)):  # else the next look finds it again
             self.on_agent_gone(int(path.stem), link.state)
 
     def _unreachable(self, path: Path, e: BaseException) -> None:
@@ -167,43 +168,45 @@ class Guests:
     # -- looking up ---------------------------------------------------------------------------------------------------------------
 
     def agent(self, pid: int) -> Link | None:
-        """The agent of the guest that has this pid at home, here."""
+        """Return the connection to the agent of the guest whose home PID on this node is ``pid``, or None."""
         return self.links.get(paths.AGENTS / f"{pid}.sock")
 
     def keeper(self, host_pid: int) -> Link | None:
-        """The keeper of the guest that has this pid on this host."""
+        """Return the connection to the keeper of the guest that runs here as ``host_pid``, or None."""
         return next((k for k in self.keepers() if k.state and k.state.host_pid == host_pid), None)
 
     def agents(self) -> list[Link]:
-        """All agents."""
+        """Return the connections to all agents."""
         return [x for x in self.links.values() if x.role == "agent"]
 
     def keepers(self) -> list[Link]:
-        """All keepers."""
+        """Return the connections to all keepers."""
         return [x for x in self.links.values() if x.role == "keeper"]
 
     def helpers(self) -> set[int]:
-        """Pids of all agents and keepers."""
+        """Return the PIDs of all agents and keepers."""
         return {x.state.helper for x in self.links.values() if x.state and x.state.helper}
 
     def hosts(self) -> set[int]:
-        """Pids here of all guests that run here."""
+        """Return the local PIDs of all guests that run on this node."""
         return {k.state.host_pid for k in self.keepers() if k.state and k.state.host_pid}
 
     def rows(self) -> list[GuestState]:
-        """A row a guest: the agent's where its home is here, else the keeper's."""
+        """Return the state of each guest: as its agent reports it if this node is its home, else as its keeper does."""
         home = self._me().name
         mine = {x.state.pid for x in self.agents() if x.state}
         rows = [x.state for x in self.agents() if x.state]
         return rows + [k.state for k in self.keepers() if k.state and not (k.state.home == home and k.state.pid in mine)]
 
     def hosted(self) -> int:
-        """Guests that run here and belong elsewhere."""
+        """Count the guests that run here and whose home is another node."""
         home = self._me().name
         return sum(1 for k in self.keepers() if k.state is None or k.state.home != home)
 
     async def tell_of_dead(self, living: set[str]) -> None:
-        """Tell agents whose host is none of these nodes, once: it may have died while no omdiscd ran here, or while the guest came."""
+        """Notify each agent whose host is not in ``living``, once. The host may have died while omdiscd was down, or during the guest's
+        move.
+        """
         for x in self.agents():
             before, x.dead = x.dead, x.state.where if x.state and x.state.where not in living else ""
             if x.dead not in ("", before):
@@ -211,7 +214,7 @@ class Guests:
                     await x.send(Node(name=x.dead, state="dead", boot=""))
 
     async def tell_agents(self, node: NodeInfo, state: str) -> None:
-        """A node's state or boot changed: tell the agents whose guests are there, so that they can decide."""
+        """Report a node's new state or reboot to the agents whose guests run there or are moving."""
         for x in self.agents():
             if x.state is None or x.state.where == node.name or x.state.state in ("moving", "in-doubt", "settling"):
                 try:

@@ -1,4 +1,4 @@
-"""Starts agents and keepers as processes of their own: new sessions, not killed with omdiscd, their words in log files."""
+"""Starts agents, keepers and other helpers as separate processes. Each has its own session and log file, and outlives omdiscd."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mig.errors import MoveFailed
 from mig.kernel.fullio import write_all
 from mig.messages.migration import KeepersRequest
 from mig.model import NodeInfo
-from omdiscd.guests.forkserver import Nursery
+from omdiscd.guests.forkserver import ForkServer
 from omdiscd.guests.registry import Guests, Link
 
 log = logging.getLogger(__name__)
@@ -30,36 +30,37 @@ _TAIL = 2000
 
 
 async def nothing() -> None:
-    """Who waits does not want to be told."""
+    """Do nothing; the default for a ``tell`` callback."""
 
 
 class Spawner:
-    """Starts helpers and reaps them."""
+    """The launcher that starts helpers and reaps them."""
 
     def __init__(self, me: Callable[[], NodeInfo], guests: Guests, *, faults: bool = False) -> None:
         self._me, self._guests = me, guests
         self._faults = {"MIG_FAULTS": "1"} if faults else {}
-        self.nursery = Nursery(self._status)
+        self.fork_server = ForkServer(self._status)
         self.pids: set[int] = set()
-        """Helpers that live."""
+        """PIDs of the running helpers that this daemon started."""
         self._names: dict[int, str] = {}
         self._agents: dict[int, int] = {}  # by the pid that they serve
         self.awaited: dict[int, Callable[[int], None]] = {}
-        """Who is told the exit status of a helper, by its pid."""
+        """Callbacks that get a helper's exit status, by its PID."""
 
     async def ready(self, tell: Tell = nothing) -> None:
-        """Wait until helpers can be forked, which takes a moment after the start of omdiscd; ``tell`` is called first if it does.
+        """Wait until the fork server is ready, which takes a moment after omdiscd starts. If there is a wait, call ``tell`` first.
 
-        Where it does not come to that, each helper is executed, which takes longer.
+        If the server never becomes ready, each helper is executed instead, which is slower.
         """
-        if not self.nursery.ready:
+        if not self.fork_server.ready:
             await tell()
-            await self.nursery.wait()
+            await self.fork_server.wait()
 
     async def agent(self, pid: int, tell: Tell = nothing) -> Link:
-        """The home agent of process ``pid``: the one that serves it, or a new one.  Raises :class:`MoveFailed` when it does not start.
+        """Return the connection to the agent of process ``pid``, starting one if needed. Raises :class:`MoveFailed` if it does not
+        start.
 
-        ``tell``: see :meth:`ready`.
+        ``tell`` is as in :meth:`ready`.
         """
         if link := self._guests.agent(pid):
             return link
@@ -67,7 +68,7 @@ class Spawner:
         logfile = paths.LOGS / f"agent-{pid}.log"
         child = self._agents[pid] = self.start("mig.agent.main", ["--pid", str(pid)], logfile)
         with contextlib.suppress(TimeoutError):
-            if link := await progress.of(self._appeared(pid, child), lambda: progress.used(child), timeouts.HELPER()):
+            if link := await progress.of(self._wait_for_agent(pid, child), lambda: progress.used(child), timeouts.HELPER()):
                 return link
         raise MoveFailed(
             f"the home agent of process {pid} did not start; the process was not touched",
@@ -75,8 +76,10 @@ class Spawner:
             hint=f"its log is {logfile}",
         )
 
-    async def _appeared(self, pid: int, child: int) -> Link | None:
-        """The link to the agent ``child`` of process ``pid``, once it has said how things stand; None when it has ended before."""
+    async def _wait_for_agent(self, pid: int, child: int) -> Link | None:
+        """Wait until ``child``, the new agent of process ``pid``, reports its state, and return its connection. Return None if it exits
+        first.
+        """
         while child in self.pids:
             if (link := self._guests.agent(pid)) is not None:
                 await link.known.wait()
@@ -87,7 +90,7 @@ class Spawner:
         return None
 
     def starting(self, pid: int) -> bool:
-        """Whether an agent that we started for ``pid`` lives."""
+        """Return whether an agent that this daemon started for ``pid`` is still running."""
         return self._agents.get(pid) in self.pids
 
     def keeper(self, conn: socket.socket, request: KeepersRequest) -> int:
@@ -103,11 +106,11 @@ class Spawner:
             os.close(fd)
 
     def start(self, module: str, args: list[str], logfile: Path, fds: tuple[int, ...] = ()) -> int:
-        """Start a helper module of ours; returns its pid.  Our copies of ``fds`` may be closed then."""
+        """Start the Python module ``module`` as a helper, and return its PID. The caller may then close ``fds``."""
         env = {**os.environ, "MIG_NODE": json.dumps(dataclasses.asdict(self._me())), **self._faults}
         env.pop("NOTIFY_SOCKET", None)  # it is omdiscd that is ready, not its helpers
         with open(logfile, "ab") as out:
-            if (forked := self.nursery.fork(module, args, fds, env, out.fileno())) is not None:
+            if (forked := self.fork_server.fork(module, args, fds, env, out.fileno())) is not None:
                 pid, pidfd = forked
                 child = None
             else:

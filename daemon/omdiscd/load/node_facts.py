@@ -1,4 +1,4 @@
-"""What this node tells of itself beside its load: kernel, CPU, CRIU's features, swap, pressure."""
+"""What this node advertises besides its load: kernel, CPU, CRIU features, swap and pressure."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ import sys
 import time
 from pathlib import Path
 
-from mig.cpu import features as abilities
+from mig.cpu import features as cpu_features
 from mig.criu import features
 from mig.model import NodeInfo
 from mig.tasks import beat
 from omdiscd.load.resources import own_cgroup
 
 _ASK = "import json; from mig.criu import features; print(json.dumps(features.probe().to_map()))"
-_AGAIN_S = 30.0
-"""After this long a CRIU that did not work is asked again: it may have been installed meanwhile."""
+_REPROBE_S = 30.0
+"""Seconds before a CRIU that did not work is probed again; it may have been installed meanwhile."""
 _PRESSURE_S = 4.0
-"""The kernel brings avg10 up to date every two seconds; half as often costs half."""
+"""Seconds between readings of swap and pressure. The kernel updates avg10 every two seconds; reading half as often halves the cost."""
 
 
 class Facts:
-    """Keeps ``info`` true: once what does not change, then what does."""
+    """The task that fills in ``info``: kernel and CPU once, swap and pressure periodically."""
 
     def __init__(self, info: NodeInfo) -> None:
         self.info = info
-        can = abilities.here()
+        can = cpu_features.here()
         info.kernel, info.cpu, info.can = platform.release(), cpu(), can.text if can else ""
         self.look()
 
     async def run(self) -> None:
-        """Until cancelled."""
-        asked = -_AGAIN_S
+        """Refresh swap and pressure, and probe CRIU until it works, until cancelled."""
+        asked = -_REPROBE_S
         while True:
-            if not (self.info.criu and restores(self.info)) and time.monotonic() - asked >= _AGAIN_S:
-                self.info.criu, asked = await _ask_criu(), time.monotonic()
+            if not (self.info.criu and restores(self.info)) and time.monotonic() - asked >= _REPROBE_S:
+                self.info.criu, asked = await _probe_criu(), time.monotonic()
             self.look()
             await beat(_PRESSURE_S)
 
     def look(self) -> None:
-        """Swap and pressure, now."""
+        """Read the current swap usage and pressure into the node's entry."""
         self.info.swap_total, self.info.swap_free = swap()
         self.info.psi_cpu, self.info.psi_mem = pressure("cpu"), pressure("memory")
 
 
-async def _ask_criu() -> str:
-    """In a process of its own, unless it is known: CRIU's messages would stay in our memory."""
+async def _probe_criu() -> str:
+    """Return CRIU's feature string. Unless it is cached, probe in a subprocess, which keeps CRIU's protobuf modules out of the daemon."""
     if known := features.known():
         return criu_features(known)
     p = await asyncio.create_subprocess_exec(sys.executable, "-c", _ASK, stdout=asyncio.subprocess.PIPE)
@@ -66,7 +66,9 @@ async def _ask_criu() -> str:
 
 
 def criu_features(f: features.Features) -> str:
-    """As it is told: ``4.2.1 lazy_pages uffd``; ``unfit`` where CRIU says that this kernel is not for it; "" if it took too long."""
+    """Format CRIU's features for gossip, such as ``4.2.1 lazy_pages uffd``. ``unfit`` marks a failed kernel check; "" a probe that timed
+    out.
+    """
     if not f.version and "timed out" in f.problem:
         return ""
     on = [n for n in ("mem_track", "lazy_pages", "pidfd_store", "uffd", "shim") if getattr(f, n)]
@@ -74,18 +76,18 @@ def criu_features(f: features.Features) -> str:
 
 
 def restores(n: NodeInfo) -> bool:
-    """Whether its CRIU works, as far as it is known."""
+    """Return whether CRIU works on node ``n``, as far as is known."""
     return not {"none", "unfit"} & {*n.criu.split()}
 
 
 def swap() -> tuple[int, int]:
-    """Total and free bytes of swap of the machine."""
+    """Return the machine's total and free swap in bytes."""
     found = re.findall(r"^Swap(?:Total|Free): +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
     return (int(found[0]) << 10, int(found[1]) << 10) if len(found) == 2 else (0, 0)
 
 
 def pressure(what: str) -> float:
-    """PSI's ``some avg10`` in per cent: of our cgroup, else of the machine; -1 where the kernel does not count it."""
+    """Return PSI ``some avg10`` for resource ``what`` in percent: of omdiscd's cgroup, else of the machine. Return -1 without PSI."""
     group = own_cgroup("")
     places = [group / f"{what}.pressure"] if group else []
     for file in (*places, Path("/proc/pressure") / what):
@@ -99,9 +101,10 @@ def pressure(what: str) -> float:
 
 
 def cpu() -> str:
-    """Architecture, digest of what the CPU can, and the size of its register area: ``x86_64-5f1b2c3d4e5f-2696``.
+    """Return the CPU's fingerprint: architecture, hash of its feature flags, and register area size, as in ``x86_64-5f1b2c3d4e5f-2696``.
 
-    Nodes with one text run each other's processes.  Of others :mod:`mig.cpu.features` tells more; older versions tell only this.
+    Nodes with equal fingerprints can run each other's processes. For others :mod:`mig.cpu.features` decides; older versions send only
+    this.
     """
     flags: set[str] = set()
     try:
@@ -117,7 +120,7 @@ def cpu() -> str:
 
 
 def xsave_size() -> int:
-    """Bytes of the register area that the kernel saves (AT_MINSIGSTKSZ covers it); 0 where it does not say."""
+    """Return AT_MINSIGSTKSZ, which covers the register area that the kernel saves, or 0 if the kernel does not provide it."""
     try:
         auxv = Path("/proc/self/auxv").read_bytes()
     except OSError:

@@ -1,8 +1,8 @@
-"""What runs here: one look at /proc an interval, which yields for every process how many of its threads were runnable, exactly.
+"""The process table: one scan of /proc per interval gives the exact mean number of runnable threads of every process.
 
-A thread's schedstat counts the nanoseconds that it ran and the nanoseconds that it waited for a CPU.  The growth of their sum over an
-interval, divided by the interval, is the mean number of runnable threads in it: no sampling error, also under a CPU quota, where most of
-the time is waiting.  So one look a second replaces the ten samples a second of a count of threads in state R, at a tenth of the cost.
+A thread's schedstat counts the nanoseconds that it ran and that it waited for a CPU. The growth of their sum, divided by the interval,
+is the mean number of runnable threads. There is no sampling error, even under a CPU quota, where most of the time is waiting. So one
+scan a second replaces counting threads in state R ten times a second, at a tenth of the cost.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ PAGE = os.sysconf("SC_PAGE_SIZE")
 TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PF_KTHREAD = 0x00200000
 _RECHECK = 64
-"""Looks after which pids of kernel threads are looked at again: one could have been given to a process."""
+"""Scans after which the PIDs of kernel threads are checked again, because one may have been reused by a process."""
 
 
 @record()
@@ -43,15 +43,15 @@ class ProcessTable:
         self.processes: dict[int, Process] = {}
         self._kernel: set[int] = set()
         self._last = 0.0
-        self._looks = 0
+        self._scans = 0
         self._below: dict[int, list[int]] | None = None
 
     def look(self, now: float) -> None:
-        """Bring the table up to date at monotonic time ``now``."""
+        """Rescan /proc; ``now`` is the current monotonic time."""
         dt = now - self._last if self._last else 0.0
         self._last = now
-        self._looks += 1
-        if self._looks % _RECHECK == 0:
+        self._scans += 1
+        if self._scans % _RECHECK == 0:
             self._kernel.clear()
         seen: dict[int, Process] = {}
         for name in os.listdir("/proc"):
@@ -94,8 +94,8 @@ class ProcessTable:
                 # /proc/PID/schedstat is the leader's alone
                 run, wait, _ = _read(f"/proc/{p.pid}/schedstat" if len(tids) == 1 else f"/proc/{p.pid}/task/{t}/schedstat").split()
                 counters[t] = int(run) + int(wait)
-                # a thread or process that was not there at the last look lived its whole life in this interval; at our first look we
-                # do not know, and clamping to the interval bounds what sleepers bring along
+                # A thread that is new since the last scan lived entirely within this interval. At the first scan that is unknown, so clamp
+                # to the interval.
                 grown += min(counters[t] - p.counters.get(t, 0), int(dt * 1e9))
         except (FileNotFoundError, ProcessLookupError):
             return 0.0  # ended while we looked
@@ -104,7 +104,7 @@ class ProcessTable:
         return 0.0 if first or not dt else grown / (dt * 1e9)
 
     def ancestors(self, pid: int) -> list[int]:
-        """Parent, grandparent and so on, as of the last look."""
+        """Return the ancestors of ``pid``, parent first, as of the last scan."""
         out: list[int] = []
         p = self.processes.get(pid)
         while p and p.ppid and p.ppid not in out:
@@ -113,11 +113,11 @@ class ProcessTable:
         return out
 
     def runnable_of(self, pid: int) -> float:
-        """Mean runnable threads of ``pid`` and all below it."""
+        """Return the mean runnable threads of ``pid`` and its descendants."""
         return sum(self.processes[p].runnable for p in (pid, *self.below(pid)) if p in self.processes)
 
     def below(self, pid: int) -> list[int]:
-        """All processes below ``pid``, as of the last look."""
+        """Return all descendants of ``pid``, as of the last scan."""
         if self._below is None:
             self._below = {}
             for p in self.processes:

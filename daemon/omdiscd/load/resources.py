@@ -1,4 +1,4 @@
-"""What this node has: CPUs and memory as its cgroup grants them, its CPU use, its speed.  A container is a smaller machine."""
+"""This node's CPUs, memory, CPU usage and speed. Cgroup limits are applied, so a container counts as a smaller machine."""
 
 from __future__ import annotations
 
@@ -13,20 +13,21 @@ from pathlib import Path
 import psutil
 
 from mig import paths
-from mig import timeouts as limits
+from mig import timeouts as timeouts
 from mig.kernel import cgroup, mounts
 from mig.kernel.pidfd import boot_id
 
 _INITIAL_PIDNS = 0xEFFFFFFC
 """Inode of the initial pid namespace (PROC_PID_INIT_INO): there /proc shows the whole machine."""
 _STANDARD = 80.0
-"""Rounds of :func:`_work` a second on a standard CPU, under CPython 3.11: that is the reference.  One core of an AMD EPYC in a virtual
-machine has 1.09 (six measurements: 1.09 to 1.11)."""
+"""Rounds of :func:`_work` per second on the reference CPU under CPython 3.11. One virtual AMD EPYC core scores 1.09 to 1.11 (six runs)."""
 
 
 @functools.cache
 def own_cgroup(controller: str) -> Path | None:
-    """Directory of our own cgroup for a v1 controller, or of the v2 hierarchy with ""; None where that is not mounted or is the root."""
+    """Return omdiscd's cgroup directory for a v1 ``controller``, or for v2 if that is "". Return None if it is not mounted or is the
+    root.
+    """
     if controller in ("cpu", "cpuacct") and (work := cgroup.work_group()) is not None:
         return work
     mine = ""
@@ -43,7 +44,7 @@ def own_cgroup(controller: str) -> Path | None:
 
 
 def _number(directory: Path | None, name: str, field: int = 0) -> int | None:
-    """The number in a cgroup file; None where the file is missing or says ``max`` or -1."""
+    """Read a number from a cgroup file. Return None if the file is missing or holds ``max`` or -1."""
     if directory is None:
         return None
     with contextlib.suppress(OSError, ValueError, IndexError):
@@ -53,7 +54,7 @@ def _number(directory: Path | None, name: str, field: int = 0) -> int | None:
 
 
 def cpus() -> float:
-    """CPUs that we may use: the affinity mask, less where a cgroup quota says so."""
+    """Return the number of usable CPUs: the size of the affinity mask, capped by the cgroup's quota."""
     n = float(len(os.sched_getaffinity(0)))
     v2, v1 = own_cgroup(""), own_cgroup("cpu")
     for quota, period in (
@@ -66,9 +67,9 @@ def cpus() -> float:
 
 
 def memory(limit: int = 0, taken: int = 0) -> tuple[int, int, int]:
-    """Total, free and unused bytes: of the machine, less where a cgroup or ``limit`` says so; ``taken``: of the limit, by our processes.
+    """Return this node's total, free and unused memory in bytes, capped by its cgroup and by ``limit``, of which ``taken`` is in use.
 
-    Free is what the kernel would give to a program, caches that it would drop included; unused is what nobody has.
+    Free memory includes caches that the kernel would drop; unused memory does not.
     """
     m = psutil.virtual_memory()
     total, free, unused = int(m.total), int(m.available), int(m.free)
@@ -85,9 +86,9 @@ def memory(limit: int = 0, taken: int = 0) -> tuple[int, int, int]:
 
 
 class CpuUse:
-    """CPUs in use since the last call: of the machine, or of our cgroup where /proc shows only a part of the machine.
+    """A meter of CPU usage: the whole machine's, or that of omdiscd's cgroup inside a PID namespace.
 
-    It sees processes that were born and died between two looks at /proc.
+    It also counts processes that start and exit between two scans of /proc.
     """
 
     def __init__(self) -> None:
@@ -105,7 +106,7 @@ class CpuUse:
         return (_number(self._v2, "cpu.stat", 1) or 0) / 1e6  # usage_usec N is the first line
 
     def sample(self) -> float:
-        """Mean CPUs in use since the last call."""
+        """Return the mean number of busy CPUs since the last call."""
         now, s = time.monotonic(), self._seconds()
         dt, used = now - self._at, s - self._last
         self._at, self._last = now, s
@@ -113,13 +114,14 @@ class CpuUse:
 
 
 def speed() -> float:
-    """Speed of one CPU relative to a standard one: measured once a boot, then remembered in the run-time directory."""
+    """Return the speed of one CPU relative to the reference CPU. It is measured once per boot and cached in the runtime directory."""
     cache = paths.RUN / "speed.json"
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         m = json.loads(cache.read_text())
         if m["boot"] == boot_id():
             return float(m["speed"])
-    # CPU time, not wall time: neither a quota nor other processes change it; the best, once another confirms it, leaves out cold caches
+    # Measure CPU time, which neither quotas nor other processes affect. Take the best round once a second confirms it, to exclude cold
+    # caches.
     rounds = sorted(_work() for _ in range(2))
     while len(rounds) < 5 and rounds[1] > 1.03 * rounds[0]:
         rounds = sorted([*rounds, _work()])
@@ -130,12 +132,12 @@ def speed() -> float:
 
 
 def patience() -> float:
-    """This machine's factor for :mod:`mig.timeouts`: from the speed of its CPUs and our quota, not from how busy it is."""
-    return limits.by_slowness(1 / max(0.001, speed() * min(1.0, _granted())))
+    """Return this machine's timeout factor (:mod:`mig.timeouts`). It depends on CPU speed and quota, not on load."""
+    return timeouts.by_slowness(1 / max(0.001, speed() * min(1.0, _granted())))
 
 
 def _granted() -> float:
-    """CPUs that the cgroups grant in which we and our helpers are; infinity without a quota.  A container's root has one as well."""
+    """Return the tightest CPU quota of omdiscd's cgroups and their ancestors (including a container's root) in CPUs, or infinity."""
     least = math.inf
     for m in mounts.mounted():
         if m.kind == "cgroup2" or (m.kind == "cgroup" and "cpu" in m.options):
@@ -155,7 +157,7 @@ def _quota(group: Path) -> float:
 
 
 def _work() -> float:
-    """CPU seconds for a fixed round of integer work, memory traffic and calls."""
+    """Run one benchmark round of integer arithmetic, memory accesses and calls, and return its CPU seconds."""
     t = time.thread_time()
     table = list(range(4096))
     x = 12345

@@ -1,4 +1,4 @@
-"""Keeps the node's own entry: load, memory, guests, whether it accepts."""
+"""Samples this node's load and memory into its gossip entry."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from omdiscd.load.procscan import ProcessTable
 
 
 class Sampler:
-    """Samples every ``sample_s`` and holds ``info``, the entry that goes out."""
+    """The task that measures the node every ``sample_s`` seconds and updates ``info``, its advertised entry."""
 
     def __init__(self, config: Config, info: NodeInfo) -> None:
         self.config, self.info = config, info
@@ -25,11 +25,11 @@ class Sampler:
         self.table = ProcessTable()
         self.runnable = 0.0
         self.quiet = False
-        """The load that was told last stays as it is."""
+        """Whether the advertised load is frozen at its last value (``mosctl quiet``)."""
         self.helpers: Callable[[], set[int]] = set
-        """Pids of our own helpers: what they do is the price of moving, not load that could be moved away."""
+        """Returns the PIDs of omdiscd's helpers. Their CPU use is overhead of migration, not load that could be moved."""
         self.guests: Callable[[], set[int]] = set
-        """Pids of guests that run here, which are below helpers and yet load."""
+        """Returns the PIDs of the guests that run here, which count as load although they descend from helpers."""
         self._use = resources.CpuUse()
         self.info.mem_total, self.info.mem_free, self.info.mem_unused = resources.memory(config.mem_total)
         self.table.look(time.monotonic())
@@ -41,7 +41,7 @@ class Sampler:
             self.sample()
 
     def sample(self) -> None:
-        """One look."""
+        """Measure load and memory once, and update the node's entry."""
         self.table.look(time.monotonic())
         ours = self._ours()
         load = [p for p in self.table.processes.values() if p.pid not in ours]
@@ -55,7 +55,7 @@ class Sampler:
         self.publish()
 
     def _ours(self) -> set[int]:
-        """Ourselves, our helpers and all below them, but not the guests."""
+        """Return the PIDs of omdiscd, its helpers and their descendants, excluding guests."""
         ours = {os.getpid()}
         for p in self.helpers():
             ours |= {p, *self.table.below(p)}
@@ -68,13 +68,13 @@ class Sampler:
         return self.info.cpus * self.info.speed
 
     def publish(self) -> None:
-        """Bring the outgoing entry up to date with the loads."""
+        """Copy the current advertised load into the node's entry."""
         self.info.load = self.loads.advertised / self._capacity
 
     def mine(self) -> NodeView:
-        """This node as its own balancer sees it: the local load."""
+        """Return this node as its own balancer sees it, with the local rather than the advertised load."""
         return NodeView.of(dataclasses.replace(self.info, load=self.loads.local / self._capacity))
 
     def live(self) -> NodeInfo:
-        """This node's entry with its true load of the last interval, for somebody who asks before sending something here."""
+        """Return this node's entry with the unsmoothed load of the last interval, for a peer that is about to send a guest."""
         return dataclasses.replace(self.info, load=self.runnable / self._capacity)

@@ -1,1 +1,6 @@
-"""One move, from the wish to the result: which process, where to, whether it may come, who does it; and what waits for a place."""
+"""Moves as omdiscd sees them: which process is meant, where it may go, whether the target admits it, and which agent carries it out.
+
+Read ``mover.py`` first: every move passes through it. ``targets.py`` queries other nodes, and ``admission.py`` and ``reservations.py``
+answer for this one. ``orders.py`` and ``home_orders.py`` route an order to the guest's agent. ``jobs.py`` tracks the jobs of ``mosrun``.
+``evict.py`` drains a node, and ``stored.py`` resumes guests that were stored on disk for lack of memory.
+"""

@@ -1,4 +1,4 @@
-"""Whether this node takes a guest in: every reason against it, from plain data."""
+"""Admission control: pure functions that list every reason why this node refuses a guest."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from mig.config import Config
 from mig.model import NodeInfo, ProcessFacts
 
 WITHOUT = "setpriv --no-new-privs --inh-caps=-all --ambient-caps=-all COMMAND"
-"""How a user starts a command without the capabilities that his session, or the program's file, would give it."""
+"""The command that starts a program without the capabilities that the user's session or the program's file would grant."""
 
 
 def refusals(me: NodeInfo) -> list[str]:
-    """Why this node takes in nobody at present; empty when it does."""
+    """Return why this node accepts no guests at all at present; empty if it accepts them."""
     return [] if me.accepting else [f"{me.name} does not accept guests: {me.why_not or 'blocked'}"]
 
 
 def withheld(facts: ProcessFacts, home: NodeInfo, me: NodeInfo, config: Config) -> list[int]:
-    """Supplementary groups that the process is in at home, and will not be in here.
+    """Return the supplementary groups that a process has at home but does not get on this node.
 
-    The user and his own group decide whether it may come.  Further ones below ``allow_gids`` are those of this machine's devices, logs and
-    services: ``disk`` here is no business of who is in ``disk`` there.  What they are good for, home's files, home decides about.
+    Admission depends on the user and the primary group. Other groups outside ``allow_gids`` control this machine's devices, logs and
+    services: being in ``disk`` at home must not grant ``disk`` here. Access to home's files is still checked by home, with all groups.
     """
     if facts.groups is None or config.allow_root_guests or home.id == me.id:
         return []
@@ -31,9 +31,10 @@ def withheld(facts: ProcessFacts, home: NodeInfo, me: NodeInfo, config: Config) 
 def admit(
     facts: ProcessFacts, home: NodeInfo, me: NodeInfo, config: Config, *, hosted: int, reserved_mem: int, hosted_mem: int = 0
 ) -> list[str]:
-    """Every reason to refuse the process of ``facts``.  One whose home is here is always taken back.
+    """Return every reason to refuse the process described by ``facts``. A process whose home is this node is always admitted.
 
-    ``hosted``, ``hosted_mem``: guests that are here, and their memory; ``reserved_mem``: bytes promised to others or on their way.
+    ``hosted`` and ``hosted_mem`` are the number and memory of the guests here; ``reserved_mem`` is the bytes reserved for other
+    arrivals.
     """
     if home.id == me.id:
         return []

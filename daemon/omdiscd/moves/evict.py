@@ -1,8 +1,9 @@
-"""Sends guests away from a node that leaves the pool: by price, else home, else onto home's disk; whom not even that can take stands frozen
-here.  None is killed, unless the machine is shutting down: then its home is told why, while the network is still up.
+"""Evicts the guests of a node that leaves the pool: to the cheapest node, else home, else to home's disk. The rest stay here, frozen.
 
-Level-triggered: while somebody wants the node empty, every guest that runs here is sent away, also one that comes late; when nobody does
-any more, frozen ones go on.  So a restarted omdiscd, a lost message or a failed attempt need no care of their own.
+No guest is killed unless the machine is shutting down; its home is then told why, while the network is still up.
+
+Eviction is level-triggered. While anyone wants the node empty, every guest is sent away, including late arrivals; afterwards frozen
+guests resume. So a restart of omdiscd, a lost message or a failed attempt needs no special handling.
 """
 
 from __future__ import annotations
@@ -34,38 +35,38 @@ from omdiscd.moves.targets import Targets
 
 log = logging.getLogger(__name__)
 
-LOOK = 0.5
-"""Seconds between two looks when nothing is heard."""
+POLL_S = 0.5
+"""Seconds between polls while guests are here and nothing wakes the evictor."""
 AT_ONCE = 3
-"""Guests that leave at the same time: a move waits for processes to start at both ends more than for the line."""
+"""Guests evicted concurrently. A move waits more for helpers to start at both ends than for the network."""
 AT_ONCE_FAST = 8
-AGAIN = 3.0
-"""Seconds after which a guest that nobody took is tried again."""
+RETRY_S = 3.0
+"""Seconds before the eviction of a guest that no node accepted is retried."""
 ASKED = 3
-"""Nodes that are asked before a guest goes home."""
+"""Maximum number of nodes that are asked to take a guest before it is sent home."""
 _UNKNOWN = 3
 """Attempts after which a guest whose process or home cannot be identified counts as one that cannot leave."""
 _SETTLE = 3.0
-"""Seconds in which the keeper of a guest whose move has failed says that it runs again."""
+"""Seconds to wait, after a failed move, for the keeper to report that its guest runs again."""
 RETRIED = 15.0
 """Seconds for which a shutdown waits for a guest whose moves fail: the obstacle may be a short-lived child or connection."""
 ADMINISTRATOR, SHUTDOWN = "administrator", "shutdown"
-_GOING_ON = ("moving", "in-doubt", "settling", "holding")
+_IN_TRANSITION = ("moving", "in-doubt", "settling", "holding")
 
-News = Callable[[Gone], None]
+Listener = Callable[[Gone], None]
 
 
 class Evictor:
-    """Empties this node while :attr:`wanted` is not empty."""
+    """The task that sends all guests away while :attr:`wanted` is not empty."""
 
     def __init__(self, mover: Mover, guests: Guests, targets: Targets, events: Events) -> None:
         self.mover, self.guests, self.targets, self.events = mover, guests, targets, events
         self.wanted: dict[str, str] = {}
-        """Who wants this node empty, and why."""
+        """The reason for each active eviction request, by requester."""
         self.fast = False
         self.stuck: dict[int, list[str]] = {}
-        """By pid here: why a guest could not leave."""
-        self.listeners: list[News] = []
+        """The reasons why guests could not be evicted, by local PID."""
+        self.listeners: list[Listener] = []
         self._busy: set[int] = set()
         self._tried: dict[int, float] = {}
         self._unknown: Counter[int] = Counter()
@@ -79,7 +80,7 @@ class Evictor:
     # -- who wants what -----------------------------------------------------------------------------------------------------------
 
     def start(self, who: str, why: str, *, fast: bool = False) -> None:
-        """``who`` wants this node empty.  ``fast``: nobody is asked who would be best, everybody goes home, many at once."""
+        """Request on behalf of ``who`` that this node be emptied. With ``fast``, guests go straight home, more of them at once."""
         if who == ADMINISTRATOR:
             self._flag.touch()
         self.wanted[who] = why
@@ -88,7 +89,7 @@ class Evictor:
         self._wake.set()
 
     def stop(self, who: str) -> None:
-        """``who`` has nothing against guests any more."""
+        """Withdraw the eviction request of ``who``."""
         if who == ADMINISTRATOR:
             self._flag.unlink(missing_ok=True)
         if self.wanted.pop(who, None) is not None and not self.wanted:
@@ -96,41 +97,41 @@ class Evictor:
         self._wake.set()
 
     def here(self) -> list[Link]:
-        """Keepers of guests that run here and belong elsewhere."""
+        """Return the keepers of the guests that run here and whose home is another node."""
         me = self.targets.me().name
         return [k for k in self.guests.keepers() if k.state and k.state.host_pid and k.state.home != me]
 
     def stands(self, s: GuestState) -> bool:
-        """Whether it stands frozen, as nobody could take it; also while that is tried again."""
+        """Return whether a guest is frozen because no node could take it, including while its eviction is retried."""
         return s.state == "frozen" or (s.state == "moving" and s.host_pid in self.stuck and bool(self.wanted))
 
     def running(self) -> int:
-        """How many of them still run, or move."""
+        """Count the other nodes' guests on this node that are not frozen."""
         return sum(1 for k in self.here() if k.state and k.state.state != "frozen")
 
     @property
     def busy(self) -> bool:
-        """Whether somebody is being sent away: his keeper may be gone before the answer has come that tells where he went."""
+        """Return whether an eviction is in progress. A guest's keeper may exit before the result of its move arrives."""
         return bool(self._busy)
 
     def look_soon(self) -> None:
-        """Something about guests has changed."""
+        """Wake the evictor because a guest's state has changed."""
         self._wake.set()
 
     # -- the work -----------------------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Evict or resume guests as requested, until cancelled."""
         try:
             while True:
-                self._look()
-                with contextlib.suppress(TimeoutError):  # whoever comes, or wants somebody gone, wakes us
-                    await asyncio.wait_for(self._wake.wait(), LOOK if self.here() else None)
+                self._poll()
+                with contextlib.suppress(TimeoutError):  # an arrival or an eviction request sets the event
+                    await asyncio.wait_for(self._wake.wait(), POLL_S if self.here() else None)
                 self._wake.clear()
         finally:
             self._tasks.cancel()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now = time.monotonic()
         links = {k.state.host_pid: k for k in self.here() if k.state}
         self.stuck = {p: r for p, r in self.stuck.items() if p in links}
@@ -138,14 +139,14 @@ class Evictor:
         self._unknown = Counter({p: n for p, n in self._unknown.items() if p in links})
         for pid, k in links.items():
             assert k.state is not None
-            if pid in self._busy or k.state.state in _GOING_ON:
+            if pid in self._busy or k.state.state in _IN_TRANSITION:
                 continue
             if not self.wanted:
                 if k.state.state == "frozen":
-                    self._begin(pid, self._go_on(k))
-            elif len(self._busy) < (AT_ONCE_FAST if self.fast else AT_ONCE) and now - self._tried.get(pid, -AGAIN) >= AGAIN:
+                    self._begin(pid, self._resume(k))
+            elif len(self._busy) < (AT_ONCE_FAST if self.fast else AT_ONCE) and now - self._tried.get(pid, -RETRY_S) >= RETRY_S:
                 self._tried[pid] = now
-                self._begin(pid, self._send_away(k, k.state))
+                self._begin(pid, self._evict(k, k.state))
 
     def _begin(self, pid: int, work: Any) -> None:
         async def do() -> None:
@@ -158,11 +159,11 @@ class Evictor:
         self._busy.add(pid)
         self._tasks.spawn(do())
 
-    async def _send_away(self, k: Link, state: GuestState) -> None:
+    async def _evict(self, k: Link, state: GuestState) -> None:
         me = self.targets.me().name
         why = f"{me} is to be empty: {'; '.join(self.wanted.values())}"
         failures: list[str] = []
-        async for to, store in self._places(state, failures):
+        async for to, store in self._destinations(state, failures):
             try:
                 subject = self.mover.subject(state.host_pid)
                 # a lock or a list of nodes keeps it from going just anywhere, never from going home
@@ -186,7 +187,7 @@ class Evictor:
                 if isinstance(e, CannotMove) and to.name == state.home and to.state != "alive":
                     break  # home cannot be reached; one that has only just used what home's CPU lacks can still be stored there
             else:
-                self._tell(state, "stored" if store else "arrived", to=to.name)
+                self._notify(state, "stored" if store else "arrived", to=to.name)
                 return
             if procfs.state(state.host_pid) in (None, "Z") or k.closed or not self.wanted:
                 return
@@ -194,18 +195,18 @@ class Evictor:
         if not await _settled(k):
             return  # somebody else moves it, or it has ended
         assert k.state is not None
-        if SHUTDOWN in self.wanted:  # not frozen: only a guest that runs can get rid of what holds it
+        if SHUTDOWN in self.wanted:  # do not freeze it: only a running guest can drop the obstacle
             if time.monotonic() - self._failing_since.setdefault(state.host_pid, time.monotonic()) >= RETRIED * timeouts.factor():
                 await self.end(k, failures)
             return
         if k.state.state != "frozen":
-            await self._hold(k, True)
-            log.warning("process %d (%s) of %s could not leave and stands frozen: %s", state.pid, state.comm, state.home, failures)
+            await self._set_frozen(k, True)
+            log.warning("process %d (%s) of %s could not leave and is frozen: %s", state.pid, state.comm, state.home, failures)
             self.events.add(
                 "frozen", pid=state.pid, comm=state.comm, home=state.home, outcome="frozen",
                 reason="nobody can take it: " + "; ".join(failures), **{"from": me},
             )  # fmt: skip
-        self._tell(state, "frozen", reasons=failures)
+        self._notify(state, "frozen", reasons=failures)
 
     async def end(self, k: Link, reasons: list[str]) -> None:
         """End a guest that cannot leave before the shutdown.  Its home reports the loss, or restarts it from its checkpoint."""
@@ -217,9 +218,12 @@ class Evictor:
         except OSError as e:
             log.warning("the keeper %s does not take the order: %s", k.path.stem, e)
 
-    async def _places(self, state: GuestState, failures: list[str]) -> AsyncIterator[tuple[NodeInfo, bool]]:
-        """Where it may go, the best first, and whether to be stored there: nodes of the pool by price, then home if it has the memory, then
-        home's disk, and home whatever it has.  Nodes are asked one at a time, when it is their turn."""
+    async def _destinations(self, state: GuestState, failures: list[str]) -> AsyncIterator[tuple[NodeInfo, bool]]:
+        """Yield a guest's possible destinations, best first, each with whether to store the guest on disk there.
+
+        The order is: other nodes by price, home if it has the memory, home's disk, and home regardless of memory. Each node is queried
+        only when its turn comes.
+        """
         home, uses = self.targets.named(state.home), Abilities.from_text(state.uses)
         if not self.fast:
             who = reservation(home.id if home else 0, state.pid)
@@ -250,17 +254,17 @@ class Evictor:
         if not room:
             yield home, False
 
-    async def _go_on(self, k: Link) -> None:
-        await self._hold(k, False)
+    async def _resume(self, k: Link) -> None:
+        await self._set_frozen(k, False)
         if k.state is not None:
-            log.info("process %d (%s) of %s goes on: this node is in the pool again", k.state.pid, k.state.comm, k.state.home)
+            log.info("process %d (%s) of %s resumes: this node is in the pool again", k.state.pid, k.state.comm, k.state.home)
             self.events.add(
                 "frozen", pid=k.state.pid, comm=k.state.comm, home=k.state.home, to=self.targets.me().name, outcome="goes on",
                 reason="the node is in the pool again",
             )  # fmt: skip
 
     @staticmethod
-    async def _hold(k: Link, on: bool) -> None:
+    async def _set_frozen(k: Link, on: bool) -> None:
         with contextlib.suppress(OSError):
             i, answers = await k.order(Shelve() if on else Unshelve())
             try:
@@ -270,7 +274,7 @@ class Evictor:
             finally:
                 k.done(i)
 
-    def _tell(self, s: GuestState, outcome: str, *, to: str = "", reasons: list[str] | None = None) -> None:
+    def _notify(self, s: GuestState, outcome: str, *, to: str = "", reasons: list[str] | None = None) -> None:
         gone: Gone = {"pid": s.pid, "comm": s.comm, "home": s.home, "here": s.host_pid, "outcome": outcome}
         if to:
             gone["to"] = to
@@ -281,8 +285,11 @@ class Evictor:
 
 
 async def _settled(k: Link) -> bool:
-    """Whether nothing is done with the guest any more: its keeper's word comes by another way than the answer to the move."""
+    """Wait briefly for a guest's keeper to report that no move is in progress, and return whether it did.
+
+    The keeper's state arrives on a different connection than the result of the move.
+    """
     end = time.monotonic() + _SETTLE
-    while not k.closed and k.state is not None and k.state.state in _GOING_ON and time.monotonic() < end:
+    while not k.closed and k.state is not None and k.state.state in _IN_TRANSITION and time.monotonic() < end:
         await asyncio.sleep(0.02)
-    return not k.closed and k.state is not None and k.state.state not in _GOING_ON
+    return not k.closed and k.state is not None and k.state.state not in _IN_TRANSITION

@@ -1,4 +1,4 @@
-"""What the omdiscd of a host orders for guests whose home is here: done as if it had been ordered here."""
+"""Serves the orders that a host's omdiscd sends for guests whose home is this node, as if they had been given locally."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ log = logging.getLogger(__name__)
 
 
 class HomeOrders:
-    """Serves other nodes' orders for guests of ours that run there."""
+    """The handler for move and lock orders from the nodes that host this node's guests."""
 
     def __init__(self, mover: Mover, jobs: Jobs, guests: Guests) -> None:
         self.mover, self.jobs, self.guests = mover, jobs, guests
 
     async def serve(self, conn: socket.socket, m: Order) -> None:
-        """Carry it out and answer as the agent would."""
+        """Carry out a host's order, and answer on ``conn`` as the agent would."""
         order, pid, where = m.order, m.pid, m.where
         try:
             if order.get("op") == Lock.op:
@@ -61,7 +61,7 @@ class HomeOrders:
         )  # fmt: skip
 
     def _allowed(self, link: Link, to: NodeInfo) -> None:
-        """What home's flags say to another node's balancer."""
+        """Raise :class:`CannotMove` if the guest's lock or node list forbids an automatic move to ``to``."""
         assert link.state is not None
         job, home = self.jobs.table.get(link.state.pid), self.mover.targets.me()
         if link.state.locked or (job and job.locked):

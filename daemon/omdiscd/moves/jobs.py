@@ -1,4 +1,4 @@
-"""Jobs: processes that ``mosrun`` started.  Remembered in a file of the run-time directory, so that a restarted omdiscd knows them."""
+"""Jobs, the processes that ``mosrun`` started. Their table is saved in the runtime directory, so it survives a restart of omdiscd."""
 
 from __future__ import annotations
 
@@ -33,8 +33,11 @@ _UNSAVED_S = 2.0
 
 @record()
 class Job(Mapped):
-    """One job; ``nodes``: the only ones that it may run on, empty for any; ``save_s``, ``strict``, ``keep``: as in
-    :class:`mig.messages.control.Flags`; ``guarded``: as :class:`mig.guard.state.Guarded`."""
+    """A process that ``mosrun`` started, with its options.
+
+    ``nodes`` are the only nodes that it may run on (empty: any). ``save_s``, ``strict`` and ``keep`` are as in
+    :class:`mig.messages.control.Flags`; ``guarded`` is a :class:`mig.guard.state.Guarded` as a map.
+    """
 
     pid: int
     start: int
@@ -52,12 +55,12 @@ class Job(Mapped):
 
     @property
     def flags(self) -> dict[str, Any]:
-        """The fields that hold for it again when it is recovered."""
+        """Return the placement options that are restored when the job is recovered from a checkpoint."""
         return {name: getattr(self, name) for name in ("home", "locked", "placed", "quiet", "nodes")}
 
 
 class Jobs:
-    """The table of jobs, and the start of those that go away before their first instruction."""
+    """The job table. It also moves new jobs to their start node before their first instruction."""
 
     def __init__(self, mover: Mover, spawner: Spawner, events: Events, me: Callable[[], NodeInfo]) -> None:
         self.mover, self.spawner, self.events, self._me = mover, spawner, events, me
@@ -73,18 +76,18 @@ class Jobs:
 
     @property
     def starting(self) -> int:
-        """Jobs on their way to the node where they begin."""
+        """Count the jobs that are being moved to their start node."""
         return len(self._tasks)
 
     def load(self) -> None:
-        """Read what an earlier omdiscd of this boot knew."""
+        """Load the job table that an earlier omdiscd saved since the last boot."""
         with contextlib.suppress(FileNotFoundError):
             try:
                 for m in json.loads(self._file.read_text()):
                     j = Job.from_map(m)
                     self.table[j.pid] = j
             except (ValueError, TypeError) as e:
-                log.warning("%s is not readable, jobs of before are forgotten: %s", self._file, e)
+                log.warning("%s is not readable, earlier jobs are forgotten: %s", self._file, e)
         self.sweep()
 
     def sweep(self) -> None:
@@ -106,15 +109,15 @@ class Jobs:
         self._save()
 
     def changed(self) -> None:
-        """A job's flags were changed."""
+        """Save the job table after a job's flags were changed."""
         self._save()
 
     def of(self, pid: int, ancestors: list[int]) -> Job | None:
-        """The job to which a process belongs: itself or the nearest of its ancestors."""
+        """Return the job of process ``pid`` or of its nearest ancestor that is one, or None."""
         return next((self.table[p] for p in (pid, *ancestors) if p in self.table), None)
 
     def rows(self, known: set[int]) -> list[GuestState]:
-        """Rows of the jobs that run here and have no agent (``known``: pids that have)."""
+        """Return a ``mosps`` row for each local job without an agent. ``known`` has the PIDs that have one."""
         me = self._me().name
         out = []
         for j in self.table.values():
@@ -128,7 +131,7 @@ class Jobs:
         return out
 
     async def run(self) -> None:
-        """Until cancelled: jobs that want checkpoints, and whose start in a cell has failed, get into one here."""
+        """Periodically move jobs that need checkpoints, but failed to start in a cell, into a cell on this node."""
         waited: dict[int, int] = {}
         while True:
             await beat(_UNSAVED_S)
@@ -136,22 +139,23 @@ class Jobs:
             waited = {j.pid: waited.get(j.pid, 0) + 1 for j in unsaved if j.pid not in self._held}
             for pid, looks in waited.items():
                 if (looks in (2, 4, 8) or looks % 30 == 0) and pid not in self.mover.active:
-                    await self._into_cell(pid, tell=looks == 2)
+                    await self._into_cell(pid, report=looks == 2)
 
-    async def _into_cell(self, pid: int, *, tell: bool) -> None:
+    async def _into_cell(self, pid: int, *, report: bool) -> None:
         try:
             if (s := self.mover.subject(pid)).link is None:
                 await self.mover.move(s, self._me(), reason="for its checkpoints")
         except MigError as e:
-            if tell:
+            if report:
                 self.events.add("checkpoint", pid=pid, home=self._me().name, outcome="failed", error=e.message, reason="; ".join(e.reasons))
 
     # -- starting elsewhere -------------------------------------------------------------------------------------------------------
 
     async def hold(self, job: Job, to: NodeInfo) -> None:
-        """Arm a holder for ``job``; returns when it may exec.  It then goes to ``to`` in the background.
+        """Attach a holder that freezes ``job`` at its exec, and return when the job may exec. The job then moves to ``to`` in the
+        background.
 
-        Raises :class:`CannotMove` when the holder cannot attach; the job then is as before.
+        Raises :class:`CannotMove`, leaving the job untouched, if the holder cannot attach.
         """
         await self.spawner.ready()
         group = hierarchies.captured(job.pid)
@@ -180,7 +184,7 @@ class Jobs:
         self._held.add(job.pid)
 
         def hand_over() -> None:
-            # before, the holder lets the job go when we die; afterwards the agent's journal says what may be done with it
+            # Until now the holder releases the job if omdiscd dies; from now on the agent's journal decides.
             nonlocal given
             if not given:
                 writer.write(b"D")
@@ -223,7 +227,7 @@ async def _expect(reader: asyncio.StreamReader, letter: bytes, timeout: float) -
 
 
 def runs(pid: int, start: int) -> bool:
-    """Whether the process that was started then still does."""
+    """Return whether the process with this PID and start time is still running."""
     try:
         st = procfs.stat(pid)
     except ProcessLookupError:

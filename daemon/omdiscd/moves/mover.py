@@ -1,6 +1,6 @@
-"""One move from an order to its result: which process is meant, may the caller, can it go there, and who does it.
+"""Takes a move from the request to its result: resolves the PID, checks permission and obstacles, and orders the agent.
 
-Users' orders and the balancer's go the same way.  The moving itself is the business of the home agent.
+Users' requests and the balancer's take the same path. The guest's home agent performs the move itself.
 """
 
 from __future__ import annotations
@@ -44,16 +44,18 @@ log = logging.getLogger(__name__)
 
 Progress = Callable[[str, str], Awaitable[None]]
 STARTING = "start"
-"""The step of a move that has to wait until helpers can be started."""
+"""The progress step that is reported while a move waits for the fork server."""
 
 _POLL = 0.01
-_LOOKS = 16
-"""Looks at a process that starts children all the time, about which something is found that may be gone in a moment."""
+_MAX_INSPECTIONS = 16
+"""Maximum inspections of a process whose obstacles may be transient, such as short-lived children."""
 
 
 @record(frozen=True)
 class Subject:
-    """What a pid means here.  A plain process at home, a guest of ours (``agent``), or another node's that runs here (``keeper``)."""
+    """The process that a local PID refers to: a plain process, a guest whose home is here (``agent``), or another node's guest
+    (``keeper``).
+    """
 
     pid: int
     uids: tuple[int, ...]
@@ -66,38 +68,38 @@ class Subject:
 
     @property
     def link(self) -> Link | None:
-        """Whom to order."""
+        """Return the connection to the guest's agent, else to its keeper; None for a plain process."""
         return self.agent or self.keeper
 
     @property
     def stored(self) -> bool:
-        """Whether its images lie on this node's disk, and it runs nowhere."""
+        """Return whether the guest is stored as images on this node's disk and runs nowhere."""
         return self.agent is not None and self.agent.state is not None and self.agent.state.state == "stored"
 
     @property
     def home_pid(self) -> int:
-        """Its pid at home."""
+        """Return the process's PID on its home node."""
         return self.link.state.pid if self.link and self.link.state else self.pid
 
 
 async def silent(step: str, text: str) -> None:
-    """A progress listener that is not interested."""
+    """Ignore a progress report."""
 
 
 class Mover:
-    """Finds subjects and moves them."""
+    """The entry point for all moves ordered on this node, by users and by the daemon."""
 
     def __init__(self, sampler: Sampler, guests: Guests, spawner: Spawner, targets: Targets) -> None:
         self.sampler, self.guests, self.spawner, self.targets = sampler, guests, spawner, targets
         self.active: dict[int, tuple[str, Candidate]] = {}
-        """Moves that this daemon waits for: by pid here the name of the target, and what leaves."""
+        """The moves in progress, by local PID: the target's name and the moving process's measurements."""
         self.checkpoints: Callable[[int], dict[str, Any]] = lambda pid: {}
-        """What the job of a process wants of checkpoints, as fields of an order."""
+        """Returns the checkpoint options of a process's job, as fields of a move order."""
 
     # -- which process ------------------------------------------------------------------------------------------------------------
 
     def subject(self, pid: Any) -> Subject:
-        """What ``pid`` means; raises :class:`BadInput` when nothing that could ever move."""
+        """Resolve ``pid`` to a process or guest. Raises :class:`BadInput` if it does not exist or can never move, like a kernel thread."""
         if not isinstance(pid, int) or isinstance(pid, bool) or pid <= 0:
             raise BadInput(f"{pid!r} is not a process id")
         me = self.targets.me().name
@@ -120,7 +122,7 @@ class Mover:
         return Subject(pid, (status.uids[0], status.uids[2]), st.comm, me, me, body=pid)
 
     async def settled(self, pid: Any) -> Subject:
-        """As :meth:`subject`, when a guest that has come home this moment has been found here."""
+        """Resolve ``pid`` as :meth:`subject` does, but wait for the keeper of a guest that has just come home to be discovered."""
         limit = time.monotonic() + timeouts.LOCAL()
         while True:
             s = self.subject(pid)
@@ -131,7 +133,7 @@ class Mover:
             await asyncio.sleep(_POLL)
 
     def _guest(self, pid: int, uids: tuple[int, int]) -> Subject | None:
-        """``pid`` as a guest: the deputy of one of ours, or the process itself where it runs here."""
+        """Resolve ``pid`` as the deputy of one of this node's guests or as a guest that runs here. Return None if it is neither."""
         me = self.targets.me().name
         agent, keeper = self.guests.agent(pid), self.guests.keeper(pid)
         if keeper and keeper.state and keeper.state.home == me:
@@ -148,14 +150,16 @@ class Mover:
 
     @staticmethod
     def permit(s: Subject, uid: int) -> None:
-        """Raises :class:`NotPermitted` unless a caller with this user id could kill the process, by the rule of kill(2)."""
+        """Raise :class:`NotPermitted` unless user ``uid`` may signal the process by the rules of kill(2)."""
         if uid != 0 and uid not in s.uids[:2]:
             raise NotPermitted(f"process {s.pid} ({s.comm}) belongs to user {s.uids[0]}, you are user {uid}")
 
     # -- where to -----------------------------------------------------------------------------------------------------------------
 
     async def destination(self, s: Subject, to: str) -> NodeInfo:
-        """The node that ``to`` (a node, ``home`` or ``balance``) means for ``s``; raises :class:`BadInput` when it runs there already."""
+        """Resolve ``to`` (a node, ``home`` or ``balance``) to a node for process ``s``. Raises :class:`BadInput` if it already runs
+        there.
+        """
         if to == "balance":
             return await self._best_for(s)
         n = self.targets.find(s.home if to == "home" else to)
@@ -193,7 +197,7 @@ class Mover:
         )
 
     def candidate(self, pid: int, comm: str, *, placed: bool = False, only: frozenset[str] = frozenset()) -> Candidate:
-        """The figures of process ``pid`` and all below it, from the process table."""
+        """Return the combined CPU and memory usage of process ``pid`` and its descendants, from the process table."""
         table = self.sampler.table
         tree = [table.processes[p] for p in (pid, *table.below(pid)) if p in table.processes]
         return Candidate(
@@ -202,7 +206,7 @@ class Mover:
         )  # fmt: skip
 
     def uses(self, s: Subject) -> Abilities | None:
-        """What it may use of a CPU; None when nobody tells."""
+        """Return the CPU features that process ``s`` may be using, or None if they are unknown."""
         if s.link is not None:
             return Abilities.from_text(s.link.state.uses) if s.link.state else None
         here = features.here()
@@ -211,9 +215,10 @@ class Mover:
     async def obstacles(
         self, s: Subject, to: NodeInfo, asker: int = 0, *, begun: bool = True, store: bool = False, by_hand: bool = False
     ) -> tuple[list[str], ProcessFacts | None]:
-        """Everything that speaks against the move as far as this node can see, and the facts of a plain process; ``asker``: who asks.
+        """Return every locally known reason against moving ``s`` to ``to``, and the inspection result if ``s`` is a plain process.
 
-        ``begun``: it has run already; ``store``: it will not run there; ``by_hand``: its user orders it.
+        ``asker`` is the requester's PID. ``begun`` means that the program has already run, ``store`` that it will only be stored on the
+        target, and ``by_hand`` that a user ordered the move.
         """
         reasons = self.targets.against(to) if to.name != s.home else [r for r in self.targets.against(to) if "accept" not in r]
         if begun and not store:
@@ -223,7 +228,7 @@ class Mover:
         if s.link is not None:
             return reasons, None
         try:
-            for _ in range(_LOOKS):
+            for _ in range(_MAX_INSPECTIONS):
                 facts = await asyncio.to_thread(gather, s.pid, asker=asker, by_hand=by_hand)  # hundreds of files of /proc: not in the loop
                 if not facts.passing:
                     break
@@ -235,7 +240,7 @@ class Mover:
         return [*facts.reasons, *reasons], facts
 
     async def plan(self, s: Subject, to: NodeInfo, asker: int = 0) -> Plan:
-        """What a move would do, without doing it."""
+        """Describe the steps, obstacles and prices of moving ``s`` to ``to``, without moving it (a dry run)."""
         reasons, facts = await self.obstacles(s, to, asker, by_hand=True)
         if s.link is not None and (facts := await self._facts_of_guest(s)):
             reasons = [*facts.reasons, *reasons]
@@ -256,7 +261,7 @@ class Mover:
         return {"plan": steps, "reasons": reasons, "price": self.price_rows(c)}
 
     async def _facts_of_guest(self, s: Subject) -> ProcessFacts | None:
-        """A guest as its host sees it, with what speaks against a move; None when nobody there can tell, as those of an older version."""
+        """Have a guest's host inspect it for obstacles. Return None if the host cannot, for example because it runs an older version."""
         link = s.agent or s.keeper
         assert link is not None
         with contextlib.suppress(TimeoutError):
@@ -265,7 +270,7 @@ class Mover:
         return None
 
     def price_rows(self, c: Candidate) -> list[Price]:
-        """The price of every open node, and of this one, for ``c``."""
+        """Return the price of running ``c`` on this node and on every node that accepts guests."""
         me = self.sampler.mine()
         return prices([me, *self.targets.views()], c.k, c.rss, me.id)
 
@@ -289,18 +294,14 @@ class Mover:
         saves: bool = False,
         by_hand: bool = False,
     ) -> MoveResult:
-        """Move ``s`` to ``to``, within ``timeout`` seconds if somebody has said so.
+        """Move process ``s`` to node ``to``, within ``timeout`` seconds if given, and return the agent's result.
 
-        ``frozen`` is the cgroup in which it already stands frozen, ``auto`` tells a balancer's order.
+        ``frozen`` is the cgroup in which the process is already frozen. ``auto`` marks a balancer's order. ``store`` has ``to``, its
+        home, store it on disk. ``saves`` means that it will be checkpointed. For ``memory``, ``limit_bps``, ``hold_s`` and ``by_hand``,
+        see :class:`mig.messages.orders.Move`.
 
-        ``store``: ``to`` is its home, which is to put it on its disk.  ``saves``: checkpoints will be taken of it.
-
-        ``memory``, ``limit_bps``, ``hold_s``, ``by_hand``: see :class:`mig.messages.orders.Move`.
-
-        Returns the agent's result.
-
-        Raises :class:`CannotMove` with every reason, :class:`MoveFailed` when it was rolled back, :class:`OutcomeUnknown` when nobody
-        knows yet.
+        Raises :class:`CannotMove` with every reason, :class:`MoveFailed` after a rollback, or :class:`OutcomeUnknown` if the move is in
+        doubt.
         """
         if s.pid in self.active:
             raise CannotMove(
@@ -325,7 +326,7 @@ class Mover:
                 by_hand=by_hand or None,
             )  # fmt: skip
             async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress)) as answers:
-                result = await self._carried_out(s, to, answers, progress)
+                result = await self._await_result(s, to, answers, progress)
             c = self.active[s.pid][1]
             if s.body:
                 self.sampler.loads.left(c.k)
@@ -338,13 +339,13 @@ class Mover:
             del self.active[s.pid]
 
     def learn(self, costs: Costs) -> None:
-        """Something has moved away from here: what that cost enters what the next move is expected to cost."""
+        """Feed the measured cost of an outgoing move into the estimate for future moves."""
         self.targets.measured.learn(
             pause_s=costs.pause_ms / 1000, total_s=costs.total_ms / 1000, sent=costs.bytes, rss=costs.rss, cpu_s=costs.cpu_ms / 1000
         )
 
     async def _answers(self, s: Subject, order: Message, silence: float, progress: Progress = silent) -> Answers:
-        """Give the order to the agent, wherever it is; see :func:`omdiscd.moves.orders.at_home`."""
+        """Send ``order`` to the agent of ``s``, local or remote, and return its answers; see :func:`omdiscd.moves.orders.at_home`."""
 
         async def starting() -> None:
             await progress(STARTING, f"{s.comm} ({s.pid}): omdiscd has just started on {s.where}, its helpers are getting ready")
@@ -363,7 +364,7 @@ class Mover:
                 return
         raise MigError(f"{s.home} did not answer")
 
-    async def _carried_out(self, s: Subject, to: NodeInfo, answers: Answers, progress: Progress) -> MoveResult:
+    async def _await_result(self, s: Subject, to: NodeInfo, answers: Answers, progress: Progress) -> MoveResult:
         try:
             async for m in answers:
                 match m:
@@ -380,7 +381,7 @@ class Mover:
         raise await self._abandoned(s, to)
 
     async def _abandoned(self, s: Subject, to: NodeInfo) -> MigError:
-        """The agent died while it moved the process: wait until that has been resolved, and say what is left."""
+        """Wait for recovery after the agent died during a move, and return an error that describes the process's state."""
         resolved = await self._resolved(s)
         where = f"process {s.pid} ({s.comm})"
         log_hint = f"the helper's log: {self._log_of(s)}"
@@ -391,7 +392,7 @@ class Mover:
         return OutcomeUnknown(f"the helper that moved {where} to {to.name} died; mosps shows where it is", hint=log_hint)
 
     async def _resolved(self, s: Subject) -> bool:
-        """Wait a while until nothing is left to be resolved of what a dead agent was doing; whether it has come to that."""
+        """Wait, with a timeout, for the recovery after a dead agent of ``s``, and return whether it has finished."""
         deadline = asyncio.get_running_loop().time() + timeouts.RECOVERED()
         while unresolved := self._unresolved(s):
             if asyncio.get_running_loop().time() > deadline:
@@ -401,27 +402,27 @@ class Mover:
 
     @staticmethod
     def _unresolved(s: Subject) -> bool:
-        """Whether what the dead agent left is still being resolved: a journal without an end, or a guest not yet ended with its agent."""
+        """Return whether recovery after a dead agent is pending: its journal is unfinished, or its guest has not been killed yet."""
         if procfs.state(s.pid) in (None, "Z"):
             return False
-        return s.link is not None or any(_is_about(mid, s.pid) for mid in journal.unfinished())
+        return s.link is not None or any(_is_move_of(mid, s.pid) for mid in journal.unfinished())
 
     @staticmethod
     def _log_of(s: Subject) -> str:
         return str(paths.LOGS / (f"agent-{s.home_pid}.log" if s.keeper is None else f"keeper-*-{s.home_pid}.log"))
 
     def leaving(self) -> tuple[float, int]:
-        """Threads and bytes that are on their way from here to elsewhere."""
+        """Return the runnable threads and bytes of memory that are moving away from this node."""
         out = [c for _, c in self.active.values()]
         return sum(c.k for c in out), sum(c.rss for c in out)
 
     def is_ours(self, pid: int) -> bool:
-        """Whether this is omdiscd or one of its helpers."""
+        """Return whether ``pid`` is omdiscd or one of its helpers."""
         return pid == os.getpid() or pid in self.spawner.pids or pid in self.guests.helpers()
 
 
-def _is_about(mid: str, pid: int) -> bool:
-    """Whether that is a first move of this very process, not of one that had its number before, or has it on another node."""
+def _is_move_of(mid: str, pid: int) -> bool:
+    """Return whether ``mid`` is the first move of local process ``pid``, and not of an earlier or remote process with the same PID."""
     if mid.split("-")[1:2] != [str(pid)]:
         return False
     first = journal.Journal(mid, "source").read()[:1]

@@ -1,4 +1,4 @@
-"""How an order for a guest reaches its home agent: over its socket at home, or through home's omdiscd from the host on which it runs."""
+"""Routes an order to a guest's agent: over the agent's socket at home, or from the guest's host through home's omdiscd."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from mig.trust import links
 from omdiscd.guests.registry import Link
 
 Answers = AsyncGenerator[Message, None]
-"""Of :data:`mig.messages.orders.ANSWERS`."""
+"""A stream of an agent's answers, each one of :data:`mig.messages.orders.ANSWERS`."""
 
 
 async def at_home(link: Link, order: Message, silence: float) -> Answers:
-    """Give ``order`` to an agent here; yields its answers, ends when it is gone; raises ``TimeoutError`` after ``silence`` seconds."""
+    """Send ``order`` to a local agent and yield its answers until it disconnects. Raises ``TimeoutError`` after ``silence`` idle
+    seconds.
+    """
     i, answers = await link.order(order)
     try:
         while True:
@@ -36,7 +38,9 @@ async def at_home(link: Link, order: Message, silence: float) -> Answers:
 
 
 async def from_host(home: NodeInfo, pid: int, where: str, order: Message, silence: float) -> Answers:
-    """Give ``order`` for the guest ``pid`` of ``home``, which runs here (``where``), to home's omdiscd; otherwise as :func:`at_home`."""
+    """Send ``order`` for guest ``pid``, which runs on this node (``where``), to the omdiscd of ``home``. Yield answers as
+    :func:`at_home` does.
+    """
     try:
         s = await links.connect(home.id, home.addr, home.port)
     except (OSError, TimeoutError) as e:
@@ -52,7 +56,9 @@ async def from_host(home: NodeInfo, pid: int, where: str, order: Message, silenc
 
 
 def check_memory(mode: str, limit_bps: int, *, leaving: bool = False) -> None:
-    """Raises :class:`BadInput` where memory cannot travel so; ``leaving``: from a node that may go down."""
+    """Raise :class:`BadInput` for an invalid memory transfer mode or bandwidth limit. ``leaving`` also allows the mode used for
+    evictions.
+    """
     if mode not in MODES and not (leaving and mode == LEAVING):
         raise BadInput(f"there is no mode {mode!r}; memory travels by one of {', '.join(MODES)}")
     if limit_bps < 0:

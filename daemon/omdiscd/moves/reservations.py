@@ -1,6 +1,6 @@
-"""Room that is taken although no sample shows it yet: promised to somebody, on its way here, or just arrived.  From plain data and time.
+"""Accounts for capacity that load samples do not show yet: reserved, in transit, or used by a guest that has just arrived. No I/O.
 
-Without the last part a node looked free between a guest's arrival and the sample that first saw it run, and got a second one.
+Without the last kind, a node would look idle between a guest's arrival and the next sample, and would attract a second guest.
 """
 
 from __future__ import annotations
@@ -11,16 +11,19 @@ from dataclasses import field
 from mig.records import record
 
 HELD = 10.0
-"""Seconds for which a place stays reserved: longer than it takes from the answer to the arrival of the request to prepare."""
+"""Seconds for which a reservation lasts: longer than the delay between granting it and the request to prepare the move."""
 ARRIVAL = 60.0
-"""Seconds after which a guest that was announced and is not running yet counts no more."""
+"""Seconds after which an announced guest that is still not running stops counting."""
 SETTLED = 2.5
-"""Sampling intervals after which the samples have seen an arrival wholly."""
+"""Sampling intervals after which load samples fully reflect a new guest."""
 
 
 @record()
-class Place:
-    """``until``: monotonic; ``start``: of a job that has not begun, which is hardly anything to send; ``pid``: once it runs here."""
+class Reservation:
+    """Capacity reserved for one process: ``k`` runnable threads and ``mem`` bytes, until monotonic time ``until``.
+
+    ``start`` marks a job that has not begun and transfers very little. ``pid`` is set once the process runs here.
+    """
 
     until: float
     k: float
@@ -30,30 +33,34 @@ class Place:
 
 
 @record()
-class Places:
-    """``sample_s``: the sampling interval; ``most``, ``most_starts``: moves and starts that may be on their way at once."""
+class Reservations:
+    """This node's reservations. ``sample_s`` is the sampling interval; ``most`` and ``most_starts`` limit concurrent moves and job
+    starts.
+    """
 
     sample_s: float = 1.0
     most: int = 2
     most_starts: int = 8
-    held: dict[str, Place] = field(default_factory=dict)
-    arriving: dict[int, Place] = field(default_factory=dict)  # by keeper
+    held: dict[str, Reservation] = field(default_factory=dict)
+    arriving: dict[int, Reservation] = field(default_factory=dict)  # by keeper
 
     def hold(self, now: float, who: str, k: float, mem: int, *, start: bool = False) -> None:
-        """Promise ``who`` room for ``k`` threads and ``mem`` bytes."""
-        self.held[who] = Place(now + HELD, k, mem, start)
+        """Reserve ``k`` threads and ``mem`` bytes under the key ``who``."""
+        self.held[who] = Reservation(now + HELD, k, mem, start)
 
     def release(self, who: str) -> None:
-        """``who`` does not come."""
+        """Cancel the reservation with the key ``who``."""
         self.held.pop(who, None)
 
     def come(self, now: float, keeper: int, who: str, mem: int) -> None:
-        """``who`` has begun to come, to ``keeper``."""
-        place = self.held.pop(who, Place(0, 1.0, mem))
-        self.arriving[keeper] = Place(now + ARRIVAL, place.k, mem, place.start)
+        """Turn reservation ``who`` into an arrival in progress, tracked by the PID of its ``keeper``."""
+        place = self.held.pop(who, Reservation(0, 1.0, mem))
+        self.arriving[keeper] = Reservation(now + ARRIVAL, place.k, mem, place.start)
 
     def tidy(self, now: float, running: dict[int, int], alive: Callable[[int], bool]) -> None:
-        """Forget what is over.  ``running``: pids here of guests, by keeper; ``alive``: whether a keeper is there."""
+        """Drop expired reservations and arrivals. ``running`` maps keeper PIDs to their guests' PIDs; ``alive`` tests whether a keeper
+        exists.
+        """
         self.held = {w: p for w, p in self.held.items() if p.until > now}
         for keeper, p in list(self.arriving.items()):
             if not p.pid and (pid := running.get(keeper)):
@@ -62,7 +69,9 @@ class Places:
                 del self.arriving[keeper]
 
     def hidden(self, runnable: Callable[[int], float], *, but: str = "") -> tuple[float, int]:
-        """Threads and bytes that samples do not show, those promised to ``but`` left out; ``runnable``: what they show of a guest."""
+        """Return the threads and bytes that samples do not show yet, without reservation ``but``. ``runnable`` gives a guest's sampled
+        threads.
+        """
         places = [p for w, p in self.held.items() if w != but]
         k = sum(p.k for p in places)
         mem = sum(p.mem for p in places)
@@ -72,7 +81,7 @@ class Places:
         return k, mem
 
     def full(self, *, start: bool, but: str = "") -> str:
-        """Why nobody else can begin to come now; "" when somebody can."""
+        """Return why no further move (or job start, with ``start``) may begin now, or "" if one may. Reservation ``but`` is not counted."""
         places = [p for w, p in self.held.items() if w != but] + [p for p in self.arriving.values() if not p.pid]
         count = sum(1 for p in places if p.start == start)
         if count >= (self.most_starts if start else self.most):
@@ -81,5 +90,5 @@ class Places:
 
 
 def reservation(home: int, pid: int) -> str:
-    """The name under which a place for this process is reserved."""
+    """Return the reservation key for process ``pid`` of the node with id ``home``."""
     return f"{home}-{pid}"

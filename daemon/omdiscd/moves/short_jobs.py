@@ -1,6 +1,6 @@
-"""Jobs that are over at once, as the compilers of ``make CC="mosrun -b cc"``: a start elsewhere would take longer than they do.
+"""Predicts jobs that finish faster than a remote start would take, such as the compilers of ``make CC="mosrun -b cc"``.
 
-What a program did last tells best what it will do.  From plain data, time, and whether a process still runs.
+The prediction is based on the program's most recent runs. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 SHORT = 1.0
-"""Seconds: what has ended by then was not worth sending."""
+"""Run time in seconds up to which a job is not worth starting elsewhere."""
 IN_A_ROW = 3
-"""So many of the last runs that are known were short."""
+"""Consecutive short runs after which a program's next run is predicted to be short."""
 MOST = 1000
-"""Programs that are remembered."""
+"""Maximum number of programs whose history is kept."""
 
 
 class _Run(NamedTuple):
@@ -22,17 +22,17 @@ class _Run(NamedTuple):
     at: float
 
 
-class Brief:
-    """The programs of this node's jobs, each by a name that its user gives it."""
+class ShortJobs:
+    """The history of short runs on this node, by user and program name."""
 
     def __init__(self, runs: Callable[[int, int], bool]) -> None:
-        """``runs``: whether the process with this number and start time still does."""
+        """``runs`` tests whether the process with a given PID and start time is still running."""
         self._runs = runs
         self._under_way: dict[tuple[int, str], list[_Run]] = {}
         self._in_a_row: dict[tuple[int, str], int] = {}
 
     def begins(self, now: float, uid: int, program: str, pid: int, start: int) -> bool:
-        """Another run of ``program``; whether it will be short."""
+        """Record the start of a run of ``program``, and return whether it is predicted to be short."""
         who = uid, program
         row, left = self._in_a_row.pop(who, 0), []
         for run in self._under_way.pop(who, ()):

@@ -1,4 +1,4 @@
-"""Brings guests back whose images lie on this node's disk, because nobody had the memory for them: as soon as somebody has."""
+"""Resumes guests that were stored on this node's disk for lack of memory, as soon as some node has enough."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from omdiscd.moves.reservations import reservation
 
 log = logging.getLogger(__name__)
 
-LOOK = 1.0
-"""Seconds between two looks whether somebody has room."""
-AGAIN, AT_THE_LATEST = 10.0, 600.0
-"""Seconds after which one that could not be brought back is tried again: the first time, and at the most; they double each time."""
+POLL_S = 1.0
+"""Seconds between searches for a node with enough memory."""
+MIN_BACKOFF_S, MAX_BACKOFF_S = 10.0, 600.0
+"""Initial and maximum delay, in seconds, of the exponential backoff after a failed resume."""
 ASKED = 3
-"""Nodes that are asked in one look."""
+"""Maximum number of nodes that are queried for a guest in one search."""
 
 
-class Shelf:
-    """One guest at a time for each node: each needs memory that the next then has not."""
+class StoredGuests:
+    """The task that resumes stored guests. It sends one at a time to each node, because each reduces the memory left for the next."""
 
     def __init__(self, guests: Guests, mover: Mover, jobs: Jobs) -> None:
         self.guests, self.mover, self.jobs = guests, mover, jobs
         self._wait: dict[int, float] = {}
         self._not_before: dict[int, float] = {}
         self._failed: dict[int, list[int]] = {}
-        """By guest: the nodes to which it could not be brought, which come last."""
+        """The ids of the nodes on which each guest failed to resume, by PID. They are tried last."""
         self._seen: set[int] = set()
         self._new = asyncio.Event()
 
     def look_soon(self) -> None:
-        """Something about guests has changed: one that is stored since the last look does not wait for the next."""
+        """Trigger a search at once if a guest has been stored since the last one."""
         if any(s.pid not in self._seen for s in self._stored()):
             self._new.set()
 
@@ -48,15 +48,15 @@ class Shelf:
         return [a.state for a in self.guests.agents() if a.state and a.state.state == "stored"]
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Resume stored guests as memory becomes available, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._new.wait(), LOOK)
+                await asyncio.wait_for(self._new.wait(), POLL_S)
             self._new.clear()
             await self.look()
 
     async def look(self) -> None:
-        """Bring back those for which there is room, those that have waited longest first."""
+        """Resume the stored guests for which a node has enough memory, longest waiting first."""
         rows, now = self._stored(), time.monotonic()
         here = self._seen = {s.pid for s in rows}
         self._failed = {p: nodes for p, nodes in self._failed.items() if p in here}
@@ -67,12 +67,12 @@ class Shelf:
             for s in sorted(rows, key=lambda s: s.since):
                 while s.pid not in self._not_before and s.pid not in self.mover.active and (to := await self._place(s)) is not None:
                     if to.id not in under_way or under_way[to.id].done():
-                        under_way[to.id] = moves.create_task(self._bring(s, to))
+                        under_way[to.id] = moves.create_task(self._resume(s, to))
                         break
                     await under_way[to.id]  # then it is known how much room is left there
 
     async def _place(self, s: GuestState) -> NodeInfo | None:
-        """The node that takes it, where its place is reserved; None while there is none."""
+        """Find a node for a stored guest and reserve capacity there. Return None if no node can take it."""
         targets, job = self.mover.targets, self.jobs.table.get(s.pid)
         me, k = targets.me(), 1.0  # what it wanted of the CPU is not known any more
         uses = Abilities.from_text(s.uses)
@@ -94,13 +94,13 @@ class Shelf:
                 return n
         return None
 
-    async def _bring(self, s: GuestState, to: NodeInfo) -> None:
+    async def _resume(self, s: GuestState, to: NodeInfo) -> None:
         try:
             await self.mover.move(self.mover.subject(s.pid), to, reason=f"{to.name} has room for it again")
         except (MigError, OSError) as e:
             failed, wait = self._failed.setdefault(s.pid, []), 0.0
             if to.id in failed:  # else another node may do
-                wait = self._wait[s.pid] = min(AT_THE_LATEST, 2 * self._wait.get(s.pid, AGAIN / 2))
+                wait = self._wait[s.pid] = min(MAX_BACKOFF_S, 2 * self._wait.get(s.pid, MIN_BACKOFF_S / 2))
             failed.append(to.id)
             self._not_before[s.pid] = time.monotonic() + wait
             why = "; ".join([str(e), *getattr(e, "reasons", [])])

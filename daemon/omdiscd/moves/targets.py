@@ -1,4 +1,4 @@
-"""From what a user or the balancer names to a node, and what speaks against going there."""
+"""Resolves node names to move targets, checks whether they can take a process, and queries them."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from mig.trust import links
 from omdiscd.load.node_facts import restores
 
 _UNSEEN = 1.0
-"""Seconds that an entry may lag behind what its node does: a sampling interval."""
+"""Seconds by which a node's entry may lag behind its real load: one sampling interval."""
 _REMEMBERED = 10.0
-"""Seconds for which our own sends are added to what we hear."""
+"""Seconds for which the guests sent to a node are added to its gossiped load."""
 
 
 def _present(nodes: list[NodeInfo]) -> list[NodeInfo]:
-    """Of nodes with one name or address, those that are in the pool, else the last that was: an old id stays in the table for a while."""
+    """Of several entries with one name or address, return those still in the pool, else the newest. Old ids stay in the table for a
+    while.
+    """
     return [n for n in nodes if n.state not in ("dead", "left")] or sorted(nodes, key=lambda n: n.incarnation)[-1:]
 
 
 class Targets:
-    """The pool as this node sees it, with the means to ask its members."""
+    """The pool as this node sees it, with methods to query its members."""
 
     def __init__(self, config: Config, nodes: Callable[[], list[NodeInfo]], me: Callable[[], NodeInfo]) -> None:
         self.config, self.nodes, self.me = config, nodes, me
@@ -43,11 +45,11 @@ class Targets:
 
     @property
     def knobs(self) -> Knobs:
-        """The configuration's, with the costs of moving as measured so far."""
+        """Return the configured policy parameters, updated with the measured costs of moves."""
         return self.measured.knobs
 
     def find(self, text: str) -> NodeInfo:
-        """The node with this name, id or address; raises :class:`BadInput` when there is none, or more than one of that name."""
+        """Return the node whose name, id or address is ``text``. Raises :class:`BadInput` if there is none, or more than one."""
         hits = _present([n for n in self.nodes() if text in (n.name, str(n.id), n.addr)])
         if not hits:
             known = ", ".join(n.name for n in self.nodes())
@@ -59,11 +61,11 @@ class Targets:
         return hits[0]
 
     def named(self, name: str) -> NodeInfo | None:
-        """The node with this name, if one is known."""
+        """Return the node called ``name``, or None."""
         return next(iter(_present([n for n in self.nodes() if n.name == name])), None)
 
     def against(self, n: NodeInfo) -> list[str]:
-        """Why nothing can go there now; empty when it can."""
+        """Return why node ``n`` cannot take any process now; empty if it can."""
         if n.id == self.me().id:
             return []
         out = []
@@ -78,33 +80,36 @@ class Targets:
         return out
 
     def time_to_move(self, n: NodeInfo) -> float:
-        """Seconds after which a move there is given up, unless somebody says how many; more where one of the two nodes is slow."""
+        """Return the default timeout in seconds for a move to ``n``. It is longer if either node is slow."""
         return self.config.move_timeout_s * max(timeouts.factor(), timeouts.sane(n.patience))
 
     def open(self) -> list[NodeInfo]:
-        """Other nodes to which something can go."""
+        """Return the other nodes that are alive and can take guests."""
         me = self.me().id
         return [n for n in self.nodes() if n.id != me and not self.against(n)]
 
     def unfit(self, n: NodeInfo, uses: Abilities | None, who: str, home: str, where: str = "") -> list[str]:
-        """Why ``who`` of node ``home``, which may use this of a CPU, cannot go on at ``n``, and where else than ``where`` it can."""
+        """Return why the CPU of node ``n`` cannot run a process that uses the features ``uses``; empty if it can.
+
+        ``who`` and ``home`` name the process in the message, which also suggests suitable nodes other than ``where``.
+        """
         if uses is None or not (why := compatibility.against(uses, n, self.me(), who, self.named(home))):
             return []
         return [f"{why}; {compatibility.remedy([o.name for o in self.fit(uses) if o.name != where])}"]
 
     def fit(self, uses: Abilities | None) -> list[NodeInfo]:
-        """Those of :meth:`open` whose CPU will do for what may use this of one."""
+        """Return the nodes of :meth:`open` whose CPU has all the features ``uses``."""
         me = self.me()
         return [n for n in self.open() if uses is None or not compatibility.against(uses, n, me)]
 
     def kinds(self) -> tuple[list[Abilities], list[str]]:
-        """What the CPUs of all nodes that are known can do, and the names of those of which nobody knows it."""
+        """Return the CPU features of all known nodes, and the names of the nodes whose features are unknown."""
         me = self.me()
         cpus = {n.name: compatibility.of(n, me) for n in [me, *self.nodes()] if n.state != "left"}
         return [c for c in cpus.values() if c], [name for name, c in cpus.items() if c is None]
 
     def views(self) -> list[NodeView]:
-        """Open nodes as the price sees them: what gossip told, plus what we have sent there since that was true."""
+        """Return the policy's view of each open node: its gossiped load plus what this node has sent there since."""
         now, out = time.monotonic(), []
         for n in self.open():
             since = [x for x in self._sent.get(n.id, ()) if x[0] >= now - n.age_s - _UNSEEN]
@@ -112,46 +117,48 @@ class Targets:
         return out
 
     def note(self, n: NodeInfo, k: float, mem: int) -> None:
-        """We are sending ``k`` threads and ``mem`` bytes there."""
+        """Record that ``k`` threads and ``mem`` bytes are being sent to node ``n``."""
         now = time.monotonic()
         self._sent[n.id] = [*(x for x in self._sent.get(n.id, ()) if now - x[0] < _REMEMBERED), (now, k, mem)]
 
     async def has_room(self, n: NodeInfo, mem: int) -> bool:
-        """Whether it has ``mem`` bytes beside what is to stay free, accepting or not; by its gossip where it does not answer."""
+        """Return whether node ``n`` has ``mem`` bytes free beyond the headroom, even if it is blocked. Use gossip if it does not answer."""
         live = read(await self._request(n, AskInfo()), Info)
         view = NodeView.of(live.node, extra_mem=live.reserved_mem) if live else NodeView.of(n)
         return view.fits(mem + self.config.mem_reserve)
 
     async def ask(self, n: NodeInfo, who: str) -> NodeView | None:
-        """Its live state, places promised to others than ``who`` included; None when it does not answer."""
+        """Query the live state of node ``n``, counting all reservations except ``who``. Return None if it is silent or accepts no
+        guests.
+        """
         live = read(await self._request(n, AskInfo(who=who)), Info)
         if live is None or not live.node.accepting:
             return None
         return NodeView.of(live.node, extra_k=live.reserved_k, extra_mem=live.reserved_mem)
 
     async def reserve(self, n: NodeInfo, who: str, k: float, mem: int, *, start: bool = False) -> tuple[list[str], bool]:
-        """Reserve a place there, ``start``: for a job that has not begun.
+        """Reserve ``k`` threads and ``mem`` bytes on node ``n`` under the key ``who``. ``start`` marks a job that has not begun.
 
-        Returns the reasons when it refuses, and whether it would take it in a moment.
+        Return the reasons for a refusal (empty on success), and whether a retry in a moment would succeed.
         """
         m = await self._request(n, Reserve(who=who, k=k, mem=mem, start=start))
         if m is None:
             return [f"{n.name} does not answer"], False
-        said = read(m, Reserved) or Reserved(ok=False)
-        if said.ok:
+        reply = read(m, Reserved) or Reserved(ok=False)
+        if reply.ok:
             self.note(n, k, mem)
             return [], False
-        return said.reasons or [f"{n.name} refuses"], said.wait
+        return reply.reasons or [f"{n.name} refuses"], reply.wait
 
     async def consider(self, n: NodeInfo, facts: ProcessFacts) -> list[str]:
-        """What it has against a process of ours, which is not sent; a node of an older version tells nothing."""
+        """Ask node ``n`` why it would refuse a process, without sending it. A node of an older version gives no reasons."""
         m = await self._request(n, Consider(facts=facts, home=self.me()))
         if m is None:
             return [f"{n.name} does not answer"]
         return (read(m, Considered) or Considered()).reasons
 
     async def events(self, n: NodeInfo, question: AskEvents) -> Events | None:
-        """What happened there; None when it does not answer."""
+        """Fetch the recent events of node ``n``, or None if it does not answer."""
         return read(await self._request(n, question), Events)
 
     async def processes(self, n: NodeInfo, question: AskProcesses) -> Processes | Unknown | None:

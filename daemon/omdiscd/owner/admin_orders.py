@@ -1,6 +1,6 @@
-"""What people order for this node: block, noblock, expel; typed here, or sent by root of another node.
+"""The administrator's orders for this node (block, noblock, expel), given locally or by root of another node.
 
-A block remembers who ordered it.  What was typed here is not undone from elsewhere: a node's own administrator has the last word.
+A block records who ordered it. A local block cannot be lifted remotely: the node's own administrator has the last word.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from mig.records import record
 from omdiscd.events import Events
 from omdiscd.moves.admission import is_named
 from omdiscd.moves.evict import ADMINISTRATOR, Evictor
-from omdiscd.owner.blocks import Doors
+from omdiscd.owner.blocks import Blocks
 
 Item = Callable[..., Awaitable[None]]
 
-_LOOK = 0.2
+_POLL_S = 0.2
 _HERE = "its administrator"
 
 
 @record(frozen=True)
 class Block:
-    """``by``: the node whose root ordered it; "": somebody here."""
+    """An order to refuse new guests. ``by`` is the node whose root gave it, or "" for a local order."""
 
     by: str = ""
 
     @property
     def why(self) -> str:
-        """As the pool is told."""
+        """Return the reason for the block as it is advertised to the pool."""
         return f"blocked by root of {self.by}" if self.by else f"blocked by {_HERE}"
 
 
 def remember(block: Block | None) -> None:
-    """Keep a block over a restart of omdiscd (not over a boot); None: there is none."""
+    """Save ``block`` so that it survives a restart of omdiscd, but not a reboot. None clears the saved block."""
     f = paths.RUN / "blocked"
     if block is None:
         f.unlink(missing_ok=True)
@@ -47,26 +47,26 @@ def remember(block: Block | None) -> None:
 
 
 def remembered(config: Config) -> Block | None:
-    """What an earlier omdiscd of this boot was told, or the configuration says."""
+    """Return the block that the configuration demands or that was saved since the last boot, or None."""
     f = paths.RUN / "blocked"
     if not config.accept:
         return Block()
     return Block(f.read_text().strip()) if f.exists() else None
 
 
-class ByHand:
-    """This node's block.  Methods take ``by``: the name of the node whose root asks, "" for somebody here."""
+class AdminOrders:
+    """The handler for block, noblock and expel. In its methods, ``by`` is the node whose root gives the order, or "" for a local order."""
 
     def __init__(
-        self, config: Config, doors: Doors, evictor: Evictor, events: Events, me: Callable[[], NodeInfo], coming: Callable[[], bool]
+        self, config: Config, blocks: Blocks, evictor: Evictor, events: Events, me: Callable[[], NodeInfo], coming: Callable[[], bool]
     ) -> None:
-        """``coming``: whether a guest that was let in before is still on its way."""
+        """``coming`` returns whether a guest that was already admitted is still in transit."""
         self._coming = coming
-        self.config, self.doors, self.evictor, self.events, self._me = config, doors, evictor, events, me
+        self.config, self.blocks, self.evictor, self.events, self._me = config, blocks, evictor, events, me
         self.blocked = remembered(config)
 
     def permit(self, asker: NodeInfo) -> None:
-        """Raises :class:`NotPermitted` when root of that node may order nothing here."""
+        """Raise :class:`NotPermitted` unless root of node ``asker`` may give orders to this node."""
         me, config = self._me().name, self.config
         if not config.remote_orders:
             raise NotPermitted(f"{me} takes no orders of other nodes (remote_orders)", hint=f"type it on {me}")
@@ -75,31 +75,31 @@ class ByHand:
             raise NotPermitted(f"{me} takes no orders of {asker.name} (allow_from: {names})", hint=f"type it on {me}")
 
     def block(self, by: str = "", doing: str = "") -> None:
-        """No new guests from now on; a block that was ordered here stays one."""
+        """Refuse new guests from now on. A remote order does not replace a local block. ``doing`` is appended to the reason."""
         block = self.blocked if by and self.blocked is not None and not self.blocked.by else Block(by)
         self.blocked = block
         remember(block)
         why = block.why + doing
-        self.doors.set(ADMINISTRATOR, why)
+        self.blocks.set(ADMINISTRATOR, why)
         self.events.add("block", home=self._me().name, reason=f"ordered by root of {by}" if by else why)
 
     def noblock(self, by: str = "") -> Opened:
-        """Nothing against guests any more; its owner still may have something."""
+        """Lift the administrator's block and stop expelling. The node may stay closed because its owner is present."""
         me = self._me()
         if by and self.blocked is not None and not self.blocked.by:
             raise NotPermitted(f"{me.name} was blocked on {me.name} itself", hint=f"it is opened there only: mosctl noblock on {me.name}")
         self.blocked = None
         remember(None)
         self.evictor.stop(ADMINISTRATOR)
-        self.doors.set(ADMINISTRATOR, "")
+        self.blocks.set(ADMINISTRATOR, "")
         self.events.add("noblock", home=me.name, reason=f"ordered by root of {by}" if by else "")
         return {"accepting": me.accepting, "why_not": me.why_not}
 
     async def expel(self, item: Item, *, fast: bool, by: str = "") -> Left:
-        """Block, and wait until all guests have left; an item tells of each.
+        """Block the node and wait until all guests have left, reporting each through ``item``.
 
-        The node stays blocked, and goes on sending guests away, also if nobody waits.  Raises :class:`CannotMove` when some stand frozen
-        because nobody took them.
+        The block and the eviction continue if the caller stops waiting. Raises :class:`CannotMove` if guests stay frozen because no node
+        took them.
         """
         news: asyncio.Queue[Gone] = asyncio.Queue()
         self.evictor.listeners.append(news.put_nowait)
@@ -116,15 +116,15 @@ class ByHand:
                 or any(k.state and k.state.host_pid not in frozen for k in self.evictor.here())
             ):
                 try:
-                    said = await asyncio.wait_for(news.get(), _LOOK)
+                    report = await asyncio.wait_for(news.get(), _POLL_S)
                 except TimeoutError:
                     continue
-                frozen.pop(said["here"], None)
-                if said["outcome"] in ("arrived", "stored"):
+                frozen.pop(report["here"], None)
+                if report["outcome"] in ("arrived", "stored"):
                     moved += 1
                 else:
-                    frozen[said["here"]] = said
-                await item(**said, left=self.evictor.running())
+                    frozen[report["here"]] = report
+                await item(**report, left=self.evictor.running())
         finally:
             self.evictor.listeners.remove(news.put_nowait)
         if frozen:

@@ -1,19 +1,19 @@
-"""Whether this node takes guests in: open as long as nobody has a reason against it.  Several may have one at once."""
+"""Combines the reasons to refuse guests. The node accepts guests while nobody (owner, administrator, shutdown) blocks it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 
-class Doors:
-    """Reasons by who has them; ``changed`` hears (accepting, why not) at each change."""
+class Blocks:
+    """The active blocks on this node, by requester. ``changed(accepting, why_not)`` is called at each change."""
 
     def __init__(self, changed: Callable[[bool, str], None]) -> None:
         self._changed = changed
         self._reasons: dict[str, str] = {}
 
     def set(self, who: str, why: str) -> None:
-        """``who`` wants it shut, for ``why``; "": has nothing against guests any more."""
+        """Set the block of requester ``who`` with the reason ``why``, or clear it if ``why`` is ""."""
         before = self.why
         if why:
             self._reasons[who] = why
@@ -24,5 +24,5 @@ class Doors:
 
     @property
     def why(self) -> str:
-        """All reasons; "" while it is open."""
+        """Return the reasons of all active blocks, or "" if the node accepts guests."""
         return "; ".join(self._reasons.values())

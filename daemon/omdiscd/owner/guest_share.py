@@ -1,11 +1,10 @@
-"""How much CPU guests get beside this node's own work: by cgroup, so that nothing of it is in the process when it moves on.
+"""Sets the guests' CPU share relative to this node's own work, through cgroups, so that the setting does not travel with a process.
 
-A nice value or SCHED_IDLE of the process itself would be dumped and restored elsewhere, and means nothing between two cgroups.  cgroup v2:
-the weight of each cell, together that of one process of nice ``guest_nice``.  v1 (hybrid machines, containers): one group for all guests.
-Where neither is to be had guests share as everybody does, and ``mosctl pool`` says so.
+A nice value or SCHED_IDLE would be dumped and restored on the next node, and has no effect between cgroups. With cgroup v2, the cells
+together get the weight of one process at nice ``guest_nice``. With v1 (hybrid machines, containers), all guests share one group. If
+neither is available, guests compete like any other process, and ``mosctl pool`` says so.
 
-A guest that is just moving gets more than an equal share for that second: CRIU dumps it from inside, and on a machine that its owner keeps
-busy it would otherwise not get away.
+A moving guest briefly gets more than an equal share: CRIU dumps it from inside, so it could not otherwise leave a busy machine.
 """
 
 from __future__ import annotations
@@ -24,38 +23,41 @@ log = logging.getLogger(__name__)
 
 GROUP, MOVING = paths.GUESTS_GROUP, "mig-moving"
 _MOVING_NICE = -5
-"""Three times an equal share.  Seen without: 64 MiB on a node of 0.6 CPUs with four busy loops of its owner's, at idle priority the move
-was rolled back after 7 s, again and again."""
+"""Nice value of a moving guest: three times an equal share. At idle priority, a move of 64 MiB from a node with 0.6 CPUs and four busy
+loops was rolled back after 7 s on every attempt.
+"""
 _V1_LEAST = 2  # cpu.shares
 AGAIN = 60.0
-"""Seconds after which the cpu controller is asked for again where it was refused, or taken back: it concerns every group of the machine."""
+"""Seconds before enabling the cpu controller is retried after it was refused or revoked. Enabling it affects every cgroup on the
+machine.
+"""
 
 
 def weight(nice: int, unit: float) -> float:
-    """The kernel's weight of a nice value (1.25 a step, nice 0 = ``unit``)."""
+    """Return the scheduler weight of a nice value: ``unit`` at nice 0, divided by 1.25 for each step."""
     return unit / 1.25**nice
 
 
 class GuestShare:
-    """``apply`` makes it so for the guests that run here now; cheap when nothing has changed."""
+    """The manager of the CPU weights of the guests on this node."""
 
     def __init__(self, guests: Guests, home: str, nice: int) -> None:
         self.guests, self.home, self.nice = guests, home, nice
         self.idle = False
-        """Guests run only when nobody else wants the CPU."""
+        """Whether guests run only when no other process wants the CPU."""
         self.how = ""
-        """What is in force, in words; "" without guests."""
+        """A description of the policy in effect, or "" if there are no guests."""
         self._done: dict[int, object] = {}
         self._v1 = _v1_group()
         self._ask_at = 0.0
         self._refused = ""
 
     def unit(self, count: int) -> float:
-        """cgroup v2: the weight of one of ``count`` guests, which a share by age may be a part of."""
+        """Return the cgroup v2 weight of each of ``count`` guests, before any reduction for age."""
         return weight(max(0, self.nice), 100) / max(1, count)
 
     def apply(self) -> None:
-        """Set what is not set yet."""
+        """Bring the cgroup weights of all guests up to date. This is cheap when nothing has changed."""
         states = [k.state for k in self.guests.keepers() if k.state and k.state.host_pid and k.state.home != self.home]
         here = {s.host_pid: s.state == "moving" for s in states}
         self._done = {p: d for p, d in self._done.items() if p in here}
@@ -83,15 +85,17 @@ class GuestShare:
                     group.rmdir()  # a guest that is just ending holds it for a moment
 
     def _weights(self, pid: int) -> int:
-        """cgroup v2: a number for the weight that its cell has; another one when the controller was taken from all groups and given again,
-        with which each has an ordinary weight.  0: none."""
+        """Return the inode of the v2 ``cpu.weight`` file of the cell of ``pid``, or 0 if there is none.
+
+        The inode changes when the cpu controller is disabled and enabled again, which resets all weights.
+        """
         if self._v1 is None:
             with contextlib.suppress(OSError):
                 return (cgroup.of(pid).parent / "cpu.weight").stat().st_ino
         return 0
 
     def _give_weights(self, cell: Path) -> bool:
-        """cgroup v2: whether cells have weights."""
+        """Enable the v2 cpu controller for ``cell`` if needed, and return whether it is enabled."""
         if (cell / "cpu.weight").exists():
             return True
         if time.monotonic() >= self._ask_at:
@@ -103,7 +107,7 @@ class GuestShare:
         return (cell / "cpu.weight").exists()
 
     def _set(self, pid: int, count: int, moving: bool) -> bool:
-        """Whether that is all that can be done."""
+        """Set the CPU weight of guest ``pid``. Return False if this must be retried because the cpu controller is unavailable."""
         guest = cgroup.of(pid)
         cell = guest.parent
         if not cell.name.startswith(paths.CELL_GROUP):
@@ -117,7 +121,7 @@ class GuestShare:
                 _put(group / "cpu.idle", "1" if idle else "0")
             if not idle or not (group / "cpu.idle").exists():
                 _put(group / "cpu.shares", str(_V1_LEAST if idle else round(weight(nice, 1024))))
-            for p in Cgroup(guest).procs():  # what they fork is born there
+            for p in Cgroup(guest).procs():  # their future children inherit the group
                 with contextlib.suppress(ProcessLookupError):
                     if not _is_inside(p, group.name):
                         _put(group / "cgroup.procs", str(p))
@@ -138,12 +142,12 @@ def _put(path: Path, text: str) -> None:
 
 
 def _is_inside(pid: int, group: str) -> bool:
-    """Whether it is in this v1 group, or in one below: somebody may divide further what guests get."""
+    """Return whether ``pid`` is in the v1 cpu cgroup named ``group`` or below it; the guests' share may be subdivided."""
     return any(group in where.split("/") for controllers, where in cgroup.memberships(pid) if "cpu" in controllers)
 
 
 def _v1_group() -> Path | None:
-    """The group of this node in the v1 cpu hierarchy, below which our guests' lie; None where there is none."""
+    """Return this node's v1 cpu cgroup, under which the guests' groups are created, or None if there is none."""
     if (work := cgroup.work_group()) is not None:
         return work
     mine = ""

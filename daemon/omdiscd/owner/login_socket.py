@@ -1,5 +1,4 @@
-"""The datagram socket on which ``mospam`` tells that a session opened or closed.  Root's alone: by its mode, and by the kernel's word
-(SO_PASSCRED) on who sent each datagram."""
+"""The datagram socket on which ``mospam`` reports that a session opened or closed. Its mode and SO_PASSCRED restrict it to root."""
 
 from __future__ import annotations
 
@@ -17,16 +16,16 @@ _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _LONGEST = 512
 
 
-class Bell:
-    """``rung`` is called once for all that has come."""
+class LoginSocket:
+    """The listener for login notifications. It calls ``rung`` once for each batch of datagrams."""
 
-    def __init__(self, path: Path, rung: Callable[[], None]) -> None:
-        self.path, self.rung = path, rung
+    def __init__(self, path: Path, on_login: Callable[[], None]) -> None:
+        self.path, self.on_login = path, on_login
         self.refused = 0
         self._sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
 
     def start(self) -> None:
-        """Bind, replacing what a dead predecessor left; raises ``OSError``."""
+        """Bind the socket, replacing a stale one, and start listening. Raises ``OSError``."""
         self.path.unlink(missing_ok=True)
         old = os.umask(0o177)
         try:
@@ -37,7 +36,7 @@ class Bell:
         asyncio.get_running_loop().add_reader(self._sock, self._readable)
 
     def _readable(self) -> None:
-        rang = False
+        notified = False
         while True:
             try:
                 text, ancillary, _, _ = self._sock.recvmsg(_LONGEST, socket.CMSG_SPACE(_CREDENTIALS.size))
@@ -46,12 +45,12 @@ class Bell:
             pid, uid = _sender(ancillary)
             if uid == 0:
                 log.info("mospam %d: %s", pid, text.decode(errors="replace"))
-                rang = True
+                notified = True
             else:
                 self.refused += 1
                 log.warning("process %d of user %d rang mospam's bell; it is not heard", pid, uid)
-        if rang:
-            self.rung()
+        if notified:
+            self.on_login()
 
     def close(self) -> None:
         """Stop listening."""

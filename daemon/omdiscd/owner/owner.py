@@ -1,4 +1,4 @@
-"""Keeps the node's membership: rung by mospam or once a second, shows the facts to :class:`Membership` and does what it says."""
+"""Drives the :class:`Membership` state machine once a second and at each login or logout, and carries out its instructions."""
 
 from __future__ import annotations
 
@@ -21,42 +21,42 @@ from omdiscd.guests.registry import Guests
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.evict import Evictor
 from omdiscd.moves.jobs import Jobs
-from omdiscd.owner.blocks import Doors
+from omdiscd.owner.blocks import Blocks
 from omdiscd.owner.guest_share import GuestShare
-from omdiscd.owner.login_socket import Bell
+from omdiscd.owner.login_socket import LoginSocket
 from omdiscd.owner.presence import Presence
 
 log = logging.getLogger(__name__)
 
-LOOK = 1.0
-"""Seconds between two looks that nobody rang for."""
+POLL_S = 1.0
+"""Seconds between polls in the absence of login notifications."""
 OWNER = "owner"
 _PRESSURE = Path("/proc/pressure/memory")
 _STALLED = 10.0
-"""Percent of the last 10 s in which somebody waited for memory: then the owner feels the guests, whatever their priority."""
+"""Memory pressure (PSI avg10, in percent) at which guests disturb the owner, whatever their CPU priority."""
 _SHORT = 0.05
-"""Share of the memory that must be free while guests linger."""
+"""Fraction of memory that must stay free for guests to linger."""
 
 
-_TOLD = {State.IN: "in", State.LINGERING: "in", State.LEAVING: "leaving", State.OUT: "out"}
-"""What the pool is told of a node's state."""
+_ADVERTISED = {State.IN: "in", State.LINGERING: "in", State.LEAVING: "leaving", State.OUT: "out"}
+"""The state word that is advertised to the pool for each membership state."""
 
 
 class Owner:
-    """The adaptive pool's part of one node."""
+    """The component that takes this node out of the pool while its owner uses it, and back in afterwards."""
 
     def __init__(
-        self, config: Config, sampler: Sampler, guests: Guests, jobs: Jobs, doors: Doors, evictor: Evictor, events: Events
+        self, config: Config, sampler: Sampler, guests: Guests, jobs: Jobs, blocks: Blocks, evictor: Evictor, events: Events
     ) -> None:
         self.config, self.sampler, self.guests, self.jobs = config, sampler, guests, jobs
-        self.doors, self.evictor, self.events = doors, evictor, events
+        self.blocks, self.evictor, self.events = blocks, evictor, events
         rules = Rules(
             config.leave_on, Rejoin.parse(config.rejoin_after), config.linger, config.owner_load, frozenset(config.ignore_sessions)
         )
         self.membership = Membership(rules)
         self.presence = Presence(sampler.table, self._not_theirs)
         self.share = GuestShare(guests, sampler.info.name, config.guest_nice)
-        self.bell = Bell(paths.LOGIN_SOCKET, self.look)
+        self.login_socket = LoginSocket(paths.LOGIN_SOCKET, self.look)
         self.sessions: tuple[Session, ...] = ()
         self._begun = False
 
@@ -65,11 +65,11 @@ class Owner:
         return self.sampler.info
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Poll the owner's presence until cancelled."""
         hints = asyncio.ensure_future(self.presence.watch_hints(self._hints_matter))
         try:
             while True:
-                await beat(LOOK)
+                await beat(POLL_S)
                 self.look()
         finally:
             hints.cancel()
@@ -77,17 +77,17 @@ class Owner:
                 await hints
 
     def start(self) -> None:
-        """The first look, before anybody hears that we accept guests; then the bell.  Raises ``OSError``."""
+        """Check for the owner before the node advertises that it accepts guests, then open the login socket. Raises ``OSError``."""
         self.look()
-        self.bell.start()
+        self.login_socket.start()
 
     def look(self) -> None:
-        """Look, and do what follows."""
+        """Check for the owner once, and carry out the state machine's instructions."""
         self.sessions = self.presence.sessions()
         for instruction in self.membership.step(self._facts()):
             self._do(instruction)
         self._begun = True
-        self._me.pool = _TOLD[self.membership.state]
+        self._me.pool = _ADVERTISED[self.membership.state]
         self.share.apply()
 
     def _facts(self) -> Facts:
@@ -95,13 +95,13 @@ class Owner:
         active = self.config.leave_on == "active-user"
         return Facts(
             time.monotonic(), self.sessions, self.presence.idle_s(counted), self.presence.owner_load() if active else 0.0,
-            self.evictor.running(), self._felt() if self.config.linger else "",
+            self.evictor.running(), self._disturbance() if self.config.linger else "",
         )  # fmt: skip
 
     def _do(self, instruction: Shut | Vacate | Lower | Admit | Changed) -> None:
         match instruction:
             case Shut(why=why):
-                self.doors.set(OWNER, why)
+                self.blocks.set(OWNER, why)
             case Vacate(why=why):
                 self.evictor.start(OWNER, why)
             case Lower():
@@ -109,15 +109,15 @@ class Owner:
             case Admit():
                 self.share.idle = False
                 self.evictor.stop(OWNER)
-                self.doors.set(OWNER, "")
+                self.blocks.set(OWNER, "")
             case Changed(state=state, before=before, why=why):
                 if state is State.IN and not self._begun:
                     return  # that it begins in the pool is no news
                 log.info("%s, was %s: %s", state, before, why)
                 self.events.add("pool", home=self._me.name, outcome=str(state), reason=why)
 
-    def _felt(self) -> str:
-        """By what the owner feels guests of idle priority; "" when not."""
+    def _disturbance(self) -> str:
+        """Return how guests disturb the owner despite their idle priority (by memory shortage), or "" if they do not."""
         me = self._me
         if me.mem_total and me.mem_free < max(self.config.mem_reserve, _SHORT * me.mem_total):
             return f"memory is short, {me.mem_free >> 20} MiB are free"
@@ -132,12 +132,12 @@ class Owner:
         return rules.leave_on == "active-user" or (rules.leave_on != "never" and rules.rejoin.idle)
 
     def _not_theirs(self) -> set[int]:
-        """Guests, our helpers and managed jobs, with all below them: load that is not a person at work."""
+        """Return the PIDs of guests, helpers, jobs and their descendants, whose load does not indicate a person at work."""
         roots = {*self.sampler.helpers(), *self.sampler.guests(), *self.jobs.table}
         return {p for r in roots for p in (r, *self.sampler.table.below(r))}
 
     def report(self) -> PoolReport:
-        """For ``mosctl pool``."""
+        """Return this node's membership, sessions and frozen guests for ``mosctl pool``."""
         m, now = self.membership, time.monotonic()
         counted = {s.pid for s in m.counted(self.sessions)}
         me, blocked = self._me, m.state is State.IN and not self._me.accepting
@@ -159,5 +159,5 @@ class Owner:
         }  # fmt: skip
 
     def close(self) -> None:
-        """Stop listening."""
-        self.bell.close()
+        """Close the login socket."""
+        self.login_socket.close()

@@ -1,4 +1,4 @@
-"""What is seen of the people at this machine: their sessions, when they last touched it, what their own processes do."""
+"""Detects people at this machine: their login sessions, their idle time, and the load of their own processes."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ log = logging.getLogger(__name__)
 UTMP = (Path("/run/utmp"), Path("/var/run/utmp"))
 LOGIND = Path("/run/systemd/sessions")
 RECONCILE = 5.0
-"""Seconds between two looks at utmp and logind: they only find what PAM's notes miss."""
+"""Seconds between reads of utmp and logind, which only add the sessions that PAM's records miss."""
 _MAX_NOTE = 4096
 _MAX_UTMP = 4 << 20
 _FIRST_USER = 1000
-"""Below are accounts of the system, behind which there is nobody."""
+"""The lowest uid of a person; lower ones are system accounts."""
 _HINT_TIMEOUT = 5.0
 _BUSY = 0.05
-"""Runnable threads below which a process is not asked for its owner."""
+"""Runnable threads below which a process is ignored without looking up its owner."""
 
 
 class Presence:
-    """Looks when asked.  ``not_theirs``: pids of guests, of our helpers and of managed jobs, with all below them."""
+    """The detector of user activity. ``not_theirs`` returns the PIDs to ignore: guests, helpers, jobs and their descendants."""
 
     def __init__(self, table: ProcessTable, not_theirs: Callable[[], set[int]]) -> None:
         self.table, self.not_theirs = table, not_theirs
         self.hints: dict[str, float] = {}
-        """By logind's id of a graphical session: boot time at which it was last in use, as its desktop tells."""
+        """Time of last use (CLOCK_BOOTTIME) of each graphical session, as its desktop reports it, by logind session id."""
         self._others: tuple[list[Session], list[Session]] = ([], [])
         self._reconciled = -math.inf
         self._known: frozenset[int] = frozenset()
         self._changed = -math.inf
 
     def sessions(self) -> tuple[Session, ...]:
-        """Every session whose process lives; notes of dead ones are removed."""
+        """Return every login session whose process is alive, and delete the records of dead ones."""
         now = time.monotonic()
         if now - self._reconciled >= RECONCILE:
             self._reconciled = now
@@ -56,9 +56,9 @@ class Presence:
         return tuple(parse.merge(found, ancestors))
 
     def idle_s(self, sessions: tuple[Session, ...]) -> float:
-        """Seconds since somebody touched a terminal or display here, logged in or out; inf when that was never seen.
+        """Return the seconds since the last terminal or display input, login or logout; infinity if none was ever seen.
 
-        ``sessions``: those that count.  A cron job or a login screen that comes or goes is no touch.
+        ``sessions`` are the sessions that count, so that a cron job or a login screen is not taken for activity.
         """
         boot = time.clock_gettime(time.CLOCK_BOOTTIME)
         if (pids := frozenset(s.pid for s in sessions)) != self._known:
@@ -69,7 +69,7 @@ class Presence:
         return max(0.0, boot - max(touched))
 
     def owner_load(self) -> float:
-        """Runnable threads of people's own processes."""
+        """Return the runnable threads of ordinary users' own processes."""
         excluded = self.not_theirs()
         return sum(p.runnable for p in self.table.processes.values() if p.runnable > _BUSY and p.pid not in excluded and _is_persons(p.pid))
 
@@ -109,7 +109,7 @@ def _notes() -> list[Session]:
         except ProcessLookupError:
             log.info("a session ended without a word: its process %s is gone", f.name)
         except (OSError, ValueError) as e:
-            log.warning("%s is no note of mospam and is removed: %s", f, e)
+            log.warning("%s is not a mospam record and is removed: %s", f, e)
         with contextlib.suppress(OSError):
             f.unlink()
     return out
@@ -135,7 +135,7 @@ def _logind() -> list[Session]:
 
 
 async def _hint(ident: str) -> float:
-    """Boot time at which the session was last in use."""
+    """Return the time (CLOCK_BOOTTIME) at which logind session ``ident`` was last in use."""
     properties = ("-p", "IdleHint", "-p", "IdleSinceHintMonotonic")
     p = await asyncio.create_subprocess_exec(
         "loginctl", "show-session", ident, *properties, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
@@ -155,7 +155,7 @@ async def _hint(ident: str) -> float:
 
 
 def _terminals() -> list[float]:
-    """Wall times at which input of each terminal was last read.  The kernel notes it every 8 s."""
+    """Return the wall time of the last input read from each terminal. The kernel updates it every 8 s."""
     out = []
     candidates = [*Path("/dev/pts").glob("[0-9]*"), *Path("/dev").glob("tty[1-9]*")]
     for tty in candidates:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from mig import systemd, timeouts
 from omdiscd import service
 from omdiscd.moves.evict import SHUTDOWN, Evictor
-from omdiscd.owner.blocks import Doors
+from omdiscd.owner.blocks import Blocks
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ _EXTEND_S = 5.0
 """Interval at which systemd is asked for more time."""
 
 
-async def drain(doors: Doors, evictor: Evictor, coming: Callable[[], bool]) -> None:
+async def drain(blocks: Blocks, evictor: Evictor, coming: Callable[[], bool]) -> None:
     """Return when no guest of another node is left here; at once unless the machine is shutting down.
 
     ``coming``: whether a guest that was admitted is still on its way.
@@ -37,7 +37,7 @@ async def drain(doors: Doors, evictor: Evictor, coming: Callable[[], bool]) -> N
     if not occupied() or not await asyncio.to_thread(systemd.stopping):
         return
     log.info("this machine is shutting down: its guests are sent away first")
-    doors.set(SHUTDOWN, "it is shutting down")
+    blocks.set(SHUTDOWN, "it is shutting down")
     evictor.start(SHUTDOWN, "it is shutting down")
     deadline, extend_at = time.monotonic() + LIMIT_S, 0.0
     while occupied() and (now := time.monotonic()) < deadline:

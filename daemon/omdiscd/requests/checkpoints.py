@@ -1,4 +1,4 @@
-"""Requests about checkpoints: to take one, to show them, to start a job again from one."""
+"""Control requests that take, list and drop checkpoints, and restart jobs from them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mig.messages.watch import Failed
 from mig.model import ProcessFacts, ProcessId
 from omdiscd.failover import restart
 from omdiscd.failover.guards import Guards, guarded
-from omdiscd.failover.results import ComingHome
+from omdiscd.failover.results import ResultFetcher
 from omdiscd.guests.registry import Link
 from omdiscd.guests.spawn import Spawner
 from omdiscd.moves.jobs import Job, Jobs
@@ -32,8 +32,8 @@ from omdiscd.requests.control import Call, Handler
 LAST_PID = "/proc/sys/kernel/ns_last_pid"
 
 
-class SavedJobs:
-    """The handlers.  ``subject``: the process that a caller means, and may do something with."""
+class CheckpointOperations:
+    """The handlers for checkpoint requests. ``subject`` resolves a PID and checks the caller's permission."""
 
     def __init__(
         self,
@@ -41,18 +41,18 @@ class SavedJobs:
         spawner: Spawner,
         jobs: Jobs,
         guards: Guards,
-        coming_home: ComingHome,
+        results: ResultFetcher,
         subject: Callable[[Call, int], Awaitable[Subject]],
     ) -> None:
         self.jobs = jobs
-        self.mover, self.spawner, self.guards, self.coming_home, self.subject = mover, spawner, guards, coming_home, subject
+        self.mover, self.spawner, self.guards, self.results, self.subject = mover, spawner, guards, results, subject
 
     def table(self) -> dict[str, Handler]:
-        """Handlers by op."""
+        """Return the handlers by op name."""
         return {"save": self.save, "checkpoints": self.checkpoints, "recover": self.recover, "drop checkpoint": self.drop}
 
     async def save(self, call: Call) -> c.Saved:
-        """Take a checkpoint of a process of this node; one that is at home goes into a cell there for it."""
+        """Checkpoint a process whose home is this node. A plain process is first moved into a local cell."""
         s = await self.subject(call, pid := call.read(c.Save).pid)
         if s.keeper is not None:
             raise BadInput(f"process {pid} ({s.comm}) is a guest of {s.home}: its checkpoints are taken there")
@@ -71,7 +71,7 @@ class SavedJobs:
         raise MigError(f"the home agent of process {pid} ({s.comm}) is gone")
 
     async def checkpoints(self, call: Call) -> c.Checkpoints:
-        """Those on this node's disk."""
+        """List the checkpoints on this node's disk that the caller may see."""
         uid = call.caller.uid
         rows = [row for row in await asyncio.to_thread(listing.rows, [k for k, _ in state.jobs()]) if uid in (0, row["uid"])]
         for row in rows:
@@ -80,19 +80,23 @@ class SavedJobs:
         return {"checkpoints": rows}
 
     async def recover(self, call: Call) -> c.Recovered:
-        """Tell which process can stand for the job of a checkpoint, or have one do so."""
+        """Restart a job from a checkpoint, in two requests.
+
+        The first, without a PID, returns the PID and descriptors that the job's new deputy needs. The second names that process and
+        restores the job.
+        """
         m = call.read(c.Recover)
         if guarded(m.checkpoint):
             await self._take_over(call, m)
-        async with self.coming_home.busy(m.checkpoint.partition("/")[0]):
+        async with self.results.busy(m.checkpoint.partition("/")[0]):
             return await self._recover(call, m)
 
     async def _recover(self, call: Call, m: c.Recover) -> c.Recovered:
         if not m.pid:
             await self._complete(call, m.checkpoint.partition("/")[0])
-        if m.force and (runs := await self._runs_again(call, m.checkpoint)) is not None:
+        if m.force and (runs := await self._force_resume(call, m.checkpoint)) is not None:
             return runs
-        kept, number, about = _gone(call, m.checkpoint)
+        kept, number, about = _find_stopped(call, m.checkpoint)
         if "/" not in m.checkpoint and kept.numbers()[0] < number:
             good, damaged = await asyncio.to_thread(kept.last_good, number)
             number = good or number
@@ -104,16 +108,16 @@ class SavedJobs:
             facts = await asyncio.to_thread(kept.facts, number)
             with contextlib.suppress(ProcessLookupError):
                 procfs.stat(about.pid)
-                return {"pid": 0, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}  # somebody else has its number
+                return {"pid": 0, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}  # its PID is in use
             try:
                 with open(LAST_PID, "w") as f:
                     f.write(str(about.pid - 1))
             except OSError as e:
-                raise MigError(f"no process can be started as number {about.pid}: {LAST_PID}: {e.strerror}") from e
+                raise MigError(f"no process can be started with PID {about.pid}: {LAST_PID}: {e.strerror}") from e
             return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": _needs(facts)}
         s = await self.subject(call, m.pid)
         if s.link is not None:
-            raise BadInput(f"process {s.pid} ({s.comm}) cannot stand for {about.comm} ({about.pid})")
+            raise BadInput(f"process {s.pid} ({s.comm}) cannot become the deputy of {about.comm} ({about.pid})")
         if about.flags:  # before it is stored, and a node is chosen for it
             who = {"pid": s.pid, "start": procfs.stat(s.pid).start, "uid": about.uid, "comm": about.comm}
             self.jobs.register(Job.from_map(Job.from_map(about.flags | who).flags | who))
@@ -121,28 +125,29 @@ class SavedJobs:
         order = Revive(checkpoint=f"{kept.name}/{number}", ends=m.ends, trust=m.force)
         async with contextlib.AsyncExitStack() as begun:
             if about.root:
-                begun.enter_context(self.guards.yielding.beginning(about.root))
+                begun.enter_context(self.guards.failback.beginning(about.root))
                 if state.yielded(state.of_tree(about.root)):
-                    raise CannotMove(f"{about.comm} ({about.pid}) does not go on here: its home has it again")
+                    raise CannotMove(f"{about.comm} ({about.pid}) cannot resume here: its home has taken it back")
             if m.force:
                 await begun.enter_async_context(failback.insisting(kept, about, heard=partial(self.guards.hears, about)))
-            return await self._revived(agent, order, s, about)
+            return await self._restore(agent, order, s, about)
 
     async def _complete(self, call: Call, job: str) -> None:
-        """If the job is gone and has a guard, it has a checkpoint afterwards that can be used."""
+        """Make sure that a dead job with a guard has a usable local checkpoint, fetching the guard's replica if needed."""
         for kept in disk.everything():
             if kept.name == job and not kept.elsewhere:
                 about = kept.about()
                 gone = not pidfd.still(ProcessId(about.pid, about.start, about.boot))
                 if gone and about.guarded and call.caller.uid in (0, about.uid):
-                    await self.coming_home.complete(kept, about)
+                    await self.results.complete(kept, about)
 
-    async def _runs_again(self, call: Call, name: str) -> c.Recovered | None:
-        """Somebody wants a job to run here whose process is there, but which its guard has, or may have.
+    async def _force_resume(self, call: Call, name: str) -> c.Recovered | None:
+        """Force a job to run here while its process still exists but its guard has, or may have, taken it over.
 
-        Where that is so its process ends, and None is returned: the job is a checkpoint then.  One that only stands still goes on.
+        After a takeover, terminate the process and return None, so that the caller restarts it from the checkpoint. If the job is only
+        frozen, resume it and return the reply. Otherwise return None.
         """
-        kept, _, about = _known(call, name)
+        kept, _, about = _find_own(call, name)
         who = ProcessId(about.pid, about.start, about.boot)
         agent = self.mover.guests.agent(about.pid)
         if not about.guarded or not pidfd.still(who) or agent is None or agent.state is None:
@@ -160,26 +165,26 @@ class SavedJobs:
             if not kept.about().guarded:  # else its guard has answered by now
                 async with contextlib.aclosing(at_home(agent, Alone(), timeouts.ANSWERED())) as answers:
                     if not isinstance(await anext(answers, None), Locked):
-                        raise MigError(f"the home agent of {about.comm} ({about.pid}) does not let it go on; it stands still as before")
+                        raise MigError(f"the home agent of {about.comm} ({about.pid}) did not resume it; it stays frozen")
         return {"pid": about.pid, "comm": about.comm, "directory": about.directory, "needs": [], "runs": True}
 
-    async def _revived(self, agent: Link, order: Revive, s: Subject, about: About) -> c.Recovered:
+    async def _restore(self, agent: Link, order: Revive, s: Subject, about: About) -> c.Recovered:
         async with contextlib.aclosing(at_home(agent, order, timeouts.UNDOING())) as answers:
             async for answer in answers:
                 match answer:
                     case Moved(ok=True):
                         return {"pid": s.pid, "comm": about.comm, "directory": about.directory, "needs": []}
                     case Moved(error=error) | Failed(error=error):
-                        raise MigError.from_wire(error or {"message": f"{about.comm} ({s.pid}) could not be started again"})
+                        raise MigError.from_wire(error or {"message": f"{about.comm} ({s.pid}) could not be restarted"})
         raise MigError(f"the home agent of process {s.pid} is gone")
 
     async def _take_over(self, call: Call, m: c.Recover) -> None:
-        """The job of another node, which this one guards, is to go on here."""
+        """Take over another node's job that this node guards, if the caller owns it."""
         self._guarded(call, m.checkpoint)
-        await self.guards.by_hand(m.checkpoint.partition("/")[0], force=m.force)
+        await self.guards.take_manually(m.checkpoint.partition("/")[0], force=m.force)
 
     def _guarded(self, call: Call, checkpoint: str) -> About:
-        """The job of another node that is guarded here, if it is the caller's."""
+        """Return the description of a job that is guarded here. Raises :class:`NotPermitted` unless the caller is its owner or root."""
         about = state.job(name := checkpoint.partition("/")[0]).about()
         if call.caller.uid not in (0, about.uid):
             raise NotPermitted(f"job {name} belongs to user {about.uid}, you are user {call.caller.uid}")
@@ -194,23 +199,23 @@ class SavedJobs:
                 raise BadInput(f"{about.comm} ({who.pid}) still runs here; nothing was done")
             await asyncio.to_thread(state.forget, name.partition("/")[0])
             return {"dropped": f"{name}, the copy of {about.comm} ({about.pid}) that this node had as its guard,"}
-        kept, _, about = _gone(call, name)
+        kept, _, about = _find_stopped(call, name)
         if (g := state.of(about)) is not None:
             state.note_over(g)
         await asyncio.to_thread(kept.forget)
         return {"dropped": kept.name}
 
 
-def _gone(call: Call, name: str) -> tuple[Kept, int, About]:
-    """The checkpoint of that name, if it is the caller's, and its process does not run any more."""
-    kept, number, about = _known(call, name)
+def _find_stopped(call: Call, name: str) -> tuple[Kept, int, About]:
+    """Look up a checkpoint as :func:`_find_own` does, and raise :class:`BadInput` if its process is still running."""
+    kept, number, about = _find_own(call, name)
     if pidfd.still(ProcessId(about.pid, about.start, about.boot)):
         raise BadInput(f"{about.comm} ({about.pid}) still runs; nothing was done")
     return kept, number, about
 
 
-def _known(call: Call, name: str) -> tuple[Kept, int, About]:
-    """The checkpoint of that name, if it is the caller's."""
+def _find_own(call: Call, name: str) -> tuple[Kept, int, About]:
+    """Look up the checkpoint ``name``. Raises :class:`NotPermitted` unless the caller is its owner or root."""
     kept, number = disk.find(name)
     about = kept.about()
     if call.caller.uid not in (0, about.uid):

@@ -1,4 +1,4 @@
-"""What omdiscd knows about its own state, for ``mosctl doctor``: each line with its remedy."""
+"""omdiscd's self-checks for ``mosctl doctor``, each with its remedy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from omdiscd.moves.targets import Targets
 
 
 async def checks(config: Config, targets: Targets, discovery: Discovery) -> list[Check]:
-    """All lines; asks the other nodes, which takes some seconds when one is silent."""
+    """Run all self-checks. This probes the other nodes, which takes several seconds if one is silent."""
     me = targets.me()
     others = [n for n in targets.nodes() if n.id != me.id]
     alive = [n for n in others if n.state == "alive"]
@@ -26,8 +26,8 @@ async def checks(config: Config, targets: Targets, discovery: Discovery) -> list
     out.append(Check("peers", bool(alive), heard, "" if alive else f"start omdiscd elsewhere with the same key; if it runs there, {seeds}"))
     if discovery.groups and discovery.interfaces:
         heard = f"{discovery.multicast_heard} hellos heard on {', '.join(discovery.interfaces)}"
-        well = discovery.multicast_heard > 0 or not others or bool(discovery.pool.seeds)
-        out.append(Check("multicast", well, heard, f"the network seems to drop multicast: {seeds}"))
+        ok = discovery.multicast_heard > 0 or not others or bool(discovery.pool.seeds)
+        out.append(Check("multicast", ok, heard, f"the network seems to drop multicast: {seeds}"))
     out += reach.findings(me, await reach.look(discovery, others))
     if discovery.rejected:
         text, strangers = f"{discovery.rejected} datagrams were not sealed with our key, or repeated", discovery.other_keys()

@@ -48,7 +48,7 @@ class Client:
 
 
 class Call:
-    """One request and the way back."""
+    """One request on the control socket, with its caller and the means to answer it."""
 
     def __init__(self, client: Client | None, request: wire.Map, caller: Caller) -> None:
         self._client, self.request, self.caller = client, request, caller
@@ -62,36 +62,36 @@ class Call:
         task.add_done_callback(self._client.streams.discard)
 
     def read(self, kind: type[M]) -> M:
-        """The request; raises :class:`BadInput` where something in it is missing or of another type."""
+        """Decode the request as ``kind``. Raises :class:`BadInput` if a field is missing or has the wrong type."""
         try:
             return kind.from_map(self.request)
         except TypeError as e:
             raise BadInput(f"not a request: {e}") from None
 
     async def item(self, **result: Any) -> None:
-        """Progress, or an item of a stream.  Raises :class:`ClientGone` when the client is gone."""
-        await self._say(more=True, ok=True, **result)
+        """Send a progress report or a stream item. Raises :class:`ClientGone` if the client has disconnected."""
+        await self._reply(more=True, ok=True, **result)
 
     async def finish(self, result: Mapping[str, Any]) -> None:
-        """The answer."""
-        await self._say(more=False, ok=True, **result)
+        """Send the final answer of a successful request."""
+        await self._reply(more=False, ok=True, **result)
 
     async def fail(self, error: MigError) -> None:
-        """The answer, when it failed."""
-        await self._say(more=False, ok=False, error=error.to_wire())
+        """Send ``error`` as the final answer."""
+        await self._reply(more=False, ok=False, error=error.to_wire())
 
-    async def _say(self, /, **words: Any) -> None:
-        """An answer with a name that is the protocol's own (``more``, ``ok``) is a ``TypeError`` of who calls this."""
+    async def _reply(self, /, **fields: Any) -> None:
+        """Send one reply. A result field named like a protocol field (``more``, ``ok``) raises ``TypeError`` in the caller."""
         if self._client is None:
             raise ClientGone("it has no connection")
-        await self._client.send(wire.dumps({"v": wire.VERSION, "id": self.request.get("id")} | words))
+        await self._client.send(wire.dumps({"v": wire.VERSION, "id": self.request.get("id")} | fields))
 
 
 Handler = Callable[[Call], Awaitable[Mapping[str, Any]]]
 
 
 class Control:
-    """Serves ``handlers`` (by op) on ``path``; open to all users, each handler judges its caller."""
+    """The server that dispatches requests on ``path`` to ``handlers`` by op. All users may connect; each handler checks permissions."""
 
     def __init__(self, path: Path, handlers: dict[str, Handler]) -> None:
         self.path, self.handlers = path, handlers
@@ -105,7 +105,7 @@ class Control:
         self._tasks = Tasks()
 
     def start(self) -> None:
-        """Bind, replacing what a dead predecessor left; needs a running loop."""
+        """Bind the control socket, replacing a stale one. Needs a running event loop."""
         loop = asyncio.get_running_loop()
         self._private.parent.mkdir(0o700, exist_ok=True)
         self._router = router = zmq.asyncio.Context().socket(zmq.ROUTER)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 async def explain(s: Subject, balancer: Balancer) -> Explained:
-    """The whole answer."""
+    """Explain the balancer's decision on process ``s``: each node's price and verdict, and why the process stays or moves."""
     if not s.body:
         text = f"process {s.pid} ({s.comm}) runs on {s.where}; the balancer there decides: mosctl why, typed there, tells more"
         return {"pid": s.pid, "comm": s.comm, "where": s.where, "text": text, "prices": [], "nodes": [], "reasons": [], "expects": ""}

@@ -39,9 +39,9 @@ LINGER_S = 0.5
 _SILENT_S = 30.0
 """Seconds after which a client that has made no request is named in the log."""
 _DESCRIPTORS = 3
-"""Of one connection: the client's, and both ends of the one to the ROUTER."""
+"""Descriptors per connection: the client's, and both ends of the connection to the ROUTER."""
 _SPARE_DESCRIPTORS = 32
-"""For what other threads open before libzmq has accepted a connection."""
+"""Descriptors left spare for what other threads open before libzmq has accepted a connection."""
 _MAX_COMMAND = 1024
 _FRAME_COST = 32
 """Bytes that a frame counts beyond its body: libzmq needs memory for empty ones too."""
@@ -51,7 +51,7 @@ _CREDENTIALS = struct.Struct("=iII")
 
 @record(frozen=True)
 class Caller:
-    """Who asks."""
+    """The credentials of a control socket client, from SO_PEERCRED."""
 
     uid: int
     gid: int
@@ -63,13 +63,13 @@ class ClientGone(Exception):
 
 
 class Gate:
-    """Accepts on ``path`` and relays to ``router``.  ``report`` and ``ended`` are called in the gate's thread."""
+    """The proxy that accepts clients on ``path`` and relays them to ``router``. ``report`` and ``ended`` are called in its thread."""
 
     def __init__(
         self, path: Path, router: Path, request_bytes: Quota, report: Callable[[Caller, str], None], ended: Callable[[Link], None]
     ) -> None:
         self.links: dict[bytes, Link] = {}
-        """By identity; any thread may look one up."""
+        """The open connections by ZeroMQ identity. Any thread may look one up."""
         self.request_bytes, self.report = request_bytes, report
         self.answer_bytes = Quota("user", "bytes of unread answers", limits.USER_ANSWER_BYTES)
         self._connections = Quota("user", "connections", limits.USER_CONNECTIONS)
@@ -143,7 +143,7 @@ class Gate:
             task.add_done_callback(self._serving.discard)
 
     def _admit(self, uid: int) -> socket.socket:
-        """A connection to the ROUTER, counted against the quota of ``uid``."""
+        """Open a connection to the ROUTER, and count it against the quota of ``uid``."""
         with contextlib.ExitStack() as undo:
             self._connections.take(uid)
             undo.callback(self._connections.release, uid)
@@ -183,7 +183,7 @@ class Link:
         self._gone = False
 
     def received(self) -> None:
-        """The request has left the ROUTER: it no longer counts here, and the next may pass."""
+        """Release the quota of the request that the ROUTER has just delivered, and let the next request pass."""
         with self._lock:
             self._gate.request_bytes.release(self.caller.uid, self._request_bytes)
             self._request_bytes = 0
@@ -211,7 +211,7 @@ class Link:
         self._loop.call_soon_threadsafe(self._end.set)
 
     async def relay(self) -> None:
-        """Until either side ends, or :meth:`cut`."""
+        """Relay bytes in both directions until either side closes or :meth:`cut` is called."""
         timer = self._loop.call_later(_SILENT_S, self._if_silent, f"it has been on the control socket for {_SILENT_S:.0f} s")
         tasks = [asyncio.ensure_future(part) for part in (self._inward(), self._outward(), self._end.wait())]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -311,5 +311,5 @@ def _open_descriptors() -> int:
 
 
 def _refusal(error: MigError) -> bytes:
-    """The last frame on a connection that is closed for a limit; it has no ``id``, because no request was read."""
+    """Build the last frame for a connection that is closed at a limit. It has no ``id``, because no request was read."""
     return zmtp.frame(wire.dumps({"v": wire.VERSION, "id": None, "more": False, "ok": False, "error": error.to_wire()}))

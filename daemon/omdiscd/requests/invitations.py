@@ -1,7 +1,7 @@
-"""Invitations into the pool: root makes them here, and machines that have one get the cluster key.
+"""Invitations to the pool: root creates them here, and a machine that presents one receives the cluster key.
 
-They are kept beside this node's certificate, which tokens name: both end with the boot.  The file holds no secret, only what knows one
-again.
+They are stored beside this node's certificate, which their tokens name; both expire at reboot. The file holds only hashes of the
+secrets.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from omdiscd.requests.control import Call, Handler
 log = logging.getLogger(__name__)
 
 LONGEST = 24 * 3600
-"""Seconds: an invitation is for machines that are set up now."""
+"""Maximum lifetime of an invitation in seconds; it is meant for machines that are being set up now."""
 _MOST = 64
-"""Invitations that are remembered."""
+"""Maximum number of stored invitations."""
 _REMEMBERED = 3600.0
-"""Seconds after its end in which somebody who comes late is told why he is not let in."""
+"""Seconds for which an expired invitation is kept, so that a late machine can be told why it is refused."""
 _MESSAGE = 1024
-"""Bytes of a message from somebody who is not known."""
+"""Maximum size in bytes of a message from an unauthenticated peer."""
 _WRONG = 1.0
-"""Seconds until a wrong secret is answered.  At most 64 strangers are spoken with at a time, so guessing is hopeless."""
+"""Delay in seconds before a wrong secret is answered. With at most 64 unauthenticated connections at once, guessing is infeasible."""
 
 
 def clock() -> float:
-    """Seconds since the boot, also while the machine slept: setting the time of day neither ends nor prolongs an invitation."""
+    """Return the seconds since boot, including suspend, so that setting the wall clock neither expires nor extends an invitation."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Invitations:
-    """``cluster``: the keys in use, none where this node has no pool."""
+    """The store and request handlers for invitations. ``cluster`` returns the cluster keys, or none if the node is in no pool."""
 
     def __init__(self, me: Callable[[], NodeInfo], cluster: Callable[[], list[bytes]]) -> None:
         self._me, self._cluster = me, cluster
@@ -51,13 +51,13 @@ class Invitations:
         self._all = self._load()
 
     def table(self) -> dict[str, Handler]:
-        """Handlers of the control socket, by op."""
+        """Return the control socket's handlers by op name."""
         return {"invite": self.invite, "invitations": self.show, "withdraw": self.withdraw}
 
     # -- for root of this node ----------------------------------------------------------------------------------------------------
 
     async def invite(self, call: Call) -> control.Invited:
-        """Make one."""
+        """Create an invitation, and return its token and this node's addresses."""
         _only_root(call)
         if not self._cluster():
             raise NoDaemon("omdiscd runs here without a cluster key, so it is in no pool", hint="mosctl reload, if there is a key now")
@@ -74,17 +74,17 @@ class Invitations:
         self._save()
         log.info("invitation %s was made: good for %d s, %s", made.name, seconds, f"{uses} uses" if uses else "any number of machines")
         me = self._me()
-        others = [a for card in addresses.cards() for a in (card.v4, card.v6) if a and a != me.addr] if me.everywhere else []
+        others = [a for card in addresses.multicast_interfaces() for a in (card.v4, card.v6) if a and a != me.addr] if me.everywhere else []
         return {"token": Token(me.fingerprint, secret).text(), "name": made.name, "addr": me.addr, "others": others, "port": me.port}
 
     async def show(self, call: Call) -> control.Invitations:
-        """All that are remembered."""
+        """List all stored invitations."""
         _only_root(call)
         self._tidy()
         return {"invitations": [i.row(clock()) for i in self._all]}
 
     async def withdraw(self, call: Call) -> control.Withdrawn:
-        """End one, or all."""
+        """Revoke the named invitation, or all of them if no name is given."""
         _only_root(call)
         name, now = call.read(control.Withdraw).name, clock()
         chosen = [i for i in self._all if name in ("", i.name)]
@@ -100,13 +100,13 @@ class Invitations:
     # -- for machines that are not in the pool ------------------------------------------------------------------------------------
 
     def expecting(self) -> bool:
-        """Whether somebody who is not known may have something to say, be it too late."""
+        """Return whether any invitation is stored, even an expired one, so that unauthenticated peers get an answer."""
         return bool(self._all)
 
     async def serve(self, conn: socket.socket, m: wire.Map | None, source: str) -> str:
-        """Speak with whoever wants to join, on a connection on which we have proved our certificate; returns what to log of it.
+        """Run the join protocol on a connection on which this node has proved its certificate. Return the reason for a refusal, or "".
 
-        ``m``: the first message, if it was read.  Raises ``OSError``, ``EOFError``, ``TimeoutError``.
+        ``m`` is the first message, if it was already read. Raises ``OSError``, ``EOFError`` or ``TimeoutError``.
         """
         async with asyncio.timeout(timeouts.INVITED()):
             m = m or await wire.arecv(conn, _MESSAGE)

@@ -1,4 +1,4 @@
-"""How much the users of this node and the other nodes may have omdiscd hold at one time (docs/security.md has the table)."""
+"""Quotas on the connections and memory that local users and other nodes may occupy in omdiscd (docs/security.md has the table)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ MAX_REQUEST = 64 << 10
 """Bytes of one request on the control socket, all its frames together."""
 USER_CONNECTIONS = 2048
 USER_REQUESTS = 2048
-"""Requests that have no final answer yet."""
+"""Maximum number of one user's requests that have no final answer yet."""
 USER_REQUEST_BYTES = 2 << 20
-"""Of those requests, and of requests that have arrived in part."""
+"""Maximum bytes of one user's unanswered and partly received requests."""
 USER_ANSWER_BYTES = 64 << 20
-"""Answers that the clients have not read."""
+"""Maximum bytes of answers that one user's clients have not read."""
 NODE_CONNECTIONS = 512
 NODE_REQUEST_BYTES = 64 << 20
 TOGETHER = 4
@@ -40,7 +40,7 @@ class Quota:
         self._lock = threading.Lock()
 
     def take(self, owner: int, amount: int = 1) -> None:
-        """Raises :class:`OverLimit`, and has then taken nothing."""
+        """Charge ``amount`` to ``owner``. Raises :class:`OverLimit`, charging nothing, if that would exceed a limit."""
         with self._lock:
             if self._used[owner] + amount > self.limit:
                 raise self._refusal(f"{self.kind} {owner} has reached omdiscd's limit of {self.limit} {self.what}")
@@ -49,13 +49,13 @@ class Quota:
             self._add(owner, amount)
 
     def release(self, owner: int, amount: int = 1) -> None:
-        """Return what was taken."""
+        """Give ``amount`` back to the quota of ``owner``."""
         with self._lock:
             self._add(owner, -amount)
 
     @contextlib.contextmanager
     def held(self, owner: int, amount: int = 1) -> Iterator[None]:
-        """:meth:`take` for the duration of a block."""
+        """Charge ``amount`` to ``owner`` for the duration of a ``with`` block."""
         self.take(owner, amount)
         try:
             yield

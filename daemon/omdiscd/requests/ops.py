@@ -1,4 +1,4 @@
-"""What the control socket can be asked to do: one method an operation, each of which judges its caller."""
+"""The main operations of the control socket. Each has one handler, which checks its caller's permission."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from omdiscd.guests.registry import Guests
 from omdiscd.moves.jobs import Job, Jobs, runs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import check_memory
-from omdiscd.moves.short_jobs import Brief
+from omdiscd.moves.short_jobs import ShortJobs
 from omdiscd.moves.targets import Targets
 from omdiscd.requests.checks import checks
 from omdiscd.requests.control import Call, Caller, Handler
@@ -40,7 +40,7 @@ from omdiscd.requests.pool_events import PoolEvents
 
 
 class Operations:
-    """The handlers; :meth:`table` maps them to their names on the wire."""
+    """The handlers for status queries, moves, jobs and locks."""
 
     def __init__(
         self, config: Config, targets: Targets, guests: Guests, mover: Mover, jobs: Jobs, balancer: Balancer, events: Events,
@@ -49,10 +49,10 @@ class Operations:
         self.config, self.targets, self.guests, self.mover, self.jobs = config, targets, guests, mover, jobs
         self.balancer, self.events_, self.discovery, self._reload = balancer, events, discovery, reload
         self.starts = Starts(balancer)
-        self.brief = Brief(runs)
+        self.short_jobs = ShortJobs(runs)
 
     def table(self) -> dict[str, Handler]:
-        """Handlers by op."""
+        """Return the handlers by op name."""
         return {
             "status": self.status, "whois": self.whois, "guests": self.list_guests, "migrate": self.migrate, "job": self.job,
             "lock": self.lock, "unlock": self.unlock, "why": self.why, "events": self.events, "doctor": self.doctor,
@@ -62,7 +62,7 @@ class Operations:
     # -- looking ------------------------------------------------------------------------------------------------------------------
 
     async def status(self, call: Call) -> c.Nodes:
-        """How the pool is."""
+        """Return the state of all nodes or of the named one, with the pool's efficiency and this node's policy."""
         node = call.read(c.Status).node
         nodes = [self.targets.find(node)] if node else self.targets.nodes()
         up = [NodeView.of(n) for n in self.targets.nodes() if n.state == "alive"]
@@ -72,11 +72,11 @@ class Operations:
         }  # fmt: skip
 
     async def whois(self, call: Call) -> c.Node:
-        """Which node is meant."""
+        """Look up a node by name, id or address."""
         return {"node": dataclasses.asdict(self.targets.find(call.read(c.Whois).node))}
 
     async def list_guests(self, call: Call) -> c.Guests:
-        """Guests of ours, guests that run here, jobs."""
+        """List the guests whose home is here, the guests that run here, and the local jobs."""
         uid, everybody = call.caller.uid, call.read(c.AskGuests).all
         return {"guests": [r for r in self.rows() if everybody or uid in (0, r["uid"])]}
 
@@ -95,12 +95,12 @@ class Operations:
         return role != "keeper" and j is not None and j.locked
 
     async def doctor(self, call: Call) -> c.Checks:
-        """What the daemon knows of itself; the tool adds the machine."""
+        """Run the daemon's self-checks. ``mosctl doctor`` adds the checks of the machine."""
         found = await checks(self.config, self.targets, self.discovery)
         return {"checks": [{"name": f.name, "ok": f.ok, "text": f.text, "remedy": f.remedy} for f in found]}
 
     async def events(self, call: Call) -> c.Events:
-        """What has happened; who follows hears of it as it does."""
+        """Return the recent events of this node or the pool, and stream new ones if the client follows."""
         asked = call.read(c.AskEvents)
         if asked.follow:
             call.end_with_client()
@@ -119,13 +119,13 @@ class Operations:
         return {"events": []}
 
     async def why(self, call: Call) -> c.Explained:
-        """Why a process stays or goes."""
+        """Explain why the balancer moves a process or leaves it where it is."""
         return await explain(await self.subject(call, call.read(c.Why).pid), self.balancer)
 
     # -- changing -----------------------------------------------------------------------------------------------------------------
 
     async def migrate(self, call: Call) -> c.Moved:
-        """Move a process, or say what a move would meet."""
+        """Move a process, or describe the move and its obstacles in a dry run."""
         m = call.read(c.Migrate)
         if not m.to:
             raise BadInput("a move needs a destination: a node, 'home' or 'balance'")
@@ -151,9 +151,9 @@ class Operations:
         return {"result": result}
 
     async def job(self, call: Call) -> c.Placed:
-        """A process becomes a managed job, and may have to start elsewhere.
+        """Register a process as a job, and choose the node on which it starts.
 
-        One that was ordered away before it asked starts where that order takes it, unless it must start on certain nodes.
+        If another order has already moved the process, it starts there, unless the job is restricted to certain nodes.
         """
         m = call.read(c.Job)
         s, flags = await self.subject(call, m.pid), m.flags
@@ -166,13 +166,13 @@ class Operations:
             keep=max(0, flags.keep),
         )  # fmt: skip
         if flags.guard:
-            job.guarded = await self._guarded(s, flags.guard)
+            job.guarded = await self._request_guard(s, flags.guard)
         elif job.save_s and self.config.checkpoint_on:
             job.guarded = await self._first_guard(s)
         if flags.own_sockets:
             own_sockets.declare(s.pid)
         to = None
-        short = bool(m.program) and self.brief.begins(time.monotonic(), job.uid, m.program, job.pid, job.start)
+        short = bool(m.program) and self.short_jobs.begins(time.monotonic(), job.uid, m.program, job.pid, job.start)
         if s.agent is None:
             at_home = flags.home or (short and not flags.node and not names)
             to = None if at_home else await self._start_node(s, flags, names)
@@ -196,11 +196,11 @@ class Operations:
             answer["environment"] = masks.environment(cpus)
         return answer
 
-    async def _guarded(self, s: Subject, name: str) -> dict[str, Any]:
-        """Who guards a new job.  Raises :class:`BadInput`, :class:`CannotMove`."""
+    async def _request_guard(self, s: Subject, name: str) -> dict[str, Any]:
+        """Ask node ``name`` to guard a new job, and return the job's guard record. Raises :class:`BadInput` or :class:`CannotMove`."""
         me, guard = self.targets.me(), self.targets.find(name)
         if guard.id == me.id:
-            raise BadInput(f"{name} is this machine: a guard is another node, which goes on with the job if this one stays away")
+            raise BadInput(f"{name} is this machine: a guard is another node, which takes the job over if this one is lost")
         reasons = [] if guard.state == "alive" else [f"{guard.name} is {guard.state}"]
         if not reasons:
             try:
@@ -216,18 +216,18 @@ class Operations:
         return Guarded(home=me.id, guard=guard.id, nodes=nodes).to_map()
 
     async def _first_guard(self, s: Subject) -> dict[str, Any]:
-        """The same of a job that has not asked for it; empty if none of the nodes that are set can."""
+        """Return the guard record for the first node in ``checkpoint_on`` that agrees to guard a job, or an empty one if none does."""
         why = []
         for name in self.config.checkpoint_on:
             try:
-                return await self._guarded(s, name)
+                return await self._request_guard(s, name)
             except MigError as e:
                 why += e.reasons or [e.message]
         self.events_.add("guard", pid=s.pid, comm=s.comm, outcome="none", reason="; ".join(why))
         return {}
 
     async def _start_node(self, s: Subject, flags: c.Flags, names: list[str]) -> NodeInfo | None:
-        """Where a new job starts; None: here."""
+        """Choose the node on which a new job starts; None means this node."""
         me = self.targets.me()
         if flags.node:
             n = self.targets.find(flags.node)
@@ -239,16 +239,16 @@ class Operations:
         return await self.starts.choose(s.pid, names)
 
     async def reload(self, call: Call) -> c.Reloaded:
-        """Configuration and keys are read again."""
+        """Reload the configuration and the cluster keys."""
         _only_root(call.caller, "have omdiscd read its configuration again")
         return {"said": self._reload()}
 
     async def lock(self, call: Call) -> c.Locked:
-        """The balancer leaves it alone."""
+        """Keep the balancer from moving a process."""
         return await self._lock(call, call.read(c.Lock).pid, True)
 
     async def unlock(self, call: Call) -> c.Locked:
-        """The balancer may move it again."""
+        """Allow the balancer to move a process again."""
         return await self._lock(call, call.read(c.Unlock).pid, False)
 
     async def _lock(self, call: Call, pid: int, on: bool) -> c.Locked:
@@ -266,7 +266,7 @@ class Operations:
         return {"pid": s.pid, "locked": on}
 
     async def subject(self, call: Call, pid: int) -> Subject:
-        """The process that the caller means, and may do something with."""
+        """Resolve ``pid``, and check that the caller may control that process."""
         s = await self.mover.settled(pid)
         if self.mover.is_ours(s.pid):
             raise BadInput(f"process {s.pid} ({s.comm}) is part of omdiscd itself")

@@ -1,4 +1,4 @@
-"""The control socket's operations of the adaptive pool: tell the state, block or empty a node, bring our own guests home."""
+"""Control requests of the adaptive pool: report membership, block or empty a node, and bring this node's guests home."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from mig.messages.nodes import Steer
 from mig.model import NodeInfo
 from omdiscd.guests.registry import Link
 from omdiscd.moves.evict import Evictor
-from omdiscd.owner.admin_orders import ByHand
+from omdiscd.owner.admin_orders import AdminOrders
 from omdiscd.owner.owner import Owner
 from omdiscd.requests import remote_admin
 from omdiscd.requests.control import Call, Handler
 
 _BRINGING = 3
-"""Guests that come home at the same time."""
+"""Number of guests that are brought home concurrently."""
 
 
 class OwnerOperations:
-    """The handlers; :meth:`table` maps them to their names on the wire."""
+    """The handlers for ``mosctl pool``, ``block``, ``noblock``, ``expel`` and ``bring``."""
 
-    def __init__(self, owner: Owner, evictor: Evictor, by_hand: ByHand, keep_home: Callable[[], None]) -> None:
-        """``keep_home`` is told to let none of our own processes leave by itself (openMosix's lstay), before they are brought home."""
-        self.owner, self.evictor, self.by_hand, self._keep_home = owner, evictor, by_hand, keep_home
+    def __init__(self, owner: Owner, evictor: Evictor, admin: AdminOrders, keep_home: Callable[[], None]) -> None:
+        """``keep_home`` turns on openMosix's lstay, so that guests that are brought home do not leave again automatically."""
+        self.owner, self.evictor, self.admin, self._keep_home = owner, evictor, admin, keep_home
 
     def table(self) -> dict[str, Handler]:
-        """Handlers by op."""
+        """Return the handlers by op name."""
         return {"pool": self.pool, "block": self.block, "noblock": self.noblock, "expel": self.expel, "bring": self.bring}
 
     async def pool(self, call: Call) -> c.InPool:
-        """This node's membership, and who is logged in.  Others than root see only that somebody is."""
+        """Report this node's membership and sessions. Users other than root see only whether somebody is logged in."""
         report = self.owner.report()
         if call.caller.uid != 0:
             report["sessions"] = []
@@ -41,29 +41,29 @@ class OwnerOperations:
         return {"pool": report}
 
     async def block(self, call: Call) -> Mapping[str, Any]:
-        """No new guests from now on."""
+        """Make this node, or the named one, refuse new guests."""
         _only_root(call, "block a node")
         if (n := self._elsewhere(call.read(c.Block).node)) is not None:
             return await remote_admin.ask(n, Steer(do="block"), call.item)
-        self.by_hand.block()
+        self.admin.block()
         return {}
 
     async def noblock(self, call: Call) -> Mapping[str, Any]:
-        """The administrator has nothing against guests any more; its owner still may have."""
+        """Lift the administrator's block on this node or the named one. The node may stay closed because its owner is present."""
         _only_root(call, "unblock a node")
         n = self._elsewhere(call.read(c.Noblock).node)
-        return await remote_admin.ask(n, Steer(do="noblock"), call.item) if n is not None else self.by_hand.noblock()
+        return await remote_admin.ask(n, Steer(do="noblock"), call.item) if n is not None else self.admin.noblock()
 
     async def expel(self, call: Call) -> Mapping[str, Any]:
-        """See :meth:`ByHand.expel`."""
+        """Block this node, or the named one, and evict its guests; see :meth:`AdminOrders.expel`."""
         _only_root(call, "expel guests")
         m = call.read(c.Expel)
         if (n := self._elsewhere(m.node)) is not None:
             return await remote_admin.ask(n, Steer(do="expel", fast=m.fast), call.item)
-        return await self.by_hand.expel(call.item, fast=m.fast)
+        return await self.admin.expel(call.item, fast=m.fast)
 
     def _elsewhere(self, name: str) -> NodeInfo | None:
-        """The other node that is meant; None: this one."""
+        """Resolve ``name`` to another node. Return None if it is empty or names this node."""
         targets = self.evictor.targets
         if not name:
             return None
@@ -71,7 +71,7 @@ class OwnerOperations:
         return None if n.id == targets.me().id else n
 
     async def bring(self, call: Call) -> c.Left:
-        """All guests whose home is here come home; an item tells of each."""
+        """Move all of this node's guests back home, and stream the outcome for each."""
         _only_root(call, "bring guests home")
         self._keep_home()
         mover = self.evictor.mover

@@ -1,4 +1,4 @@
-"""The TCP listener: other nodes ask how we are, reserve a place, bring a guest, or ask what became of one."""
+"""The TCP listener, on which other nodes query this node's load, reserve capacity, send guests, and ask for the outcome of moves."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from omdiscd.guests.registry import Guests
 from omdiscd.guests.spawn import Spawner
 from omdiscd.load.sampler import Sampler
 from omdiscd.moves.admission import admit, refusals, withheld
-from omdiscd.moves.reservations import Places, reservation
+from omdiscd.moves.reservations import Reservations, reservation
 from omdiscd.requests import limits, pool_events
 from omdiscd.requests.invitations import Invitations
 from omdiscd.requests.limits import OverLimit, Quota
@@ -43,38 +43,38 @@ Steer = Callable[[socket.socket, nodes.Steer, Peer], Awaitable[None]]
 ListProcesses = Callable[[nodes.AskProcesses], Awaitable[nodes.Processes]]
 
 _QUESTIONS = (nodes.AskInfo, nodes.Reserve, nodes.Consider, nodes.AskVerdict, nodes.Known, nodes.AskSettled, nodes.AskEvents)
-"""Those with one answer, after which the next may come."""
+"""Requests that have a single answer, after which the connection may carry another request."""
 
 _IDLE = 30.0
-"""Seconds between two requests on one connection."""
+"""Idle timeout in seconds between two requests on one connection."""
 _BACKLOG = 64
-_GREETERS = 64
-"""Connections that may be about to prove who they are; more are dropped, so that strangers cannot use up our descriptors."""
+_MAX_HANDSHAKES = 64
+"""Maximum number of connections that are still authenticating. More are dropped, so that strangers cannot exhaust the descriptors."""
 
 
 class PeerServer:
-    """Accepts connections of nodes of the pool; each carries any number of questions, or ends as a keeper's."""
+    """The server for other nodes' connections. Each connection carries any number of requests, or is handed over to a keeper."""
 
     def __init__(
         self, config: Config, nodes: Callable[[], list[NodeInfo]], sampler: Sampler, guests: Guests, spawner: Spawner, events: Events
     ) -> None:
         self.config, self.sampler, self.guests, self.spawner, self.events = config, sampler, guests, spawner, events
         self.nodes, self.strangers = nodes, Strangers()
-        self._greeting = 0
+        self._handshakes = 0
         self._connections = Quota("node", "connections", limits.NODE_CONNECTIONS)
         self._request_bytes = Quota("node", "bytes of incomplete requests", limits.NODE_REQUEST_BYTES)
-        self.places = Places(config.sample_s, config.transfers, config.starts)
+        self.places = Reservations(config.sample_s, config.transfers, config.starts)
         self.order: Order | None = None
-        """Who serves the orders of nodes on which guests of ours run."""
+        """Handler for orders from the nodes that host this node's guests."""
         self.steer: Steer | None = None
-        """Who serves what root of another node wants of this one."""
+        """Handler for administrative orders from root of another node."""
         self.processes: ListProcesses | None = None
         """Lists this node's processes for another node."""
         self.guards: Guards | None = None
-        """Who knows of jobs that have guards."""
+        """Handler for requests about guarded jobs."""
         self.invitations: Invitations | None = None
         self.silent_for: Callable[[int], float] = lambda node: math.inf
-        """Seconds since a node has spoken to us by datagram."""
+        """Returns the seconds since the last gossip datagram from a node."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._listener: socket.socket | None = None
 
@@ -95,15 +95,15 @@ class PeerServer:
                 await asyncio.sleep(0.1)
                 continue
             source = listening.plain(str(addr))
-            if self._greeting >= _GREETERS:
-                self.strangers.say(log, source, f"a connection was dropped: {_GREETERS} others have not said who they are")
+            if self._handshakes >= _MAX_HANDSHAKES:
+                self.strangers.say(log, source, f"a connection was dropped: {_MAX_HANDSHAKES} others have not said who they are")
                 conn.close()
             else:
-                self._greeting += 1  # here: a burst is accepted before the first of its tasks runs
-                task = asyncio.ensure_future(self._meet(conn, source))
+                self._handshakes += 1  # here: a burst is accepted before the first of its tasks runs
+                task = asyncio.ensure_future(self._authenticate(conn, source))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
-            await asyncio.sleep(0)  # while more are waiting, accepting gives nobody else a turn
+            await asyncio.sleep(0)  # sock_accept does not yield while connections are queued
 
     def close(self) -> None:
         """Stop listening; keepers keep their connections."""
@@ -113,35 +113,35 @@ class PeerServer:
             t.cancel()
 
     def live(self, *, but: str = "") -> tuple[NodeInfo, float, int]:
-        """Our entry as of now, and the threads and bytes that are on their way here, or promised to others than ``but``."""
+        """Return this node's current entry, and the threads and bytes that are in transit or reserved, without reservation ``but``."""
         running = {x.state.helper: x.state.host_pid for x in self.guests.keepers() if x.state and x.state.host_pid}
         self.places.tidy(time.monotonic(), running, lambda keeper: keeper in self.spawner.pids)
         k, mem = self.places.hidden(self.sampler.table.runnable_of, but=but)
         return dataclasses.replace(self.sampler.live(), guests=self.guests.hosted()), k, mem
 
     def coming(self) -> bool:
-        """Whether a guest is on its way here, or runs here and its keeper has not been heard yet."""
+        """Return whether a guest is in transit to this node, or has a keeper that has not reported its state yet."""
         self.live()
         return any(not p.pid for p in self.places.arriving.values()) or any(k.state is None for k in self.guests.keepers())
 
-    def _patience(self, *where: int | str) -> float:
-        """The largest factor of the nodes with these ids or addresses."""
+    def _timeout_factor(self, *where: int | str) -> float:
+        """Return the largest timeout factor of the nodes with the given ids or addresses."""
         return max([1.0, *(n.patience for n in self.nodes() if n.id in where or n.addr in where)])
 
-    async def _meet(self, conn: socket.socket, source: str) -> None:
+    async def _authenticate(self, conn: socket.socket, source: str) -> None:
         invited = self.invitations is not None and self.invitations.expecting()
         try:
-            s, peer = await links.accept(conn, dead_after=timeouts.SILENCE(self._patience(source)), strangers=invited)
+            s, peer = await links.accept(conn, dead_after=timeouts.SILENCE(self._timeout_factor(source)), strangers=invited)
             if peer is links.NOBODY:
-                await self._let_in(s, None, source)
+                await self._serve_join(s, None, source)
                 return
         except (OSError, TimeoutError) as e:
             if isinstance(e, links.HungUp) and (e.silent or source in self._others()):
-                return  # somebody has looked whether our kernel answers, or a node of the pool has not waited for us any longer
+                return  # a liveness probe, or a node of the pool that timed out waiting
             self.strangers.say(log, source, f"its connections are turned away: {str(e) or 'no greeting in time'}")
             return
         finally:
-            self._greeting -= 1
+            self._handshakes -= 1
         try:
             self._connections.take(peer.id)
         except OverLimit as e:
@@ -159,7 +159,7 @@ class PeerServer:
             await asyncio.wait_for(wire.asend(conn, **Failed(error=error.to_wire()).to_map()), _IDLE)
 
     async def _request(self, conn: socket.socket, peer: Peer) -> wire.Map:
-        """The next one.  Raises ``EOFError`` at the end of the stream, and after refusing a request that exceeds a limit."""
+        """Read a peer's next request. Raises ``EOFError`` at the end of the stream, and after refusing a request that exceeds a limit."""
         size = int.from_bytes(await wire.arecv_exact(conn, 4), "little")
         try:
             if size > wire.MAX_FRAME:
@@ -170,10 +170,10 @@ class PeerServer:
             await self._refuse(conn, peer, e)
             raise EOFError from e
 
-    async def _let_in(self, conn: socket.socket, m: wire.Map | None, source: str) -> None:
-        """Somebody wants to join, or ought to have our key and has not."""
+    async def _serve_join(self, conn: socket.socket, m: wire.Map | None, source: str) -> None:
+        """Serve a peer that wants to join the pool, or that lacks the cluster key."""
         assert self.invitations is not None
-        with conn, contextlib.suppress(EOFError):  # it has heard enough
+        with conn, contextlib.suppress(EOFError):  # the peer has closed the connection
             if why := await self.invitations.serve(conn, m, source):
                 self.strangers.say(log, source, f"its connections are turned away: {why}")
 
@@ -186,13 +186,13 @@ class PeerServer:
             while True:
                 m = await asyncio.wait_for(self._request(conn, peer), _IDLE)
                 if m.get("op") == Prepare.op:
-                    await self._take_in(conn, Prepare.from_map(m), peer)
+                    await self._receive_guest(conn, Prepare.from_map(m), peer)
                     return
                 if m.get("op") == nodes.Order.op and self.order is not None:
                     await self.order(conn, nodes.Order.from_map(m))
                     return
                 if m.get("op") == "join" and self.invitations is not None:  # it is in the pool already, or was lately
-                    await self._let_in(conn, m, source)
+                    await self._serve_join(conn, m, source)
                     return
                 if m.get("op") == nodes.Guard.op and self.guards is not None:
                     await self.spawner.ready()
@@ -254,23 +254,24 @@ class PeerServer:
         return sum(k.state.rss for k in self.guests.keepers() if k.state and k.state.home != home)
 
     def _consider(
-        self, facts: ProcessFacts, said: NodeInfo, source: str, *, store: bool = False
+        self, facts: ProcessFacts, claimed: NodeInfo, source: str, *, store: bool = False
     ) -> tuple[NodeInfo | None, NodeInfo, list[str]]:
-        """The home of a process as the pool knows that node (None: not at all), our own entry, and everything that speaks against it.
+        """Run admission control. Return the process's home as gossip knows it (None if unknown), this node's entry, and the reasons to
+        refuse.
 
-        ``said``: the home as the source tells it: what it says of another node's address counts for nothing.
+        ``said`` is the home as the source describes it. Only its id is trusted.
         """
-        home = next((n for n in self.nodes() if n.id == said.id), None)
+        home = next((n for n in self.nodes() if n.id == claimed.id), None)
         info, _, reserved = self.live(but=reservation(home.id, facts.pid) if home else "")
         if home is None:
-            return None, info, [f"{info.name} does not know the home of the process yet, node {said.id}"]
+            return None, info, [f"{info.name} does not know the home of the process yet, node {claimed.id}"]
         reasons = admit(facts, home, info, self.config, hosted=info.guests, reserved_mem=reserved, hosted_mem=self._hosted_mem())
         if not store:
             others = [n for n in self.nodes() if n.id != info.id and n.name != source and n.state == "alive" and n.accepting]
             reasons += compatibility.refusal(facts, home, info, others)
         return home, info, reasons
 
-    async def _take_in(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
+    async def _receive_guest(self, conn: socket.socket, asked: Prepare, peer: Peer) -> None:
         try:
             await self.spawner.ready()
             await self._prepare(conn, asked, peer)
@@ -301,14 +302,14 @@ class PeerServer:
         ours: dict[str, Any] = {
             "home": home, "kind": "home" if home.id == info.id and not asked.saves else "remote",  # only home shows its own file tree
             "root_allowed": self.config.allow_root_guests, "withhold": withheld(facts, home, info, self.config),
-            "patience": self._patience(peer.id, home.id), "source": peer.id,
+            "patience": self._timeout_factor(peer.id, home.id), "source": peer.id,
         }  # fmt: skip
         pid = self.spawner.keeper(conn, KeepersRequest(**vars(asked) | ours))
         what = f"process {facts.pid} ({facts.comm}) of {home.name}"
         log.info("move %s: keeper %d prepares for %s, asked by %s", asked.mid, pid, what, peer.name)
         if asked.store:
             return  # it takes neither CPU nor memory
-        # it counts before the samples see it, so that the next one who asks gets the truth
+        # count the guest before samples show it, so that the next query gets the true load
         self.places.come(time.monotonic(), pid, who, facts.rss)
         self.sampler.loads.arrived()
         self.sampler.publish()

@@ -1,7 +1,7 @@
-"""The events of all nodes in one stream, for ``mosctl events --pool``: each node is asked by the one where somebody looks.
+"""Merges the events of all nodes into one stream for ``mosctl events --pool``. The node that serves the command polls the others.
 
-A node's times are its own clock's; its answer carries what it takes for now, and they are told in ours.  What a node says of other nodes
-(that they came or went) is left out: we know that ourselves, and n nodes would say it n times.
+Each answer carries its sender's current time, so that event times can be converted to the local clock. Membership events are left out of
+answers: this node has its own, and n nodes would report each change n times.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from omdiscd.moves.targets import Targets
 from omdiscd.requests.control import Call
 
 MOST = 500
-"""Events of one answer."""
+"""Maximum number of events in one answer."""
 AT_ONCE = 16
-"""Nodes asked at the same time."""
+"""Maximum number of nodes that are queried concurrently."""
 PER_SECOND = 20.0
-"""Nodes asked in a second by one who follows: with more nodes than that it takes longer until an event is seen."""
+"""Nodes polled per second for one follower. In a larger pool, events take longer to appear."""
 
 
 def answer(events: Events, asked: nodes.AskEvents) -> nodes.Events:
-    """At most :data:`MOST`."""
+    """Answer another node's request for events with the latest :data:`MOST` at most."""
     now = time.time()
     after = asked.after if asked.after is not None else now - (asked.age or 0.0)
     return nodes.Events(events=[e for e in events.since(after) if e.get("kind") != "node"][-MOST:], now=now)
 
 
 def told(m: nodes.Events, node: str, now: float) -> list[EventMap]:
-    """The events of an answer that came at ``now``, in our time and with the node's name."""
+    """Convert the events that ``node`` sent to the local clock, and tag them with its name. ``now`` is when they arrived."""
     shift = now - m.now
     return [e | {"node": node, "t": float(e.get("t", 0)) + shift} for e in m.events if isinstance(e, dict)]
 
 
 class PoolEvents:
-    """One who looks.  ``since``: our wall time."""
+    """One client's cursor over the events of all nodes, starting at local wall time ``since``."""
 
     def __init__(self, targets: Targets, events: Events, since: float) -> None:
         self.targets, self.events, self.since = targets, events, since
@@ -46,7 +46,7 @@ class PoolEvents:
         self._slots = asyncio.Semaphore(AT_ONCE)
 
     async def serve(self, call: Call, *, follow: bool) -> control.Events:
-        """Answer, or stream until the client goes."""
+        """Return the pool's events, or with ``follow`` stream them until the client disconnects."""
         found, silent = await self.look()
         if not follow:
             return {"events": found, "silent": silent}
@@ -61,7 +61,7 @@ class PoolEvents:
             found, _ = await self.look()
 
     async def look(self) -> tuple[list[EventMap], list[str]]:
-        """What is new everywhere, by time, and the names of nodes that live and did not answer."""
+        """Poll all live nodes. Return the new events in time order, and the names of the nodes that did not answer."""
         me = self.targets.me()
         others = [n for n in self.targets.nodes() if n.id != me.id and n.state == "alive"]
         ours = [e | {"node": me.name} for e in self.events.since(self._ours)]

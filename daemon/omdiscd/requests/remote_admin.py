@@ -1,4 +1,4 @@
-"""Orders from node to node: root of one has another block or open itself, or expel its guests.  Whether it does, :class:`ByHand` says."""
+"""Remote administration: root of one node blocks, unblocks or empties another. :class:`AdminOrders` decides whether that is permitted."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from mig.messages.message import read
 from mig.model import NodeInfo
 from mig.trust import links
 from mig.trust.store import Peer
-from omdiscd.owner.admin_orders import ByHand, Item
+from omdiscd.owner.admin_orders import AdminOrders, Item
 
 log = logging.getLogger(__name__)
 
 _SILENCE = 30
-"""Seconds after which a silent node is given up while it expels."""
+"""Seconds of silence after which the connection to a node that is expelling its guests is considered dead."""
 
 
 async def ask(n: NodeInfo, order: nodes.Steer, item: Item) -> dict[str, Any]:
-    """Have ``n`` do it: its items go to ``item``, its answer is returned, its errors are raised."""
+    """Send ``order`` to node ``n``, pass its progress reports to ``item``, and return its result or raise its error."""
     try:
         s = await links.connect(n.id, n.addr, n.port, timeout=timeouts.STEERED(n.patience), dead_after=_SILENCE)
     except (OSError, TimeoutError) as e:
@@ -52,11 +52,11 @@ async def ask(n: NodeInfo, order: nodes.Steer, item: Item) -> dict[str, Any]:
     return done.result or {}
 
 
-class Steered:
-    """Serves what other nodes ask of this one."""
+class RemoteAdmin:
+    """The server for administrative orders from other nodes."""
 
-    def __init__(self, by_hand: ByHand, nodes: Callable[[], list[NodeInfo]]) -> None:
-        self.by_hand, self._nodes = by_hand, nodes
+    def __init__(self, admin: AdminOrders, nodes: Callable[[], list[NodeInfo]]) -> None:
+        self.admin, self._nodes = admin, nodes
 
     async def serve(self, conn: socket.socket, order: nodes.Steer, peer: Peer) -> None:
         """Carry out an order of ``peer``, whose certificate was proved."""
@@ -64,7 +64,7 @@ class Steered:
         async def item(**news: Any) -> None:
             await wire.asend(conn, **nodes.Item(item=news).to_map())
 
-        with contextlib.suppress(OSError):  # whoever asked is gone: what was begun goes on
+        with contextlib.suppress(OSError):  # the requester has disconnected; the operation continues
             try:
                 result = await self._do(order, peer, item)
             except MigError as e:
@@ -76,16 +76,16 @@ class Steered:
         asker = next((n for n in self._nodes() if n.id == peer.id), None)
         if asker is None:
             raise NotPermitted(f"node {peer.id} ({peer.name}) is not known here yet", hint="try again in a moment")
-        self.by_hand.permit(asker)
+        self.admin.permit(asker)
         by = asker.name.strip() or f"node {asker.id}"  # never "", which means somebody here
         do = order.do[:20]
         log.info("root of %s orders: %s", by, do)
         match do:
             case "block":
-                self.by_hand.block(by)
+                self.admin.block(by)
                 return {}
             case "noblock":
-                return self.by_hand.noblock(by)
+                return self.admin.noblock(by)
             case "expel":
-                return await self.by_hand.expel(item, fast=order.fast is True, by=by)
+                return await self.admin.expel(item, fast=order.fast is True, by=by)
         raise MigError(f"this omdiscd knows no order {do!r}")

@@ -1,4 +1,4 @@
-"""openMosix's knobs at run time: the node's speed, who stays, where a process may run."""
+"""Control requests for openMosix's runtime settings: the node's speed, its switches, and the nodes on which a process may run."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from omdiscd.moves.mover import Mover
 from omdiscd.requests.control import Call, Handler
 
 FASTEST = 1000.0
-"""Standard CPUs: a greater speed is a typing mistake."""
+"""Highest speed that is accepted, relative to the reference CPU. A greater value is taken for a typo."""
 
 
-class Steering:
-    """The handlers; :meth:`table` maps them to their names on the wire."""
+class SettingsOperations:
+    """The handlers for ``mosctl setspeed``, ``mosctl mask`` and the switches."""
 
     def __init__(self, config: Config, sampler: Sampler, switches: Switches, jobs: Jobs, mover: Mover, events: Events) -> None:
         self.config, self.sampler, self.switches, self.jobs, self.mover, self.events = config, sampler, switches, jobs, mover, events
@@ -30,11 +30,11 @@ class Steering:
         sampler.quiet = switches.quiet
 
     def table(self) -> dict[str, Handler]:
-        """Handlers by op."""
+        """Return the handlers by op name."""
         return {"setspeed": self.setspeed, "switch": self.switch, "mask": self.mask}
 
     async def setspeed(self, call: Call) -> c.Speed:
-        """Relative to a standard CPU, kept until the next boot; 0: as configured or measured."""
+        """Override this node's speed, relative to the reference CPU, until the next reboot. 0 restores the configured or measured speed."""
         _only_root(call, "set the speed of this node")
         speed = call.read(c.SetSpeed).speed
         if not 0 <= speed <= FASTEST:
@@ -48,7 +48,7 @@ class Steering:
         return {"speed": info.speed}
 
     async def switch(self, call: Call) -> c.Switched:
-        """One of :data:`omdiscd.balance.switches.WORDS`."""
+        """Turn one of the switches in :data:`omdiscd.balance.switches.WORDS` on or off."""
         m = call.read(c.Switch)
         name, on = m.name, m.on
         if name not in WORDS:
@@ -61,7 +61,7 @@ class Steering:
         return {"switches": self.switches.on()}
 
     async def mask(self, call: Call) -> c.Masked:
-        """The only nodes on which it may run from now on; none: any.  Home is always allowed by hand."""
+        """Restrict a process to the given nodes; an empty list allows all. A manual move home is always allowed."""
         m = call.read(c.Mask)
         s = self.mover.subject(m.pid)
         self.mover.permit(s, call.caller.uid)

@@ -19,7 +19,7 @@ class ProtocolError(Exception):
 
 
 def frame(body: bytes, flags: int = 0) -> bytes:
-    """``body`` with its header."""
+    """Return ``body`` prefixed with its ZMTP frame header."""
     return (struct.pack(">BB", flags, len(body)) if len(body) < 256 else struct.pack(">BQ", flags | LONG, len(body))) + body
 
 
@@ -32,13 +32,15 @@ async def header(sock: socket.socket) -> tuple[bytes, int]:
 
 
 def check_greeting(start: bytes) -> None:
-    """Raises :class:`ProtocolError` unless a greeting may start so: libzmq also accepts older versions, whose frames differ."""
+    """Raise :class:`ProtocolError` unless ``start`` is a prefix of a ZMTP 3 greeting. libzmq also accepts older versions, whose frames
+    differ.
+    """
     if any(start[i] != GREETING[i] for i in _SIGNIFICANT if i < len(start)):
         raise ProtocolError("not ZMTP 3 with the NULL mechanism")
 
 
 def socket_type(command: bytes) -> bytes:
-    """The Socket-Type property of a READY command; raises :class:`ProtocolError`."""
+    """Return the Socket-Type property of a READY command. Raises :class:`ProtocolError` if there is none."""
     at = len(_READY)
     while command.startswith(_READY) and at < len(command):
         name_end = at + 1 + command[at]
@@ -50,11 +52,11 @@ def socket_type(command: bytes) -> bytes:
 
 
 def ready(kind: bytes, identity: bytes) -> bytes:
-    """The frame of a READY command."""
+    """Build the frame of a READY command with socket type ``kind`` and ``identity``."""
     properties = ((b"\x0bSocket-Type", kind), (b"\x08Identity", identity))
     return frame(_READY + b"".join(name + struct.pack(">I", len(value)) + value for name, value in properties), COMMAND)
 
 
 def is_heartbeat(command: bytes) -> bool:
-    """Whether it is a PONG, or a PING with its time to live."""
+    """Return whether ``command`` is a PONG, or a PING with its time to live."""
     return command.startswith(b"\x04PONG") or (command.startswith(b"\x04PING") and len(command) >= 7)

@@ -100,14 +100,14 @@ def test_an_old_job_that_came_home_stays_in_its_cell(tmp_path: Path) -> None:
     uml.run(
         PROGRAM
         + """
-from omdiscd.balance.shares import Shares, Wanted
+from omdiscd.balance.shares import Shares, TargetWeight
 
 controller("+")
 job = process(ROOT / "session")
 shares = Shares(None, None, None)
 assert shares._v1 is None
 for home in (False, True):
-    shares.apply([Wanted(state.host_pid, (state.host_pid,), 0.5, home), Wanted(job, (job,), 0.5, False)])
+    shares.apply([TargetWeight(state.host_pid, (state.host_pid,), 0.5, home), TargetWeight(job, (job,), 0.5, False)])
     assert cgroup.of(state.host_pid) == CELL / "guest", cgroup.of(state.host_pid)
     assert weight() == "50"
 assert cgroup.of(job) == ROOT / f"mig-age-{job}"

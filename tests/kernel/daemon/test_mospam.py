@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from omdiscd.load.procscan import ProcessTable
-from omdiscd.owner.login_socket import Bell
+from omdiscd.owner.login_socket import LoginSocket
 from omdiscd.owner.presence import Presence
 
 from mig import paths
@@ -167,7 +167,7 @@ def test_the_bell_is_rung_by_root_alone(run: Path, caller: Caller) -> None:
             nonlocal rung
             rung += 1
 
-        bell = Bell(run / "bell.sock", hear)
+        bell = LoginSocket(run / "bell.sock", hear)
         bell.start()
         assert (run / "bell.sock").stat().st_mode & 0o777 == 0o600
         (run / "bell.sock").chmod(0o666)  # even if somebody opened it

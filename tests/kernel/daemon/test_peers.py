@@ -48,10 +48,10 @@ async def test_a_burst_of_silent_connections_does_not_pass_the_bound(
     run = asyncio.create_task(server.run())
     try:
         with caplog.at_level(logging.WARNING):
-            while server.strangers.total < 200 - peers._GREETERS:
+            while server.strangers.total < 200 - peers._MAX_HANDSHAKES:
                 turns += 1
                 await asyncio.sleep(0)
-        assert most == peers._GREETERS
+        assert most == peers._MAX_HANDSHAKES
         assert turns > 100
         assert "others have not said who they are" in caplog.text
     finally:

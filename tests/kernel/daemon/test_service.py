@@ -114,7 +114,7 @@ def test_systemd_waits_longer_while_it_starts_anew(monkeypatch: pytest.MonkeyPat
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         monkeypatch.setenv("WATCHDOG_USEC", "30000000")
         monkeypatch.setenv("MIG_PATIENCE", "25")
-        service.starting_anew()
+        service.reexecuting()
         assert systemd.recv(200).startswith(b"RELOADING=1\n")
         assert systemd.recv(200) == b"WATCHDOG_USEC=1500000000"
         service.ready()

@@ -11,7 +11,7 @@ import os, signal
 from pathlib import Path
 from types import SimpleNamespace as Plain
 
-from omdiscd.balance.shares import Shares, Wanted
+from omdiscd.balance.shares import Shares, TargetWeight
 from mig.cell.cgroups import OnHost
 from mig.kernel.cell_group import CellGroup
 from mig.kernel import cgroup, cgroup_limits, hierarchies
@@ -41,7 +41,7 @@ limits = cgroup_limits.read(hierarchies.of(job))
 assert limits == Limits(memory=64 << 20, pids=7, cpus=0.25), limits
 
 # a share by age does not take it out of them
-Shares(None, None, None).apply([Wanted(job, (job,), 0.5, False)])
+Shares(None, None, None).apply([TargetWeight(job, (job,), 0.5, False)])
 assert cgroup.of(job) == scope, cgroup.of(job)
 
 cell = Plain(cgroup=CellGroup(ROOT / "mig-cell-1"), guest_cgroup=Cgroup(ROOT / "mig-cell-1/guest"))

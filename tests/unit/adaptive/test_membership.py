@@ -163,7 +163,7 @@ FACTS = st.tuples(
 def test_whatever_happens_the_door_fits_the_state_and_guests_are_sent_away_when_it_leaves(
     leave_on: Any, rejoin: str, linger: bool, story: list[Any]
 ) -> None:
-    """Doors, priority and eviction as an executor would keep them: they always fit the state, and nobody counted is ever ignored."""
+    """Blocks, priority and eviction as an executor would keep them: they always fit the state, and nobody counted is ever ignored."""
     m = Membership(Rules(leave_on, Rejoin.parse(rejoin), linger, ignored=frozenset({"cron"})))
     now, open_, low, vacating = 0.0, None, False, False
     for dt, sessions, idle, load, guests, felt in story:

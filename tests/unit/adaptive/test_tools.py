@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from omdiscd.owner import guest_share
-from omdiscd.owner.blocks import Doors
+from omdiscd.owner.blocks import Blocks
 from omtools import mosctl, pam_files
 
 SSHD = "# PAM of sshd\n@include common-auth\nsession optional pam_exec.so /usr/local/bin/notify\n@include common-session\n"
@@ -66,7 +66,7 @@ def test_files_that_are_no_services(pam_d: Path, capsys: Any, name: str) -> None
 
 def test_a_door_is_open_when_nobody_has_anything_against_it() -> None:
     told: list[tuple[bool, str]] = []
-    d = Doors(lambda on, why: told.append((on, why)))
+    d = Blocks(lambda on, why: told.append((on, why)))
     d.set("owner", "out: somebody")
     d.set("administrator", "blocked")
     d.set("administrator", "blocked")

@@ -20,8 +20,8 @@ def pool(monkeypatch: pytest.MonkeyPatch, ids: set[int]) -> tuple[NetWatch, Any]
     monkeypatch.setattr(netwatch.addresses, "interface_of", lambda addr: "e0")
     me = SimpleNamespace(addr="10.0.0.1", port=7231, everywhere=False)
     pool = SimpleNamespace(me=me, table=SimpleNamespace(ids=ids), clash="")
-    discovery: Any = SimpleNamespace(pool=pool, interfaces=["e0"], groups=["239.7.7.7"], wires=[], other_keys=list)
-    discovery.follow = lambda wires: None
+    discovery: Any = SimpleNamespace(pool=pool, interfaces=["e0"], groups=["239.7.7.7"], bindings=[], other_keys=list)
+    discovery.follow = lambda bindings: None
     return NetWatch(Config(), discovery, [], lambda why: None), clock
 
 

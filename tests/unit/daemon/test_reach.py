@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 from omdiscd.gossip import node_id
-from omdiscd.gossip.reach import Seen, findings
+from omdiscd.gossip.reach import ProbeResult, findings
 from omdiscd.gossip.seal import Outlived, Seal
 
 from mig import paths
 from mig.model import NodeInfo
 
 ME = NodeInfo(1, "a", "10.0.0.1", 7230)
-WELL = Seen("b", "10.0.0.2", 7230, heard=True, answers=True, refused="")
+WELL = ProbeResult("b", "10.0.0.2", 7230, heard=True, answers=True, refused="")
 
 
-def said(*seen: Seen) -> list[tuple[bool | None, str]]:
+def said(*seen: ProbeResult) -> list[tuple[bool | None, str]]:
     return [(c.ok, c.text) for c in findings(ME, list(seen))]
 
 

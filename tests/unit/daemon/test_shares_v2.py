@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from omdiscd.balance import shares
-from omdiscd.balance.shares import PREFIX, Shares, Wanted
+from omdiscd.balance.shares import PREFIX, Shares, TargetWeight
 
 
 @pytest.fixture
@@ -40,18 +40,18 @@ def test_an_old_job_gets_a_group_beside_its_own(tree: Path, monkeypatch: pytest.
     me, group = os.getpid(), own.parent / f"{PREFIX}{os.getpid()}"
     x = make(tree, own, monkeypatch)
     monkeypatch.setattr(os, "getpriority", lambda which, who: 0)
-    x.apply([Wanted(me, (me,), 0.25, guest=False)])
+    x.apply([TargetWeight(me, (me,), 0.25, guest=False)])
     assert (own.parent / "cgroup.subtree_control").read_text() == "+cpu"
     assert (group / "cpu.weight").read_text() == "25" and (group / "cgroup.procs").read_text() == str(me)
     monkeypatch.setattr(shares.cgroup, "of", lambda pid: group)
-    x.apply([Wanted(me, (me,), 0.02, guest=False)])
+    x.apply([TargetWeight(me, (me,), 0.02, guest=False)])
     assert (group / "cpu.weight").read_text() == "2" and len(list(own.parent.glob(f"{PREFIX}*"))) == 1, "in its group it stays"
 
 
 def test_the_root_s_processes_and_those_about_to_move_are_left(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     me = os.getpid()
-    make(tree, tree, monkeypatch).apply([Wanted(me, (me,), 0.25, guest=False)])
-    make(tree, tree / "mig-P17", monkeypatch).apply([Wanted(me, (me,), 0.25, guest=False)])
+    make(tree, tree, monkeypatch).apply([TargetWeight(me, (me,), 0.25, guest=False)])
+    make(tree, tree / "mig-P17", monkeypatch).apply([TargetWeight(me, (me,), 0.25, guest=False)])
     assert not list(tree.iterdir())
 
 
@@ -62,8 +62,8 @@ def test_a_guest_s_cell_has_the_weight_and_one_of_idle_priority_none(tree: Path,
     x = make(tree, cell / "guest", monkeypatch)
     monkeypatch.setattr(os, "getpriority", lambda which, who: 0)
     x.guest_weight = lambda count: 40.0 / count
-    x.apply([Wanted(me, (me,), 0.5, guest=True)])
+    x.apply([TargetWeight(me, (me,), 0.5, guest=True)])
     assert (cell / "cpu.weight").read_text() == "20"
     (cell / "cpu.idle").write_text("1")
-    x.apply([Wanted(me, (me,), 0.1, guest=True)])
+    x.apply([TargetWeight(me, (me,), 0.1, guest=True)])
     assert (cell / "cpu.weight").read_text() == "20"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import itertools
 
-from omdiscd.moves.short_jobs import IN_A_ROW, SHORT, Brief
+from omdiscd.moves.short_jobs import IN_A_ROW, SHORT, ShortJobs
 
 
 def test_a_program_that_was_short_several_times_in_a_row() -> None:
     running: set[int] = set()
     pids = itertools.count(1)
-    brief = Brief(lambda pid, _: pid in running)
+    brief = ShortJobs(lambda pid, _: pid in running)
 
     def begin(now: float, program: str = "cc") -> bool:
         running.add(pid := next(pids))
@@ -29,5 +29,5 @@ def test_a_program_that_was_short_several_times_in_a_row() -> None:
 
 
 def test_who_comes_seldom_is_not_known() -> None:
-    brief = Brief(lambda *_: False)
+    brief = ShortJobs(lambda *_: False)
     assert not any(brief.begins(n * 10 * SHORT, 0, "cc", n, 0) for n in range(10))

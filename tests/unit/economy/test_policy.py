@@ -8,7 +8,7 @@ import random
 
 import pytest
 from omdiscd.moves.admission import admit, withheld
-from omdiscd.moves.reservations import HELD, Places
+from omdiscd.moves.reservations import HELD, Reservations
 
 from mig.config import Config
 from mig.economy import words
@@ -140,7 +140,7 @@ def unseen(pid: int) -> float:
 
 def test_two_nodes_that_both_see_an_idle_one() -> None:
     """Both ask; the second learns of the first one's reservation and stays."""
-    places = Places()
+    places = Reservations()
     idle = node(3, 0)
     moved = []
     for who, here in (("1-100", node(1, 2)), ("2-100", node(2, 2))):
@@ -152,7 +152,7 @@ def test_two_nodes_that_both_see_an_idle_one() -> None:
 
 
 def test_promises_end() -> None:
-    places = Places()
+    places = Reservations()
     places.hold(0.0, "a", 1.0, 5)
     places.hold(1.0, "b", 2.0, 6)
     assert places.hidden(unseen) == (3.0, 11)
@@ -165,7 +165,7 @@ def test_promises_end() -> None:
 
 def test_a_guest_counts_until_samples_have_seen_it() -> None:
     """A node looked free between a guest's arrival and the sample that first saw it run, and got a second one within a second."""
-    places = Places(sample_s=1.0)
+    places = Reservations(sample_s=1.0)
     places.hold(0.0, "1-100", 2.0, 10 * MB)
     places.come(0.1, 7, "1-100", 10 * MB)
     assert places.hidden(unseen) == (2.0, 10 * MB), "on its way"
@@ -178,14 +178,14 @@ def test_a_guest_counts_until_samples_have_seen_it() -> None:
 
 
 def test_what_is_on_its_way_is_forgotten_when_its_keeper_ends() -> None:
-    places = Places()
+    places = Reservations()
     places.come(0.0, 7, "1-100", 10 * MB)
     places.tidy(0.1, {}, lambda keeper: False)
     assert places.hidden(unseen) == (0.0, 0)
 
 
 def test_two_moves_at_once_and_eight_starts() -> None:
-    places = Places(most=2, most_starts=3)
+    places = Reservations(most=2, most_starts=3)
     places.hold(0.0, "a", 1.0, 0)
     places.come(0.0, 7, "b", 0)
     assert "2 guests are on their way" in places.full(start=False)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from omdiscd.moves.reservations import Places
+from omdiscd.moves.reservations import Reservations
 
 from mig.config import Config
 from mig.economy import efficiency, manager, shares, usher, words
@@ -111,9 +111,9 @@ def test_equal_nodes_start_it_here() -> None:
 
 
 def test_a_burst_of_100_spreads_by_power_though_gossip_stands_still() -> None:
-    """Places promised count at once, so that not all of them see the same free node."""
+    """Reservations promised count at once, so that not all of them see the same free node."""
     powers = {1: (1.0, 1.0), 2: (1.0, 2.0), 3: (2.0, 1.0), 4: (0.5, 2.0)}
-    promised = {i: Places(most_starts=1000) for i in powers}
+    promised = {i: Reservations(most_starts=1000) for i in powers}
     gossip = {i: node(i, 0, speed=s, cpus=c) for i, (s, c) in powers.items()}
     for job in range(100):
         live = {i: v.plus(*promised[i].hidden(lambda pid: 0.0)) for i, v in gossip.items()}

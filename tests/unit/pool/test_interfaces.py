@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from omdiscd.gossip.addresses import leads_out
+from omdiscd.gossip.addresses import reaches_other_machines
 from omdiscd.gossip.advertised_address import LATELY, choose
 
 from mig.model import NodeInfo
@@ -18,19 +18,19 @@ ETHERNET = ("up", "broadcast", "running", "multicast")
 
 @pytest.mark.parametrize("name", ["eth0", "enp3s0", "wlp2s0", "bond0", "br0", "br-lan", "vlan7", "tap0"])
 def test_cards_lead_to_other_machines(name: str) -> None:
-    assert leads_out(name, ETHERNET)
+    assert reaches_other_machines(name, ETHERNET)
 
 
 @pytest.mark.parametrize("name", ["docker0", "br-1f2e3d4c5b6a", "veth12ab34c", "virbr0", "lxdbr0", "podman1", "cni0"])
 def test_bridges_of_containers_do_not(name: str) -> None:
-    assert not leads_out(name, ETHERNET)
+    assert not reaches_other_machines(name, ETHERNET)
 
 
 def test_nor_do_loopback_tunnels_and_loose_cables() -> None:
-    assert not leads_out("lo", ("up", "loopback", "running"))
-    assert not leads_out("wg0", ("up", "pointopoint", "running", "noarp"))
-    assert not leads_out("tun0", ("up", "pointopoint", "running", "noarp", "multicast"))
-    assert not leads_out("eth1", ("up", "broadcast", "multicast"))
+    assert not reaches_other_machines("lo", ("up", "loopback", "running"))
+    assert not reaches_other_machines("wg0", ("up", "pointopoint", "running", "noarp"))
+    assert not reaches_other_machines("tun0", ("up", "pointopoint", "running", "noarp", "multicast"))
+    assert not reaches_other_machines("eth1", ("up", "broadcast", "multicast"))
 
 
 def test_the_address_that_is_told_leads_to_somebody() -> None:

@@ -454,10 +454,10 @@ _mig_omdiscd() {
         '-i[interfaces on which to look for other nodes]:IF\[,IF\]: ' \
         '-n[stay in the foreground (it always does; accepted as in openMosix)]' \
         '-c[configuration file (default\: /etc/mig/omdiscd.toml)]:FILE:_files' \
-        '--check-config[print the configuration as understood, and from which file each value comes; status 2 when it is not valid]' \
+        '--check-config[print the configuration in effect and the file that sets each value; exit with status 2 if it is invalid]' \
         '--print-config[print a configuration file with every key, its default and what it means]' \
-        '--print-unit[print a unit for systemd that runs this omdiscd]' \
-        '--debug[log more]' \
+        '--print-unit[print a systemd unit that runs this omdiscd]' \
+        '--debug[log debug messages too]' \
         '--version[show program'\''s version number and exit]'
 }
 
