@@ -63,24 +63,24 @@ class Guarded(Mapped):
         return next(NodeInfo(int(i), str(name), str(addr), int(port)) for i, name, addr, port in self.nodes if i == number)
 
     def others(self, but: int) -> list[NodeInfo]:
-        """All but that one."""
+        """Return all witnesses except the node ``but``."""
         return [self.node(w) for w in sorted(self.witnesses - {but})]
 
 
 def of(about: About) -> Guarded | None:
-    """Who guards this job."""
+    """Return the job's home, guard and witnesses, or None if it has no guard."""
     return Guarded.from_map(about.guarded) if about.guarded else None
 
 
 def job(name: str) -> Kept:
-    """Where a job lies that is guarded here, or would.  Raises :class:`BadInput`."""
+    """Return the checkpoint directory of the guarded job ``name``, which need not exist.  Raises :class:`BadInput`."""
     if not _NAME.fullmatch(name):
         raise BadInput(f"{name!r} is no job")
     return Kept(GUARDS / name)
 
 
 def jobs() -> Iterator[tuple[Kept, About]]:
-    """Those that are guarded here, and have a checkpoint."""
+    """Yield the jobs that are guarded here and have a checkpoint or were taken over."""
     with contextlib.suppress(FileNotFoundError):
         for name in sorted(os.listdir(GUARDS)):
             if _NAME.fullmatch(name):

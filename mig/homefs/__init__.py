@@ -45,8 +45,9 @@ Lock order.  A thread that holds a lock may only take locks that are indented fu
           Sharing._lock
             Looker._news
 
-All other locks of the package are leaves.  The "writers" thread must take no lock that a request may hold while it opens a file, because
-every open of a watched file waits for that thread.
+All other locks of the package are leaves.  On a guard, the lock under which blanks are filled (:mod:`mig.guard.files.partial`) comes
+before ``File.lock``.  The "writers" thread must take no lock that a request may hold while it opens a file, because every open of a
+watched file waits for that thread.
 
 Cache modes.  A host never caches write(2): FUSE's writeback cache is off.  It caches directory entries and attributes for one second,
 and home invalidates them earlier when inotify reports a change.  The contents of an open regular file are in one of four modes

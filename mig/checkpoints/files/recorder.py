@@ -17,7 +17,8 @@ from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
 from mig.homefs.access_log import Table
-from mig.homefs.server import HomeServer, Layer, Mount
+from mig.homefs.mount import Layer, Mount
+from mig.homefs.server import HomeServer
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.rollback.volatile_dirs import VOLATILE, is_volatile
 from mig.kernel import syscalls

@@ -25,20 +25,16 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import Key
+from mig.homefs.mount import Mount
 from mig.homefs.node import Node
 from mig.homefs.operations import Later, Request
-from mig.homefs.server import HomeServer, Mount
+from mig.homefs.server import HomeServer
 from mig.kernel import syscalls
 
 Lacks = Callable[[str, Callable[[bool], None]], None]
 """A function that reports a missing path.  Its callback runs in any thread: with True when the file has arrived, False if the guest
 exits.
 """
-
-
-def nobody_hears(path: str, then: Callable[[bool], None]) -> None:
-    """There is nobody to tell: it cannot be had."""
-    then(False)
 
 
 class Partial:

@@ -1,4 +1,4 @@
-"""Home's end: a job's guard gets the files that the job uses, as they were at the mark of a checkpoint, while the job goes on."""
+"""Replicate a job's files from home to its guard, as of a checkpoint mark, while the job keeps running."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from mig.messages.message import M, read
 log = logging.getLogger(__name__)
 
 _TRIES = 20
-"""While others rename what we look at."""
+"""Attempts to find a file or directory that is being renamed meanwhile."""
 PARTS_MOST = 256 << 20
-"""Bytes at the most of files that the job has not used yet, for each checkpoint."""
+"""Maximum bytes per checkpoint of files that are replicated before the job has used them."""
 _AT_ONCE = 16
 """Blocks that are read together."""
 
 
 @dataclass
 class Sent:
-    """``files``: of which something went; ``bytes``: that did."""
+    """Statistics of one replication: ``names`` in the tree, ``files`` of which data was sent, and ``bytes`` sent."""
 
     names: int = 0
     files: int = 0
@@ -52,7 +52,7 @@ class Sent:
 
 
 class Then(Log, Protocol):
-    """What is needed of :class:`Past`."""
+    """The part of :class:`Past` that the sender uses."""
 
     now: dict[Key, bytes]
     kept: dict[Key, str]
@@ -66,13 +66,12 @@ class Then(Log, Protocol):
 
 
 def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = (), near: Iterable[str] = (), root: str = "/") -> Sent:
-    """Send what has changed since the tree that the guard has; returns when the new one is whole on its disk.
+    """Send what has changed since the tree that the guard has, and return once the new tree is on its disk.  Needs root.
 
-    ``kept``: the directory of the job's checkpoints, whose undo log has to keep ``mark`` until then.  ``extra``: paths that the job needs,
-    whether it has used them or not.  ``near``: directories with files that it may use soon, such as the one where it was started.  Needs
-    root.
+    ``kept`` is the job's checkpoint directory, whose undo log must retain ``mark`` until then.  ``extra``: paths that the job needs even
+    if it has not used them.  ``near``: directories whose files it may use soon, such as its initial working directory.
 
-    Raises :class:`MigError`, ``OSError`` and ``EOFError``; ``conn`` is of no use then.
+    Raises :class:`MigError`, ``OSError`` and ``EOFError``, after which ``conn`` is unusable.
     """
     past = Past(f"{kept}/undo", mark)
     try:
@@ -98,7 +97,7 @@ def _send(conn: socket.socket, kept: str, past: Past, mark: int, extra: Iterable
 
 
 def _before(kept: str, mark: int, until: int) -> Past | None:
-    """What has changed since the mark that the guard has, if home still knows that."""
+    """Return the undo log's view from the guard's last ``mark``, or None if home no longer has it."""
     if not 0 <= mark < until:
         return None
     past = Past(f"{kept}/undo", mark)
@@ -111,7 +110,7 @@ def _before(kept: str, mark: int, until: int) -> Past | None:
 
 
 class Present:
-    """Home's files as they are: nobody changes them for the job."""
+    """A substitute for :class:`Past` that shows home's files as they are now, for when the job does not change them."""
 
     def __init__(self) -> None:
         self.found: dict[Key, Found] = {}
@@ -123,18 +122,18 @@ class Present:
         self.began = time.time_ns()
 
     def read(self) -> None:
-        """Nothing."""
+        """Do nothing: there is no log to read."""
 
     read_made = read_names = read
 
     def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
-        """Nothing."""
+        """Leave ``buffer`` as it is."""
 
 
 def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
-    """Send what the guard asks for of the job's files, which it has taken over: the other end of :meth:`Store.fetch`.
+    """Send the files that a job waits for after a takeover; the peer of :meth:`Store.fetch`.
 
-    Home's files have been put back to the checkpoint from which it went on.  ``kept`` and the rest as for :func:`send`.
+    Home's files must be rolled back to the checkpoint of the takeover.  Arguments and errors are as for :func:`send`.
     """
     wanted = replicas.Wanted.from_map(wire.recv(conn)).paths
     have = replicas.Have.from_map(wire.recv(conn))
@@ -145,7 +144,7 @@ def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
 
 
 def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozenset()) -> Table:
-    """``had``: what the guard says that it has already, parts of programs that the job has not used among it."""
+    """Scan home's files and return their table as of ``mark``.  ``had`` are the files that the guard already has, including unused ones."""
     seen, lacking = look.seen, set[Key]()
     try:
         look.at([(seen.root, seen.facts[seen.root].path)])
@@ -168,7 +167,7 @@ def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozense
 
 
 def _gone(past: Then) -> dict[Key, Fact]:
-    """What has no name any more."""
+    """Return the attributes of the deleted files that the undo log preserves."""
     gone = {}
     for key, path in past.kept.items():
         with contextlib.suppress(FileNotFoundError):
@@ -177,7 +176,7 @@ def _gone(past: Then) -> dict[Key, Fact]:
 
 
 def places(key: Key, seen: Seen, past: Then) -> Iterator[bytes]:
-    """Where a file may be now, as far as is known; directories above it may have been renamed since it was seen."""
+    """Yield the paths at which the file ``key`` may be now, allowing for renames of its ancestors since the scan."""
     if now := past.now.get(key):
         yield now
     elif key == seen.root:
@@ -247,7 +246,7 @@ class _Sending:
         self._sent.files += self._sent.bytes > before
 
     def _parts(self, key: Key, content: Content) -> Iterator[tuple[int, int]]:
-        """What has to be read, some blocks at a time: all, unless it is known what the job has changed."""
+        """Yield the byte ranges of a file to read: all of it, unless the undo log knows what the job has changed."""
         was, changed = self._old.contents.get(key), None
         if self._before is not None and was is not None:
             changed = self._before.changed(key, was[:3], self._table.mark, content.ctime)
@@ -257,7 +256,7 @@ class _Sending:
                 yield at, end
 
     def _read(self, fd: int, key: Key, buffer: memoryview, at: int) -> None:
-        """As it was at the mark."""
+        """Fill ``buffer`` with the file's contents at the offset ``at`` as of the mark."""
         done = 0
         while done < len(buffer) and (n := os.preadv(fd, [buffer[done:]], at + done)):
             done += n
@@ -276,7 +275,7 @@ class _Sending:
             raise MigError("the guard says that it has all before it has")
 
     def _open(self, key: Key) -> int:
-        """Wherever it is now; -1: nobody has it any more."""
+        """Open the file ``key`` wherever it is now, even if only the undo log has it; -1 if it is gone."""
         for _ in range(_TRIES):
             for path in () if key in self._past.made else places(key, self._seen, self._past):
                 try:
@@ -297,7 +296,7 @@ class _Sending:
 
     @staticmethod
     def _open_at(key: Key, path: bytes, flags: int) -> int:
-        """Nothing else is opened that a user may have put there, such as a link to a device."""
+        """Open ``path`` only if it is the regular file ``key``, never something that a user has planted there; else return -1."""
         if (found := _opened(path)) < 0:
             return -1
         try:
@@ -310,7 +309,7 @@ class _Sending:
 
 
 def _opened(path: bytes) -> int:
-    """O_PATH; -1: there is nothing."""
+    """Open ``path`` with O_PATH; -1 if it does not exist."""
     try:
         return syscalls.open_directly(path, os.O_PATH | os.O_CLOEXEC)
     except OSError as e:

@@ -26,7 +26,7 @@ from mig.checkpoints.disk import About, Kept
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.apply_results import Putting
-from mig.guard.files.partial import Partial, nobody_hears
+from mig.guard.files.partial import Partial
 from mig.guard.files.results import give, take
 from mig.guard.files.send import Sent, send, supply
 from mig.guard.files.store import Store
@@ -252,7 +252,7 @@ def results(seed: int) -> str:
         def goes_on() -> None:
             openers.block_signals()
             chance = random.Random(seed + 1)
-            g = RequestingGuest(HomeServer(bytes(32), str(tree), parts=Partial.of(nobody_hears)), chance)
+            g = RequestingGuest(HomeServer(bytes(32), str(tree), parts=Partial.of(lambda path, then: then(False))), chance)
             for _ in range(chance.randrange(300)):
                 g.change()
 

@@ -8,8 +8,9 @@ import stat
 from collections.abc import Callable
 
 from mig.homefs import protocol as p
+from mig.homefs.mount import Mount
 from mig.homefs.operations import Later, Request
-from mig.homefs.server import HomeServer, Mount
+from mig.homefs.server import HomeServer
 
 NAMES = [b"a", b"b", b"c", b"d"]
 BLOCK = 1 << 14
