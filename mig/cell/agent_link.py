@@ -1,4 +1,4 @@
-"""A keeper's connection to the home agent of its guest: messages, and questions with their answers."""
+"""A keeper's connection to its guest's home agent, for one-way messages and for requests with replies."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
 
-_LOOKS, _MOST_LOOKS, _QUICK_NS = 5, 30, 2_000_000
-"""Questions about home's clocks: at least, at most, and the nanoseconds for an answer that is exact enough."""
+_MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
+"""Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
 
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
-    """A connection to the agent that ``request`` (a prepare message) names; ``kind``, ``about``: see :class:`mig.messages.home.Hello`."""
+    """Connect to the agent that the prepare message ``request`` names. See :class:`mig.messages.home.Hello` for ``kind`` and ``about``."""
     s = await links.connect(home.id, *request.agent, dead_after=timeouts.grace(), lasting=True)
     await wire.asend(s, **Hello(token=request.token, epoch=request.epoch, kind=kind, mid=request.mid, **about).to_map())
     return s
 
 
 class AgentLink:
-    """Sending is safe from several tasks; one of them reads."""
+    """The message connection to the home agent. Several tasks may send, but only one may read."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -42,15 +42,15 @@ class AgentLink:
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}
 
     async def tell(self, m: Message) -> None:
-        """Send one message; a lost agent is noticed by whoever reads from it."""
+        """Send one message to the agent. A send error is only logged, because the reading task detects a lost agent."""
         try:
             async with self._lock:
                 await wire.asend(self.sock, **m.to_map())
         except OSError as e:
-            log.warning("the home agent does not hear %s: %s", m.op, e)
+            log.warning("cannot send %s to the home agent: %s", m.op, e)
 
     async def ask(self, question: Message, answer: type[M]) -> M:
-        """Send a question, wait for its answer; while :meth:`receive` is called by another task."""
+        """Send a request and wait for its reply. Another task must be running :meth:`receive`."""
         f: asyncio.Future[wire.Map] = asyncio.get_running_loop().create_future()
         self._answers[answer.op] = f
         await self.tell(question)
@@ -60,30 +60,29 @@ class AgentLink:
             self._answers.pop(answer.op, None)
 
     async def talk(self, question: Message, answer: type[M]) -> M:
-        """The same while nobody reads: the next message is the answer."""
+        """Send a request and read the next message as its reply. No other task may be reading."""
         await wire.asend(self.sock, **question.to_map())
         return answer.from_map(await asyncio.wait_for(wire.arecv(self.sock), timeouts.AGENT()))
 
     async def refused(self, img_dir: str | os.PathLike[str], *, stores: bool = False) -> list[str]:
-        """What these images would have CRIU open at home, and the guest may not have; while nobody reads.
+        """Return the files and sockets in these images that the guest has no right to open at home. No other task may be reading.
 
-        ``stores``: its network sockets are judged later, and only if it is restored in home's own network.
+        With ``stores``, network sockets are skipped: they are checked later, and only for a restore in home's own network namespace.
         """
         answer = await self.talk(AskRefused(files=opened(img_dir), sockets=[] if stores else sockets(img_dir)), Refused)
         files = [f"{path}: a file that it may not open so" for path in answer.files]
         return files + [f"{name}: a network socket that is not its own" for name in answer.sockets]
 
     async def compare_clocks(self, *, at_home: bool) -> clocks.Pair:
-        """Nanoseconds by which the guest's monotonic and boot clocks are to be ahead of ours; while nobody reads.
+        """Return the offsets, in nanoseconds, of the guest's monotonic and boot clocks from this node's. No other task may be reading.
 
-        Of some answers the quickest is the most exact.  Errors of many moves add up in a guest's clock, so a busy node, where an answer
-        takes long, is asked more often.
+        The sample with the shortest round trip is used. Errors accumulate over many moves, so a slow node takes more samples.
         """
         if at_home:
             return (await self.talk(AskClocks(), Clocks)).ahead
         best, found = 1 << 62, (0, 0)
-        for i in range(_MOST_LOOKS):
-            if i >= _LOOKS and best < _QUICK_NS:
+        for i in range(_MAX_SAMPLES):
+            if i >= _MIN_SAMPLES and best < _QUICK_NS:
                 break
             sent = time.monotonic_ns()
             m = await self.talk(AskClocks(), Clocks)
@@ -94,7 +93,7 @@ class AgentLink:
         return found
 
     async def receive(self) -> wire.Map:
-        """The next message that is no answer; raises ``EOFError`` or ``OSError`` when the agent is gone."""
+        """Return the next message that is not a reply to :meth:`ask`. Raises ``EOFError`` or ``OSError`` if the agent is lost."""
         while True:
             m = await wire.arecv(self.sock)
             f = self._answers.get(str(m.get("op")))
@@ -103,5 +102,5 @@ class AgentLink:
             f.set_result(m)
 
     def close(self) -> None:
-        """End the connection; idempotent."""
+        """Close the connection. Idempotent."""
         self.sock.close()

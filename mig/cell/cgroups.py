@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class InUnit:
-    """At home."""
+    """The cgroup placement of a guest that runs at home: inside its deputy's groups (its systemd unit or batch job)."""
 
     def __init__(self, groups: Cgroups) -> None:
         self._groups = groups
@@ -31,11 +31,14 @@ class InUnit:
 
     @property
     def parent(self) -> Path | None:
-        """Where the guest's v2 group is created; None: in the cell's, as the deputy is in no group of its own."""
+        """The v2 group under which the guest's group is created, or None for the cell's group if the deputy has no group of its own."""
         return Path(self._groups.v2) if self._groups.v2 else None
 
     def prepare(self, cell: Cell, uid: int, gid: int) -> None:
-        """Before the restore, because v1 charges memory to the group in which it is allocated.  Raises ``OSError``."""
+        """Start the sentinel and join the deputy's v1 groups. Raises ``OSError``.
+
+        This must precede the restore, because v1 charges memory to the group that allocates it.
+        """
         if not (self._groups.v2 or self._groups.v1):
             return
         sentinel = self.sentinel.start(uid, gid)
@@ -45,26 +48,29 @@ class InUnit:
             _enter([*cell.guest_cgroup.procs(), sentinel], Path(path))
 
     def restored(self, pids: list[int]) -> None:
-        """Before the guest runs; a CPU quota would have made its pause longer.  Raises ``OSError``."""
+        """Move the restored processes into the deputy's v1 CPU group. Raises ``OSError``.
+
+        This happens just before the guest resumes, because a CPU quota would slow the restore down.
+        """
         if self._groups.v1_cpu:
             _enter(pids, Path(self._groups.v1_cpu))
 
 
 class OnHost:
-    """On another node."""
+    """The cgroups that enforce home's limits on a guest that runs on another node."""
 
     def __init__(self, cell: Cell, limits: Limits) -> None:
-        """Before the restore: see :meth:`InUnit.prepare`."""
+        """Join the memory group now, before the restore: v1 charges memory to the group that allocates it."""
         self._cell, self.limits = cell, limits
         self._groups: dict[str, Path] = {}
         self._written: Limits | None = None
         self._mine = hierarchies.of()
         if limits.memory:
-            with contextlib.suppress(OSError):  # enforce() meets it again, and reports it
+            with contextlib.suppress(OSError):  # enforce() retries and reports the error
                 self._group("memory")
 
     def enforce(self) -> list[str]:
-        """Make :attr:`limits` hold for the running guest; returns what cannot be enforced.  To be called again now and then."""
+        """Apply :attr:`limits` to the running guest and return the failures. Call this periodically."""
         failures = []
         if self.limits != self._written:
             for controller in dict.fromkeys([*self._groups, *self.limits.controllers]):
@@ -82,7 +88,7 @@ class OnHost:
         return [p for p in self._cell.guest_cgroup.procs() if p not in inside]
 
     def _group(self, controller: str) -> Path:
-        """The group in which the guest is for this controller.  Raises ``OSError``."""
+        """Return the guest's group for this controller, creating it on first use. Raises ``OSError``."""
         if controller not in self._groups:
             v1 = hierarchies.find(self._mine, controller)
             self._groups[controller] = self._in_v1(controller, v1.path) if v1 else self._in_v2(controller)

@@ -1,8 +1,8 @@
-"""A checkpoint of the guest in a cell here: a move that is always given up at its last moment, and whose images are kept.
+"""Take an incremental checkpoint of a guest on its host.
 
-So everything that a given-up move puts back is put back by the same code.  Memory goes home while the guest runs: what home has not got of
-it (:mod:`mig.checkpoints.receive`), then in rounds what is written meanwhile.  What is left when the guest stands still is copied within
-this node while CRIU dumps, and follows with the images while the guest runs on.
+A checkpoint is a move that is always aborted just before the commit and whose images are kept, so it shares the rollback code of moves.
+Memory is sent home while the guest runs: first the pages that home lacks (:mod:`mig.checkpoints.receive`), then rounds of dirty pages.
+The pages that are still dirty at the freeze are copied locally during the dump, and are sent with the images after the guest resumes.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ PLAN = (Step.ASK, Step.PRECOPY, Step.HOLD, Step.FREEZE, Step.DUMP, Step.DRAIN, S
 
 
 class Dumped(OSError):
-    """All is there: the guest goes on."""
+    """Raised in place of the commit when the dump is complete, so that the runner rolls back and the guest resumes."""
 
 
 class Snapshot(HostSource):
-    """One checkpoint, ``number``, of ``keeper``'s guest, for its ``home``."""
+    """The steps of taking one checkpoint of ``keeper``'s guest and sending it home."""
 
     lazy = Checkpointed
 
@@ -57,17 +57,17 @@ class Snapshot(HostSource):
         self.whole = False
         self._sockets: list[dict[str, Any]] = []
         self.thawed_at = 0.0
-        """When the guest went on, by the monotonic clock."""
+        """Monotonic time at which the guest resumed."""
 
     async def do(self, step: Step) -> None:
-        """As :meth:`HostSource.do`, for the steps of :data:`PLAN`."""
+        """Run one step of :data:`PLAN`."""
         match step:
             case Step.ASK:
                 await self._ask()
             case Step.PRECOPY:
-                await self._unless_given_up(self.precopy())
+                await self._unless_aborted(self.precopy())
                 if self.rounds:
-                    self.facts = await self._look()  # that took a while
+                    self.facts = await self._look()  # the pre-copy may have taken long
             case Step.DRAIN:
                 self.facts.compares = await asyncio.to_thread(device_users.reasons, self.targets, hdf5=False)
                 ended = self.proxies.ended()
@@ -80,7 +80,7 @@ class Snapshot(HostSource):
                 await super().do(step)
 
     async def undo(self, step: Step) -> None:
-        """As :meth:`HostSource.undo`."""
+        """Roll back one step of :data:`PLAN`."""
         match step:
             case Step.ASK:
                 await self.stop_dumper()
@@ -90,15 +90,18 @@ class Snapshot(HostSource):
                 await super().undo(step)
                 self.thawed_at = time.monotonic() if step is Step.FREEZE else self.thawed_at
 
-    async def _unless_given_up(self, work: Coroutine[Any, Any, None]) -> None:
-        """Home says nothing before it has all, so what comes from there sooner is the end of the connection."""
+    async def _unless_aborted(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work``, and raise :class:`MoveFailed` if home aborts the checkpoint meanwhile.
+
+        Home sends nothing until it has the whole checkpoint, so a readable socket means that it has closed the connection.
+        """
         assert self.dest.sock is not None
         task, loop, sock = asyncio.ensure_future(work), asyncio.get_running_loop(), self.dest.sock.fileno()
         loop.add_reader(sock, task.cancel)
         try:
             await asyncio.wait([task])
             if task.cancelled():
-                raise MoveFailed(f"{self.dest.node.name} has given the checkpoint up")
+                raise MoveFailed(f"{self.dest.node.name} has aborted the checkpoint")
             await task
         finally:
             loop.remove_reader(sock)
@@ -110,13 +113,13 @@ class Snapshot(HostSource):
         if now.connected:
             await self.keeper.network.join()
         if any(e.kind == "socket" for e in now.externals):
-            reasons.append("it is connected to a service at home, which would know what it does not know any more")
+            reasons.append("it is connected to a service at home, which cannot be rolled back")
         if reasons:
             raise CannotMove(f"no checkpoint can be taken of {now.comm} ({now.pid})", reasons=reasons)
         return now
 
     async def _let_finish(self) -> None:
-        """Data in a connection that it has closed is in no image, and the guest takes it for sent."""
+        """Fail if a connection that the guest has closed still has undelivered data, which no image would contain."""
         if self.keeper.network.used and (closed := await asyncio.to_thread(inet.undelivered, self.pid)):
             raise MoveFailed(f"it has closed a connection to {closed[0].remote[0]} whose data has not all arrived yet", hint="try again")
 
@@ -136,9 +139,11 @@ class Snapshot(HostSource):
         await self.start_dumper(self.house.cell.init_pid)
 
     async def write_commit(self) -> None:
-        """The last moment: home notes that all of this has happened, and what comes has not.  Raises :class:`Dumped`."""
+        """Have home record the checkpoint mark (the checkpoint's position in its logs), then raise :class:`Dumped` instead of
+        committing.
+        """
         if self._links:
-            raise MoveFailed("it has a deleted file open that has other names still")
+            raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
         await self.keeper.ask_agent(home.Mark(number=self.number), home.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
@@ -146,7 +151,7 @@ class Snapshot(HostSource):
         raise Dumped("the checkpoint is dumped")
 
     async def send(self) -> int:
-        """The images to the agent, and what memory it lacks, while the guest runs; returns bytes."""
+        """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""
         self.bytes += await self.dest.ship(
             self.img, rest=self.rest, settings=[s.to_map() for s in self.forgotten], uses=self.used, facts=self.facts,
             lacking=self.carrier.lacking(), sockets=self._sockets,
@@ -156,7 +161,7 @@ class Snapshot(HostSource):
 
 
 async def take(keeper: Host, order: home.Save) -> home.Saved:
-    """Take one, and tell what came of it."""
+    """Take the checkpoint that ``order`` requests, and return the result or the error as a message for home."""
     facts, began = keeper.facts, asyncio.get_running_loop().time()
     source = Snapshot(keeper, keeper.home, order)
     try:

@@ -1,7 +1,7 @@
-"""``python -m mig.cell.checkpoint_keeper --state N``: the keeper of a guest whose host is lost, and which is a checkpoint now.
+"""``python -m mig.cell.checkpoint_keeper --state N``: the keeper that restarts a guest from its checkpoint after its host is lost.
 
-It is a stored guest (:mod:`mig.cell.stored`) that nobody has sent: the home agent starts it, with the images of the checkpoint.  Memory
-that is not among them follows the guest as after any move, so that it does not wait for the line.
+The home agent starts this keeper with the checkpoint's images, and it then behaves like that of a stored guest (:mod:`mig.cell.stored`).
+Memory that is not in the images is sent by post-copy, so the guest does not wait for the network.
 """
 
 from __future__ import annotations
@@ -41,15 +41,19 @@ log = logging.getLogger(__name__)
 
 
 class Recovered(Stored):
-    """``img``: a directory that stays as it is.  ``old``: files that were replaced since, and copies of what they were."""
+    """A keeper that holds a checkpoint until it is moved to a new host.
+
+    ``img`` is the checkpoint's image directory, which is not modified. ``old`` maps files that have since been replaced to copies of
+    their old contents.
+    """
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo, img: Path, state: State, old: dict[str, str]) -> None:
         super().__init__(conn, request, node)
         self._from, self._state, self._old = img, state, old
         self.memory = img.parent / "memory"
-        """What the images lack, if it exists."""
+        """Path of the checkpoint's memory that is not in the images. The path may not exist."""
         self.lacking: list[Any] | None = None
-        """The same by process, as long as it can follow the guest."""
+        """The memory missing from the images, by process, if it can be sent by post-copy. Otherwise None."""
         self._pages: dict[str, Pages] | None = None
 
     async def _take_in(self) -> None:
@@ -60,10 +64,10 @@ class Recovered(Stored):
             self._work = workdir.make(self.mid, "destination", 0)
         self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
         for f in self._from.iterdir():
-            # memory is never written to, and may be large; the other images are changed on the way
+            # page images are large and never modified, so they are linked; the others get patched
             (_link if f.name.startswith("pages-") else shutil.copyfile)(f, Path(self.img) / f.name)
         await asyncio.to_thread(add_ghosts, Path(self.img), self._old, self.facts)
-        can_follow = await asyncio.to_thread(_can_follow, self.img)
+        can_follow = await asyncio.to_thread(_allows_post_copy, self.img)
         if can_follow and self._state.lacking:
             self.lacking = self._state.lacking
         else:
@@ -75,7 +79,7 @@ class Recovered(Stored):
         self.journal.forget()  # no source will ask
 
     def pages(self) -> dict[str, Pages]:
-        """From now on the images name all memory; the contents of those that are to hold it."""
+        """Give up post-copy: make the images list all memory, and return the pages that each page image is to contain."""
         if self._pages is None:
             self._pages = put_together(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
             self.lacking = None
@@ -86,7 +90,9 @@ class Recovered(Stored):
 
 
 class RecoveredSource(StoredSource):
-    """A move of a guest that is a checkpoint: its memory follows it where the destination has a pager, and else goes in the images."""
+    """The steps of moving a checkpoint to a new host: by post-copy if the destination has a pager, otherwise with all memory in the
+    images.
+    """
 
     def __init__(self, recovered: Recovered, dest: Destination, request: dict[str, Any]) -> None:
         super().__init__(recovered, dest, request)
@@ -112,20 +118,20 @@ class RecoveredSource(StoredSource):
         return await self.dest.ship(r.img, lacking=r.lacking, **head)
 
     def moved(self) -> MoveResult:
-        """As :meth:`StoredSource.moved`."""
+        """Return the statistics of the completed move, with mode ``post-copy`` if that was used."""
         moved = super().moved()
         if self._pages is not None:
             moved["mode"] = "post-copy"
         return moved
 
     async def settled(self, outcome: Outcome) -> None:
-        """As :meth:`StoredSource.settled`."""
+        """Conclude the move, and stop the page server if the guest did not arrive."""
         if outcome is not Outcome.ARRIVED:
             self._close()
         await super().settled(outcome)
 
     async def serve(self) -> None:
-        """Until all memory is there.  Where it cannot be, the guest is ended by its keeper, and started once more."""
+        """Serve pages until the new host has all memory. If that fails, the new keeper kills the guest and it is restarted again."""
         if self._pages is None:
             return
         self.stored.row.state = "holding"
@@ -142,8 +148,8 @@ class RecoveredSource(StoredSource):
             self._pages = None
 
 
-def _can_follow(img: str) -> bool:
-    """Whether memory can come after the guest of these images: see :func:`mig.memory.modes.choose`."""
+def _allows_post_copy(img: str) -> bool:
+    """Return whether the guest in these images can be restored by post-copy. See :func:`mig.memory.modes.choose`."""
     return not native.problem() and all(lock.flag & images.FL_FLOCK for lock in images.locks(img))
 
 
@@ -155,10 +161,10 @@ def _link(file: Path, name: Path) -> None:
 
 
 def main() -> int:
-    """Run one keeper until its guest has moved on, or ends."""
-    p = argparse.ArgumentParser(prog="mig-recovered", description="keeper of a guest that is started again (started by its home agent)")
+    """Run the keeper until its guest has moved to a host or is killed."""
+    p = argparse.ArgumentParser(prog="mig-recovered", description="keeper of a guest that restarts from a checkpoint (started by its home agent)")
     p.add_argument("--state", type=int, required=True, help="descriptor with the request and the checkpoint's state")
-    p.add_argument("--conn", type=int, help="descriptor on which it says why it fails; an agent of an older version gives none")
+    p.add_argument("--conn", type=int, help="descriptor for reporting a failure; older agents pass none")
     a = p.parse_args()
     with os.fdopen(a.state, "rb") as f:
         f.seek(0)

@@ -1,7 +1,7 @@
-"""What a CRIU that dies in the middle of a dump may have done to the guest.
+"""Detect that CRIU may have damaged the guest by dying in the middle of a dump.
 
-CRIU runs code of its own in the guest's processes.  Mostly they find back into their program without it; in some moments they crash.
-That is no end of their own, and a guest that can be started again from a checkpoint takes no such chance.
+CRIU injects parasite code into the guest's processes. If CRIU dies they usually return to their program, but sometimes they crash. Such
+a crash is reported as a lost guest, not as its exit. A guest that has a checkpoint is killed and restarted to avoid the risk.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ _CRASHES = (signal.SIGTRAP, signal.SIGSEGV)
 
 
 class Harm:
-    """``saved``: whether the guest has a checkpoint; ``end``: kills its cell."""
+    """Tracks whether CRIU died while dumping the guest. ``saved`` returns whether a checkpoint exists; ``end`` kills the cell."""
 
     def __init__(self, saved: Callable[[], bool], end: Callable[[], None]) -> None:
         self._saved, self._end = saved, end
         self._known = asyncio.Event()
         self._known.set()
         self.possible = False
-        """Whether CRIU has died in the last dump."""
+        """Whether CRIU died during the last dump."""
 
     @contextlib.contextmanager
     def risked(self) -> Iterator[None]:
-        """Around a dump."""
+        """Wrap a dump: record CRIU's death, and then kill the guest if it has a checkpoint."""
         self.possible = False
         self._known.clear()
         try:
@@ -43,6 +43,9 @@ class Harm:
             self._known.set()
 
     async def explains(self, status: int) -> bool:
-        """Whether the guest's end with this wait status is a loss.  It crashes before anybody has heard of CRIU's death."""
+        """Return whether this wait status of the guest is to be blamed on CRIU's death.
+
+        Waits for a dump in progress, because the guest can crash before CRIU's death is noticed.
+        """
         await self._known.wait()
         return self.possible and (self._saved() or (os.WIFSIGNALED(status) and os.WTERMSIG(status) in _CRASHES))

@@ -1,8 +1,8 @@
-"""How a keeper (:mod:`mig.cell.keeper`) takes its guest in: it prepares the cell while the process still runs at its source, restores it
-up to the barrier, and after GO lets it run.
+"""The destination's side of a move: prepare a cell while the process still runs at its source, restore it, and resume it after GO.
 
-Destination's side of the promise "at most one copy runs": the copy stands in a frozen cgroup until GO; everything else (an end of the
-connection, an error, any other word) kills it and leaves a tombstone, so that it can never start late.
+This is the destination's half of the guarantee that at most one copy runs. The restored copy waits in a frozen cgroup (the barrier)
+until GO. Anything else (EOF, an error, another message) kills the copy and leaves a tombstone in the journal, so it can never start
+late.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from mig.cell.restore.shared_memory import Shared
 from mig.cpu import features
 from mig.cpu.features import Abilities
 from mig.cpu.programs import Stay, together
-from mig.criu import file_offsets as marked
+from mig.criu import file_offsets as criu_offsets
 from mig.criu import images, io_uring, layout, opened_paths, pipe_data, warmup
 from mig.criu.credentials import Withheld
 from mig.criu.file_offsets import Mark
@@ -66,7 +66,7 @@ log = logging.getLogger(__name__)
 
 
 class TakingIn(KeeperBase):
-    """A keeper as the destination of its move."""
+    """The part of a keeper that acts as the destination of a move."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
@@ -82,7 +82,7 @@ class TakingIn(KeeperBase):
         self.ipc = IpcPlaceholders()
         self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
         self.positions: Positions | None = None
-        self._descriptions: dict[int, int] = {}  # at home: what it shares with processes here, by index in its facts
+        self._descriptions: dict[int, int] = {}  # at home: shared open file descriptions, by index in the facts
         self._clocks = (0, 0)
         self._to_network: socket.socket | None = None
         self._namespace: cells.Namespace | None = None
@@ -93,14 +93,14 @@ class TakingIn(KeeperBase):
         self._served = -1  # see mig.homefs.ioctls.hello
         self._connects = False
         self._stay: Stay | None = None
-        self._shelved = False  # frozen by order: this node has left the pool, and nobody took the guest
+        self._shelved = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
         self._in_unit = InUnit(Cgroups())
         self.on_host: OnHost | None = None
 
     @property
     def house(self) -> House:
-        """The cell, and what stands around it."""
+        """The cell with its mount of home's files."""
         return made(self._house, "cell")
 
     @property
@@ -110,13 +110,13 @@ class TakingIn(KeeperBase):
 
     @property
     def guest(self) -> Guest:
-        """The processes in it."""
+        """The guest's processes in the cell."""
         return made(self._guest, "guest")
 
     # -- preparing: before the loop that serves, because the cell is forked ----------------------------------------------------
 
     def prepare(self) -> None:
-        """Everything that can be done while the process still runs at its source; raises :class:`MigError`."""
+        """Do all setup that is possible while the process still runs at its source. Raises :class:`MigError`."""
         self._begin()
         libc.unshare(libc.CLONE_NEWNS)
         libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
@@ -125,7 +125,8 @@ class TakingIn(KeeperBase):
         asyncio.run(self._connect_home())
         files = mount.connect(*self.request.files, self.request.token, dial=self._dial) if self.mode == "remote" else None
         self.memory.start(self.work / "img", cell_cgroup(self.mid))
-        # processes of different rights share what this kernel knows of names; an older home leaves some permissions to it
+        # Processes with different credentials share this kernel's dentry cache, and an older home leaves some permission checks to this
+        # kernel.
         alike = self.facts.groups is not None and not self.facts.rights.caps
         checked = not alike or not self.request.home_decides
         namespace = self._namespace
@@ -155,7 +156,7 @@ class TakingIn(KeeperBase):
             self._internal = Internal(self.house.cell.init_pid, lent.private_ports, addresses)
 
     async def _connect_home(self) -> None:
-        """Connect to the agent: one link, and one connection for each external."""
+        """Connect to the home agent: one control link, and one channel for each external."""
         await reach(Fault.BEFORE_PREPARE)
         try:
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
@@ -173,7 +174,9 @@ class TakingIn(KeeperBase):
             raise MigError(why, hint="is the network between the nodes cut one way?") from e
 
     async def _ask_home(self) -> None:
-        """The real ends of what was proxied, and who the process was when it left: asked of the agent, as a host could say anything."""
+        """At home, fetch the real pipe ends and the guest's original credentials from the agent. A host's claims are not trusted for
+        these.
+        """
         ends = await self.agent.talk(home.AskEnds(), home.Ends)
         self.proxies.take_real_ends(ends.pid, ends.fds)
         if self.mode == "home":
@@ -189,11 +192,11 @@ class TakingIn(KeeperBase):
     # -- the move --------------------------------------------------------------------------------------------------------------
 
     async def _take_in(self) -> None:
-        """Say prepared, and restore the guest up to the barrier; it runs on when the source says so."""
+        """Report the cell as prepared, restore the guest up to the barrier, and resume it when the source sends GO."""
         cell = self.house.cell
         self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
         shim = not layout.shim_problem()
-        # only in a network of the cell's own, of which home lets out nothing but what is the guest's, may a source name any connection
+        # The source may name arbitrary connections only if the cell has its own network namespace, whose traffic home filters.
         self._connects = shim and self.network.is_homes
         prepared = Prepared(
             took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
@@ -204,7 +207,7 @@ class TakingIn(KeeperBase):
         await asyncio.to_thread(self.house.read_ahead)
         await self._say(prepared)
         img = str(self.work / "img")
-        self._rehearse(img)
+        self._warm_up(img)
         helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
         head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
         if head.connections != cell.connections:
@@ -213,7 +216,7 @@ class TakingIn(KeeperBase):
         priority.group_high(in_cell)
         await receive_images(self.conn, head.files, img)
         t1 = time.monotonic()
-        await self._as_agreed()
+        await self._validate_images()
         t2 = time.monotonic()
         if self.house.must_ask:
             self.house.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
@@ -222,8 +225,8 @@ class TakingIn(KeeperBase):
         self.settings = Settings.from_wire(head.settings)
         if lazy := await self.memory.lay_out(head.lacking, self._memory_lost):
             images.no_huge_pages(self.work / "img")
-        locks = await self._brought_home()
-        alternatives = self.proxies.settle(rest, await self._busy())
+        locks = await self._home_locks()
+        alternatives = self.proxies.settle(rest, await self._busy_outputs())
         if self._internal is not None:
             self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
             self._internal.pin()
@@ -233,7 +236,7 @@ class TakingIn(KeeperBase):
         if self.house.files is not None:
             self.house.files.hold()
         await self.memory.restored()
-        cell.guest_cgroup.freeze()  # the barrier: guest and CRIU stand still together, whatever dies now
+        cell.guest_cgroup.freeze()  # the barrier: the guest and CRIU stay frozen even if another process dies
         self._guest = Guest(cell)
         if self._internal is not None:
             self._internal.release()
@@ -241,7 +244,7 @@ class TakingIn(KeeperBase):
             socket_state.apply([socket_state.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
         await reach(Fault.AT_BARRIER)
         await self._say(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
-        # while the source commits: what does not fail, or only with the connection to home
+        # While the source commits: steps that cannot fail unless the connection to home does.
         self._in_unit.restored(procfs.tree(self.guest.pid))
         self.settings.apply(self.guest.pids(), at_home=self.mode == "home", trusted=self.agreed.root_allowed)
         if self.house.start_times is not None:
@@ -258,10 +261,10 @@ class TakingIn(KeeperBase):
         if self.request.leased:
             await self._lease.begin(self.agent)
         cell.check()
-        self.journal.write(RUNNING)  # accepted: from here on only its own end stops the guest
-        self.network.go()  # before home hears of it, and sends what has waited there
+        self.journal.write(RUNNING)  # accepted: the move can no longer be aborted
+        self.network.go()  # before home is notified and sends its queued packets
         cell.dismiss()
-        await self.tell_agent(home.Accepted())  # before it does anything that cannot be done twice
+        await self.tell_agent(home.Accepted())  # before the guest can have side effects
         await reach(Fault.BEFORE_THAW)
         locks.take(self.guest.pids())
         inside = self.settings.inner or locks.inner
@@ -275,23 +278,25 @@ class TakingIn(KeeperBase):
         await self._answer_go(self.guest.pid, helpers)
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
-        """Before the restore: the open files that will have the position of processes at home."""
+        """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
         if self.mode == "remote":
             return await asyncio.to_thread(file_offsets.prepare, img, self.house.root, self._served)
-        found = {i: m for i, m in marked.marks(img).items() if i in self._descriptions}
+        found = {i: m for i, m in criu_offsets.marks(img).items() if i in self._descriptions}
         self.house.cell.share({i: self._descriptions[i] for i in found})
         while self._descriptions:
             os.close(self._descriptions.popitem()[1])
         return found
 
-    def _rehearse(self, beside: str) -> None:
-        """See :mod:`mig.criu.warmup`."""
-        with contextlib.suppress(OSError), warmup.images(beside) as img:  # without room the images will not come either
+    def _warm_up(self, beside: str) -> None:
+        """Run the image checks on dummy images so that they are fast during the pause. See :mod:`mig.criu.warmup`."""
+        with contextlib.suppress(OSError), warmup.images(beside) as img:  # if the disk is full, receiving the images fails too
             objections(img, self.agreed)
             Settings.from_wire([{"tid": warmup.PID}]).starts()
 
     async def _before_images(self, root: str, in_cell: list[int]) -> wire.Map:
-        """What comes while the process still runs at its source, or has just been frozen; returns the first word that is something else."""
+        """Handle the source's messages that precede the images (shared memory, name lookups, connections), and return the first other
+        one.
+        """
         while True:
             match read(word := await wire.arecv(self.conn), Ahead, LookUp, Connections):
                 case Ahead() as part:
@@ -310,40 +315,40 @@ class TakingIn(KeeperBase):
                     return word
 
     def _note_cpu(self, brought: dict[int, str]) -> None:
-        """It stands here as it came: from now on it may find out what this CPU can do."""
+        """Start tracking the CPU features that the restored guest may use: those it ``brought``, and those it can detect here."""
         if (cpu := features.here()) is not None:
-            # an older source tells nothing, and was let send here what runs on the same CPU
+            # An older source reports no features; it only sends guests to an identical CPU.
             all_of_it = Abilities.from_text(self.facts.uses) or cpu.started
             self._stay = Stay(cpu)
             self._stay.arrived({p: Abilities.from_text(brought.get(n, "")) or all_of_it for p, n in self.guest.numbers().items()})
             self.used()
 
     def uses(self) -> dict[int, Abilities]:
-        """What each process of the guest may use of a CPU by now; empty where that cannot be found out."""
+        """Return the CPU features that each guest process may be using, by PID. Empty if that cannot be determined."""
         return self._stay.uses(self.guest.pids()) if self._stay is not None else {}
 
     def used(self) -> str:
-        """The same of all of them together, as it is told; "" where that cannot be found out."""
+        """Return the CPU features that the whole guest may be using, in text form, and update the status row. "" if unknown."""
         if uses := self.uses():
             self.row.uses = together(uses).text
         return self.row.uses
 
-    async def _brought_home(self) -> BroughtHome:
-        """Its locks, where they are to be those of processes of this node."""
+    async def _home_locks(self) -> BroughtHome:
+        """Return the locks that the guest takes over from the file server when it returns home. Empty on any other move."""
         img = str(self.work / "img")
         if self.mode != "home" or not images.locks(img):
             return BroughtHome()
         return BroughtHome(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks)
 
     async def _fill(self) -> wire.Map:
-        """Fetch all memory while the copy stands at the barrier; returns the source's next word, which may come before that."""
+        """Fetch all memory while the copy waits at the barrier. Return the source's next message, which may cut the fetch short."""
         word = asyncio.ensure_future(wire.arecv(self.conn))
         if await self.memory.fill(word):
             await self._say(Filled())
         return await word
 
-    async def _as_agreed(self) -> None:
-        """Raises :class:`MigError` when the images are not what was admitted: then CRIU does not see them."""
+    async def _validate_images(self) -> None:
+        """Validate the images against the admitted request before CRIU reads them. Raises :class:`MigError` on a mismatch."""
         reasons = objections(self.work / "img", self.agreed)
         if self.mode == "home" and not reasons and not self.agreed.root_allowed:
             reasons = await self.agent.refused(self.work / "img")
@@ -355,15 +360,15 @@ class TakingIn(KeeperBase):
         self._tasks.spawn(self.tell_agent(home.Memory(**vars(report))))
 
     def _memory_lost(self, why: str) -> None:
-        """What has not arrived never will: a guest that went on would read zeros, so it ends."""
+        """Kill the guest because its missing pages can never arrive, and it would read zeros in their place."""
         if self.over.is_set() or self._house is None:
             return
         if self.row.state == "moving" and not self.row.host_pid:
             log.error("before the resume: %s", why)
-            self._house.end()  # the restore, or the barrier, ends with it, and the move is given up
+            self._house.end()  # this fails the restore or the barrier, which aborts the move
             self.conn.close()
             return
-        log.error("memory is lost: %s; the guest is ended", why)
+        log.error("memory is lost: %s; killing the guest", why)
         self._tasks.spawn(self._end_lost(why))
 
     async def _end_lost(self, why: str) -> None:
@@ -373,8 +378,11 @@ class TakingIn(KeeperBase):
         )
         self.over.set()
 
-    async def _busy(self) -> list[int]:
-        """At home: outputs of which the agent still holds bytes that a slow reader has not taken.  It hears what comes in named pipes."""
+    async def _busy_outputs(self) -> list[int]:
+        """At home, return the IDs of outputs for which the agent still buffers bytes for a slow reader.
+
+        The request also gives the agent the unread data of the guest's named pipes.
+        """
         if self.mode != "home":
             return []
         answer = await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)
@@ -386,7 +394,7 @@ class TakingIn(KeeperBase):
             for pid in self._guest.pids() if self._guest is not None else ():  # its robust mutexes stay locked for the original
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                     robust.empty(pid, robust.in_use(pid))
-            if self.mode == "home" and self._guest is not None:  # its connections go on elsewhere
+            if self.mode == "home" and self._guest is not None:  # its connections continue elsewhere
                 for s in sockets.of_tree(self._guest.pids()).values():
                     s.silence()
         finally:
@@ -394,7 +402,7 @@ class TakingIn(KeeperBase):
                 self._house.end()
 
     def close(self) -> None:
-        """Leave nothing behind but the journal."""
+        """Release everything except the journal."""
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()

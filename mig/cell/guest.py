@@ -1,4 +1,4 @@
-"""The running guest as its host sees it: signals, usage."""
+"""Operations on a running guest from its host: listing processes, sending signals and measuring usage."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ TICK = os.sysconf("SC_CLK_TCK")
 
 
 class Guest:
-    """All processes of the tree in one cell; ``pid`` is the root's number here."""
+    """The guest's process tree in one cell. ``pid`` is the host PID of its root."""
 
     def __init__(self, cell: Cell) -> None:
         self.cell = cell
         self.pid = cell.guest_pid
 
     def pids(self) -> list[int]:
-        """Every process of the tree, as this node numbers them."""
+        """Return the host PIDs of all guest processes."""
         return self.cell.guest_cgroup.procs()
 
     def numbers(self) -> dict[int, int]:
-        """The same, with the numbers by which they know themselves."""
+        """Return a map from each guest process's host PID to its PID inside the cell."""
         out = {}
         for p in self.pids():
             with contextlib.suppress(ProcessLookupError):
@@ -32,14 +32,14 @@ class Guest:
         return out
 
     def ends(self) -> bool:
-        """Whether it ends, or everything in its cell: that its descriptors are closed is no word of its own then."""
+        """Return whether the guest or the whole cell is exiting, in which case a closed descriptor is not a deliberate close."""
         try:
             return any(procfs.stat(p).is_exiting for p in (self.pid, self.cell.init_pid))
         except ProcessLookupError:
             return True
 
     def signal(self, sig: int, *, group: bool) -> None:
-        """Pass a signal on: to the root alone, or to every process of its process group (what a terminal does)."""
+        """Send a signal to the root process or, with ``group``, to its whole process group, as a terminal does."""
         with contextlib.suppress(ProcessLookupError):
             if not group:
                 self.cell.signal(sig)
@@ -51,13 +51,13 @@ class Guest:
                         os.kill(p, sig)
 
     def page_out(self) -> None:
-        """Its memory is its host's again, as far as there is swap space; it comes back page by page when the guest goes on.  Blocking."""
+        """Swap the guest's memory out, as far as swap space allows, to free it for the host. Blocking."""
         for pid in self.pids():
             with contextlib.suppress(ProcessLookupError):
                 page_out(pid)
 
     def usage(self) -> tuple[float, int]:
-        """CPU seconds and resident bytes of the tree as it is now."""
+        """Return the CPU seconds and resident bytes of the guest's current processes."""
         cpu, rss = 0.0, 0
         for p in self.pids():
             with contextlib.suppress(ProcessLookupError):

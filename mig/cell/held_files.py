@@ -1,4 +1,4 @@
-"""The files that a stored guest has open.  Nobody else may hold them for days, and its restore opens them by name."""
+"""Pin the files that a stored guest has open. It may be stored for days, and its restore reopens them by name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mig.model import ProcessFacts
 
 
 class HeldFiles:
-    """Holds them, so that one that is deleted or replaced meanwhile can be restored as it was.  Blocking."""
+    """O_PATH descriptors of a stored guest's files, so that a deleted or replaced file can still be restored. All methods block."""
 
     def __init__(self, img: str, facts: ProcessFacts) -> None:
         self._img, self._facts, self._fds = Path(img), facts, dict[str, int]()
@@ -29,7 +29,7 @@ class HeldFiles:
                         self._fds[path] = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def keep_old(self) -> None:
-        """Before a restore: inputs that have lost their names become deleted files in the images.  Raises as :meth:`verify`."""
+        """Before a restore, turn deleted or replaced input files into ghost files in the images. Raises like :meth:`verify`."""
         flags: dict[str, set[int]] = {}
         for f in images.list_files(self._img):
             flags.setdefault(os.path.normpath(f.name), set()).add(f.flags & (os.O_ACCMODE | os.O_APPEND))
@@ -47,7 +47,7 @@ class HeldFiles:
         self.verify()
 
     def verify(self) -> None:
-        """Raises :class:`MoveFailed` if a name leads to another file, or to none."""
+        """Raise :class:`MoveFailed` if the path of a held file no longer refers to that file."""
         with acting_as(_user(self._facts)):
             if replaced := self._replaced():
                 names = ", ".join(replaced)
@@ -58,7 +58,7 @@ class HeldFiles:
 
 
 def add_ghosts(img: Path, old: dict[str, str], facts: ProcessFacts) -> None:
-    """:func:`mig.criu.ghosts.add` for the process of these facts."""
+    """Add the ``old`` files to the images as ghost files, with the rights of the guest's user. See :func:`mig.criu.ghosts.add`."""
 
     def writable(directory: str) -> bool:
         with acting_as(_user(facts)):

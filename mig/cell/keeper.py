@@ -1,7 +1,7 @@
-"""``python -m mig.cell.keeper --conn N --request M``: the keeper of one cell, started by the destination's omdiscd for one move.
+"""``python -m mig.cell.keeper --conn N --request M``: the keeper of one cell, which the destination's omdiscd starts for each move.
 
-It takes the guest in (:mod:`mig.cell.destination`), and then stands between it and its home agent.  When the guest moves on, the keeper is
-the source of that move (:mod:`mig.cell.host_source`).
+The keeper restores the guest (:mod:`mig.cell.destination`) and then relays between it and its home agent. When the guest leaves, the
+keeper is the source of that move (:mod:`mig.cell.host_source`).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 
 class Keeper(TakingIn):
-    """Owner of one cell."""
+    """The process that owns one cell and supervises its guest until the guest exits or moves on."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
@@ -71,7 +71,7 @@ class Keeper(TakingIn):
             threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True).start()
         await super()._take_in()
 
-    # -- the guest's life ------------------------------------------------------------------------------------------------------
+    # -- the running guest -----------------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
@@ -104,7 +104,7 @@ class Keeper(TakingIn):
     async def _guest_events(self) -> None:
         try:
             await self._follow_guest()
-        except Exception as e:  # nobody else would tell home of its end
+        except Exception as e:  # otherwise home would never learn of its exit
             log.exception("the guest cannot be followed any more")
             error = failure(f"{self.node.name} cannot report its output or its end", e)
             if not (self.over.is_set() or self.holding):
@@ -114,7 +114,7 @@ class Keeper(TakingIn):
         async for e in self.house.cell.events():
             match e:
                 case Exited() if self.over.is_set() or self.holding:
-                    return  # it has moved on: what ended is the frozen copy that it left
+                    return  # the guest has moved on; only the frozen original has exited
                 case Exited(status=status) if await self.harm.explains(status):
                     break
                 case Exited(status=status):
@@ -138,7 +138,7 @@ class Keeper(TakingIn):
             cpu, self.row.rss = self.guest.usage()
             self.row.cpu_s = self.facts.cpu_s + cpu
             self.used()
-            self.row.stands = self._why_it_stands()
+            self.row.stands = self._stall_reason()
             await self._ping()
             await self.tell_agent(home.Stats.from_map(vars(self.row)))
             await asyncio.sleep(1)
@@ -146,15 +146,15 @@ class Keeper(TakingIn):
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
 
-    def _why_it_stands(self) -> str:
+    def _stall_reason(self) -> str:
         if self._lease.stands and self._lease.paused:
             return FROZEN
         if self._lease.stands:
             return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
         if self._pong is None or self.holding:
             return ""
-        heard, pong = self._pong
-        if time.monotonic() - heard > SILENT_S * timeouts.factor():
+        received, pong = self._pong
+        if time.monotonic() - received > SILENT_S * timeouts.factor():
             return f"its home {self.home.name} is silent: it waits as soon as it needs a file, a pipe, its terminal or the network"
         if pong.cut_off and self.proxies.awaited(pong.cut_off, self.guest.pids()):
             return f"it waits for input: {CUT_OFF}"
@@ -172,11 +172,13 @@ class Keeper(TakingIn):
             await asyncio.sleep(1)
 
     def _watch_files(self, files: mount.FuseMount, loop: asyncio.AbstractEventLoop) -> None:
-        """In a thread: the connection to home's files has ended, and who needs them waits, perhaps the loop as well."""
+        """Kill the guest when the connection to home's file server is lost. Runs in a thread, because the event loop may block on a
+        file.
+        """
         self._kept.wait()
         files.wait_down()
         while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
-            time.sleep(0.05)  # perhaps it is elsewhere by then
+            time.sleep(0.05)  # the move may still succeed
         if not (self.over.is_set() or self.holding):
             self._without_files = True
             self.house.cell.doom()
@@ -196,9 +198,9 @@ class Keeper(TakingIn):
             while True:
                 m = await self.agent.receive()
                 try:
-                    await self._agent_says(m)
+                    await self._handle_agent_message(m)
                 except Exception as e:  # home is still there, and its next order may be to end the guest
-                    log.exception("what the home agent says (%s) could not be done", m.get("op"))
+                    log.exception("handling the home agent's message %s failed", m.get("op"))
                     self._report_error(e)
         except (EOFError, OSError) as e:
             if self.over.is_set() or self.holding:
@@ -212,7 +214,7 @@ class Keeper(TakingIn):
             )  # fmt: skip
             self.over.set()
 
-    async def _agent_says(self, m: wire.Map) -> None:
+    async def _handle_agent_message(self, m: wire.Map) -> None:
         match read(m, *home.FROM_AGENT):
             case home.Signal(sig=sig, group=group, sender=sender):
                 sender = sender if self._moving is None else 0  # it may be gone before a signal that is held back is due
@@ -237,7 +239,7 @@ class Keeper(TakingIn):
             case home.Save() as order:
                 self._tasks.spawn(self._answered(order, self._save(order)))
             case home.Look():
-                self._tasks.spawn(self._tell_facts())
+                self._tasks.spawn(self._send_facts())
             case home.Offer() as offer:
                 self._tasks.spawn(self.services.offer(offer, self.tell_agent))
             case home.Mapped() | home.StandStill() as question:
@@ -259,10 +261,10 @@ class Keeper(TakingIn):
                 await self.tell_agent(home.Bound(protocol=protocol, local=local, address=address))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
-        """Orders of this node's omdiscd: to stand still, to go on, to say what a move would meet."""
+        """Handle a request from this node's omdiscd: freeze, resume, kill or inspect the guest."""
         match read(m, *keeper_orders.ORDERS):
             case Shelve() | Unshelve() as order:
-                await self._shelve(isinstance(order, Shelve))
+                await self._set_frozen(isinstance(order, Shelve))
                 await reply(Shelved(on=self._shelved))
             case End(why=str(why)):
                 await self._end_lost(why)
@@ -275,14 +277,13 @@ class Keeper(TakingIn):
                 await super()._order(m, reply)
 
     def let_go_on(self) -> None:
-        """The guest was let go on: not beyond what its home allows, nor where it was frozen meanwhile."""
+        """Freeze the guest again after a rollback has thawed it, if omdiscd wants it frozen or its lease has expired."""
         if self._shelved:
             self.house.cell.guest_cgroup.begin_to_freeze()
         self._lease.look()
 
-    async def _shelve(self, on: bool) -> None:
-        """Freeze the guest where it is, or let it go on.  Not in the middle of a move, which has its own freeze; that of a checkpoint is
-        soon over."""
+    async def _set_frozen(self, on: bool) -> None:
+        """Freeze the guest in place, or resume it. Waits for a checkpoint to finish, and does nothing during a move."""
         while self.held and self._moving is None and not (self.holding or self.over.is_set()):
             await asyncio.sleep(0.01)
         if self._moving is not None or self.holding or self.over.is_set() or on == self._shelved:
@@ -294,23 +295,23 @@ class Keeper(TakingIn):
         else:
             group.thaw()
         self._shelved = on
-        await self._tell_shelved()
+        await self._report_frozen()
         if on and self.memory.done:
             await asyncio.to_thread(self.guest.page_out)
 
-    async def _tell_shelved(self) -> None:
+    async def _report_frozen(self) -> None:
         self.row.state = "frozen" if self._shelved else self._before
         await self.watchers.changed()
         await self.tell_agent(home.Shelved(on=self._shelved, state=self.row.state))
 
     # -- moving on -------------------------------------------------------------------------------------------------------------
 
-    async def _tell_facts(self) -> None:
-        """Somebody at home asks what a move would meet."""
+    async def _send_facts(self) -> None:
+        """Inspect the guest and send its current facts to the agent."""
         await self.tell_agent(home.Looked(facts=(await look(self)).to_map()))
 
     async def _save(self, order: home.Save) -> None:
-        """The agent wants a checkpoint: the images hold all memory, so it has to be here."""
+        """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
             await self.tell_agent(await checkpoint.take(self, order))
@@ -319,14 +320,14 @@ class Keeper(TakingIn):
             await self.tell_agent(home.Saved(number=order.number, error=MoveFailed(why).to_wire()))
 
     async def _move(self, order: home.Move) -> None:
-        """The agent wants the guest elsewhere: be the source of that move."""
+        """Move the guest to the node that the agent names, with this keeper as the source."""
         to, timeout = order.to, order.timeout
         timeouts.adopt_peer_factor(to.patience)
         what = f"{self.facts.comm} ({self.facts.pid}) could not be moved to {to.name}"
         if self._moving is not None:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
             return
-        if not self.memory.done:  # one that moves on serves from one place only
+        if not self.memory.done:  # post-copy serves pages from one node only
             self._progress("its memory is still arriving")
             if not await self.memory.wait(timeout):
                 await self._not_moved(MoveFailed(f"{what}: its memory has not all arrived here yet; still running on {self.node.name}"))
@@ -349,7 +350,7 @@ class Keeper(TakingIn):
             self.row.state = "running"
             if self._shelved:  # the roll-back may have thawed it
                 await short_writes.freeze(source.group)
-                await self._tell_shelved()
+                await self._report_frozen()
             await self.watchers.changed()
             await self._not_moved(as_error(result, what, self.node.name))
             return
@@ -359,11 +360,11 @@ class Keeper(TakingIn):
         if not source.store:
             total = round((time.monotonic() - began) * 1e3, 1)
             await self.watchers.tell(Costs.from_map({"total_ms": total, "rss": self.row.rss, **moved}))
-        await self._hold(source)
+        await self._serve_memory(source)
         self.over.set()
 
-    async def _hold(self, source: HostSource) -> None:
-        """The guest has gone on: its frozen copy here holds the memory until the next host has all of it."""
+    async def _serve_memory(self, source: HostSource) -> None:
+        """After a move, serve pages from the frozen original until the next host has all memory."""
         self.holding = True
         self.row.state = "holding"
         if source.finishes:
@@ -375,14 +376,14 @@ class Keeper(TakingIn):
         except MigError as e:
             log.error("%s", e.message)
         if source.finishes:
-            # from this cell, where nothing else is left of it
+            # the closed connections finish sending from the otherwise empty cell
             await asyncio.to_thread(source.group.kill)
             await self.network.finish()
         await source.close()
 
 
 def main() -> int:
-    """Run one keeper from the request to the end of its guest's stay."""
+    """Run one keeper from the prepare request until its guest exits or moves on."""
     p = argparse.ArgumentParser(prog="mig-keeper", description="keeper of one guest's cell (started by omdiscd)")
     p.add_argument("--conn", type=int, required=True, help="descriptor of the source's connection")
     p.add_argument("--request", type=int, required=True, help="descriptor with the prepare message")

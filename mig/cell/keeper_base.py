@@ -1,7 +1,6 @@
-"""What every keeper has and does alike, with a cell or without: its row and journal, and what it says to the source that the guest comes
-from, to the guest's home agent, and to omdiscd.
+"""The base of all keepers: the status row, the journal, and messaging with the move's source, the home agent and omdiscd.
 
-:mod:`mig.cell.keeper` adds the cell, :mod:`mig.cell.stored` images on disk in its place.
+:mod:`mig.cell.keeper` adds a cell. :mod:`mig.cell.stored` keeps images on disk instead.
 """
 
 from __future__ import annotations
@@ -38,22 +37,24 @@ M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
 _FOLLOW_S = 2.0
-"""Seconds between two looks whether home or this node has another address."""
+"""Seconds between checks for an address change of home or of this node."""
 
 
 class GivenUp(Exception):
-    """The move ended before GO; the reason is the message."""
+    """The move was aborted before GO. The exception's message is the reason."""
 
 
 def made(part: T | None, what: str) -> T:
-    """A part of a keeper that a step of the move makes; raises :class:`MigError` for what somebody says before that step."""
+    """Return ``part`` of a keeper, or raise :class:`MigError` if the move has not yet reached the step that creates it."""
     if part is None:
         raise MigError(f"the keeper has no {what} yet")
     return part
 
 
 class KeeperBase:
-    """Keeper of one guest during one stay.  ``conn``: the source's connection; ``request``: its prepare message; ``node``: this one."""
+    """The keeper of one guest on one node. ``conn`` leads to the move's source, ``request`` is its prepare message, ``node`` is this
+    node.
+    """
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         self.conn, self.request, self.node = conn, request, node
@@ -76,7 +77,7 @@ class KeeperBase:
 
     @property
     def work(self) -> Path:
-        """Its directory on this node, where the images lie."""
+        """The keeper's working directory, which contains the images."""
         return made(self._work, "directory")
 
     @property
@@ -85,7 +86,7 @@ class KeeperBase:
         return made(self._agent, "connection to the home agent")
 
     async def serve(self) -> None:
-        """Follow the source up to GO or abort; then look after the guest until it ends or has moved on."""
+        """Receive the guest until GO or an abort, then supervise it until it exits or moves on."""
         self.conn.setblocking(False)
         self._tasks.spawn(lasting(self._follow_addresses))
         reserve.hold_back()
@@ -99,29 +100,29 @@ class KeeperBase:
         self.close()
 
     async def _take_in(self) -> None:
-        """Do what the source says, up to RUNNING in the journal and the answer to GO.  What it raises ends the move here."""
+        """Receive the guest from the source, up to writing RUNNING to the journal and replying to GO. An exception aborts the move."""
         raise NotImplementedError
 
     async def _keep(self) -> None:
-        """The guest is ours: returns when it has ended or moved on."""
+        """Supervise the accepted guest until it exits or moves on."""
         raise NotImplementedError
 
     def _end_copy(self) -> None:
-        """The move is given up: kill what could run."""
+        """Kill the restored copy, if there is one, because the move is aborted."""
 
     # -- the source ------------------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """The first record of the journal: which process owns the copy, and which node may ask about it."""
+        """Write the journal's first record: which process owns the copy, and which node may query the outcome."""
         me = pidfd.identity(os.getpid())
         self.journal.write(PREPARED, keeper=me.pid, start=me.start, boot=me.boot, source=self.request.source)
 
     async def _say(self, m: Message) -> None:
-        """Tell the source."""
+        """Send a message to the move's source."""
         await wire.asend(self.conn, **m.to_map())
 
     def _due(self, m: wire.Map, due: type[M]) -> M:
-        """The source's word ``m``, if it is the one that is due; raises :class:`GivenUp`."""
+        """Parse the source's message ``m`` as the expected type ``due``. Raises :class:`GivenUp` for any other message."""
         if m.get("op") != due.op:
             self._told_to_abort = m.get("op") == Abort.op
             raise GivenUp(f"the source said {m.get('op')!r}")
@@ -130,7 +131,7 @@ class KeeperBase:
         return due.from_map(m)
 
     async def _answer_go(self, host_pid: int = 0, helpers: Iterable[int] = ()) -> None:
-        """Say that the guest is ours now, in which process, and what CPU the move has cost us and our ``helpers``."""
+        """Reply to GO with the guest's host PID and the CPU time that the move cost this process and its ``helpers``."""
         try:
             await reach(Fault.AFTER_GO)
             cpu = procfs.cpu_s_of({os.getpid(), *helpers})
@@ -140,13 +141,15 @@ class KeeperBase:
             self.conn.close()
 
     async def _source_knows(self) -> None:
-        """Once the source has our answer nobody asks about this move any more, and its journal may go."""
+        """Delete the journal once the source confirms that it knows the outcome of the move."""
         with contextlib.suppress(OSError, EOFError):
             if (await wire.arecv(self.conn)).get("op") == Known.op:
                 self.journal.forget()
 
     async def _abort(self, why: BaseException) -> None:
-        """Kill the copy, then leave the tombstone: in this order, so that ``aborted`` is only ever said of a copy that is gone."""
+        """Kill the copy, then write the tombstone. This order ensures that ``aborted`` is only reported for a copy that no longer
+        exists.
+        """
         log.info("aborted: %s", why, exc_info=None if isinstance(why, (GivenUp, MigError, EOFError)) else why)
         self._end_copy()
         if self._told_to_abort:
@@ -160,7 +163,7 @@ class KeeperBase:
         self.close()
 
     async def _follow_addresses(self) -> None:
-        """Our connections to the home agent are made anew where home is now; and where we are now may be another place, too."""
+        """Periodically pick up address changes of home and of this node, so that connections to the agent are re-established."""
         while True:
             await asyncio.sleep(_FOLLOW_S)
             links.follow()
@@ -169,21 +172,21 @@ class KeeperBase:
     # -- the home agent and omdiscd --------------------------------------------------------------------------------------------
 
     async def tell_agent(self, m: Message) -> None:
-        """Send one message; a lost agent is noticed by whoever reads from it."""
+        """Send one message to the home agent. A lost agent is detected by the reading task, not here."""
         await self.agent.tell(m)
 
     async def ask_agent(self, question: Message, answer: type[M]) -> M:
-        """Send a question, wait for its answer."""
+        """Send a request to the home agent and wait for its reply."""
         return await self.agent.ask(question, answer)
 
     def _report_error(self, e: BaseException) -> None:
-        """Make an error that nobody handles an event of this node."""
+        """Publish an unhandled error as an event of this node."""
         error = failure(f"the keeper of {self.facts.comm} ({self.row.pid}) on {self.node.name} met an error", e)
         about = {"t": time.time(), "kind": "error", "pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
         self._tasks.spawn(self.watchers.event(**about, outcome="failed", error=error.message, reason="; ".join(error.reasons)))
 
     async def _order(self, m: wire.Map, reply: Reply) -> None:
-        """An order of this node's omdiscd.  Moves go through the home agent, which coordinates all of its guest."""
+        """Handle a request from this node's omdiscd. The base class refuses all of them, because the home agent coordinates moves."""
         await reply(watch.Failed(error=BadInput("orders go to the home agent").to_wire()))
 
     # -- as the source of the next move ----------------------------------------------------------------------------------------
@@ -196,7 +199,7 @@ class KeeperBase:
         self._tasks.spawn(self.tell_agent(home.Doubt(error=error)))
 
     async def _answered(self, order: home.Move | home.Save, work: Awaitable[None]) -> None:
-        """Home waits for an answer to its order, whatever the work on it runs into."""
+        """Run ``work`` for a move or checkpoint request, and make sure that home gets a reply even if it raises."""
         try:
             await work
         except Exception as e:
@@ -205,7 +208,7 @@ class KeeperBase:
             if isinstance(order, home.Save):
                 await self.tell_agent(home.Saved(number=order.number, error=error.to_wire()))
             elif self.committed:
-                self.over.set()  # ours must never run again; home hears of the copy from its keeper
+                self.over.set()  # the original must never run again; the new keeper reports to home
             else:
                 self.row.state = "running" if self.row.state == "moving" else self.row.state
                 await self._not_moved(error)
@@ -214,7 +217,7 @@ class KeeperBase:
         await self.tell_agent(home.Moved(ok=False, error=error.to_wire()))
 
     def close(self) -> None:
-        """Leave nothing behind but the journal."""
+        """Release everything except the journal."""
         self._tasks.cancel()
         self.watchers.close()
         if self._agent is not None:

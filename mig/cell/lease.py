@@ -1,9 +1,9 @@
-"""A guest that can be started again elsewhere runs only for as long as its home allows.
+"""Fencing by lease: a guest that could be restarted elsewhere runs only while it holds a lease from its home.
 
-Home renews that each second, and starts another copy only when the last permission has run out.  So at most one runs, even where the two
-nodes do not hear each other.  A guest whose home is silent stands still until home is heard again, or its end.
+Home renews the lease each second, and restarts the guest only after the last lease has expired. So at most one copy runs, even in a
+network partition. A guest whose home is silent stays frozen until home responds again or the guest is killed.
 
-The keeper sends its own clock each second, and home answers with that time plus a duration.  The two nodes' clocks are never compared, so
+The keeper sends its own clock each second, and home answers with that time plus a duration. The two nodes' clocks are never compared, so
 neither drift nor a suspend of either machine shortens or lengthens a lease.
 """
 
@@ -22,39 +22,42 @@ from mig.messages.home import AskMayRun, MayRun
 
 log = logging.getLogger(__name__)
 
-_LOOK = 0.25
+_CHECK_S = 0.25
 
 
 def clock() -> int:
-    """Nanoseconds of the clock by which a lease expires.  It goes on while this machine is suspended."""
+    """Return the time, in nanoseconds, on the clock by which leases expire. This clock keeps running during a suspend."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 class Lease:
-    """``group``: of the guest; ``ahead``: nanoseconds by which the guest's monotonic clock is ahead of ours; ``held``: whether the guest
-    stands still for a move, or for somebody else."""
+    """A guest's permission to run, enforced by freezing its cgroup ``group``.
+
+    ``ahead`` is the offset of the guest's monotonic clock from ours, in nanoseconds. ``held`` returns whether the guest is frozen for
+    another reason, such as a move.
+    """
 
     def __init__(self, group: Cgroup, ahead: int, held: Callable[[], bool]) -> None:
         self._group, self._held = group, held
         self._ahead = time.monotonic_ns() + ahead - clock()
         self._until: int | None = None
         self.stands = False
-        """Whether the guest stands still for lack of a permission."""
+        """Whether the guest is frozen because it has no valid lease."""
         self.paused = False
-        """Whether its unit at home is frozen, which suspends the permission."""
+        """Whether the deputy's cgroup at home is frozen, which suspends the lease."""
 
     @property
     def given(self) -> bool:
-        """Whether it runs by permission at all."""
+        """Whether the guest has ever been granted a lease, and therefore needs one to run."""
         return self._until is not None
 
     def renew(self, m: MayRun) -> None:
-        """Take a permission."""
+        """Extend the lease to the expiry time in home's message."""
         until = m.until - self._ahead if m.expires is None else m.expires
         self._until = max(self._until or until, until)
 
     async def begin(self, agent: AgentLink) -> None:
-        """Get the first permission, while nobody reads from the agent.  Raises :class:`MigError`, and as :meth:`AgentLink.talk`."""
+        """Obtain the first lease. No other task may be reading from the agent. Raises :class:`MigError`, or like :meth:`AgentLink.talk`."""
         self.renew(await agent.talk(AskMayRun(sent=clock()), MayRun))
         if not self._allowed():
             raise MigError("its home does not let it run just now", hint="see mosps there")
@@ -63,25 +66,25 @@ class Lease:
         return self._until is None or may_run(self._until, clock())
 
     async def watch(self) -> None:
-        """Until cancelled."""
+        """Enforce the lease periodically until cancelled."""
         while True:
             try:
                 self.look()
             except OSError as e:
                 log.warning("the guest can be neither frozen nor thawed: %s", e)
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_CHECK_S)
 
     def look(self) -> None:
-        """Have it stand still or go on, as it may now; at once after a checkpoint, which has let it go on."""
+        """Freeze or thaw the guest according to its lease. Also called right after a checkpoint, which thaws the guest."""
         allowed = self._allowed() and not self.paused
         if self._held():
-            return  # CRIU, which may be at work in it, freezes and thaws it, too; afterwards it may be elsewhere
+            return  # CRIU may be freezing and thawing the guest itself
         if self.stands and allowed:
-            log.info("home lets the guest go on")
+            log.info("the lease is renewed: resuming the guest")
             self._group.thaw()
             self.stands = False
         elif not allowed:
             if not self.stands and not self.paused:
-                log.warning("home is silent, and may start the guest again elsewhere: it stands still here")
+                log.warning("home is silent and may restart the guest elsewhere: freezing it here")
             self._group.begin_to_freeze()
             self.stands = True

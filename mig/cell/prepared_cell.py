@@ -1,4 +1,4 @@
-"""A cell with everything that is put around it before the guest comes: home's files, cgroups, the guest's ends of what is proxied."""
+"""A cell together with what is set up for it before the guest arrives: the mount of home's files, prefetching and start times."""
 
 from __future__ import annotations
 
@@ -21,23 +21,26 @@ from mig.model import ProcessFacts
 
 log = logging.getLogger(__name__)
 
-LOOK_UP = 4
-"""Threads that do nothing but wait for home."""
-READ_AHEAD = 0.5
-"""Seconds for which a move waits until the guest's program is here."""
-INSIST = 5
-"""Tries for the device number of a guest that depends on it."""
-KNOWN = 0.9
-"""Seconds for which this kernel does not ask home again about a name."""
+LOOKUP_THREADS = 4
+"""Number of threads that look up file names at home in parallel."""
+PREFETCH_WAIT_S = 0.5
+"""Maximum number of seconds that a move waits for the guest's program to be prefetched."""
+DEVICE_TRIES = 5
+"""Number of mount attempts to get the same device number for a guest that depends on it."""
+DENTRY_VALID_S = 0.9
+"""Seconds for which a looked-up name stays valid in this kernel's dentry cache."""
 
 
 def cell_cgroup(mid: str) -> Path:
-    """The cgroup of the cell of move ``mid``."""
+    """Return the cgroup path of the cell for move ``mid``."""
     return cgroup.root() / f"{paths.CELL_GROUP}{mid}"
 
 
 class House:
-    """One prepared cell; ``took_ms`` for all of it.  In mode ``remote`` home's files are mounted at ``work/root``, seen by nobody else."""
+    """A cell that is ready for a restore. In mode ``remote`` home's files are mounted privately at ``work/root``.
+
+    ``took_ms`` is the time that the preparation took.
+    """
 
     def __init__(
         self,
@@ -54,27 +57,26 @@ class House:
         network: int = -1,
         unit: Path | None = None,
     ) -> None:
-        """Blocking.  ``files``: connections to home's file server (mode ``remote``); ``clocks``, ``network``, ``unit``: as in
-        :class:`CellSpec`; ``checked``: as in :class:`mig.homefs.client.mount.FuseMount`; ``used``: what is read of home's files from now
-        on, see
-        :mod:`mig.homefs.client.prefetch`.
+        """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
-        Raises :class:`mig.errors.MigError`.
+        ``files`` are the connections to home's file server (mode ``remote``), and ``used`` is what to prefetch from it
+        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network`` and ``unit``, and
+        :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
         self.root = ""
         self.files: mount.FuseMount | None = None
         self.device = 0
-        """The device number of the guest's files; 0: they are home's own."""
+        """The device number of the mount of home's files, or 0 if the guest uses them directly."""
         self.start_times: StartTimes | None = None
         self._proc = -1
-        self._known = -KNOWN  # monotonic: when the names of the guest's files were looked up
+        self._looked_up_at = -DENTRY_VALID_S  # monotonic: when the names of the guest's files were looked up
         self.img_fd = os.open(work / "img", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         if files is not None:
             root = work / "root"
             root.mkdir()
             self.root = str(root)
-            self.files = mount.FuseMount(root, *files, checked=checked, wanted=facts.device, tries=INSIST if facts.compares else 1)
+            self.files = mount.FuseMount(root, *files, checked=checked, wanted=facts.device, tries=DEVICE_TRIES if facts.compares else 1)
             self.device = self.files.device
         with netlink.entered(network) if network >= 0 else contextlib.nullcontext():  # a dump there finds only sockets that were made there
             given = proxies.given()
@@ -84,7 +86,7 @@ class House:
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)
-            with contextlib.suppress(OSError):  # a home without FUSE: its guests' processes seem to have been started when they came back
+            with contextlib.suppress(OSError):  # a home without FUSE cannot preserve start times
                 self._proc = proc_of(self.cell.init_pid)
                 self.start_times = StartTimes(self.cell.init_pid, self._proc, facts.tree)
         except BaseException:
@@ -96,30 +98,29 @@ class House:
         self.took_ms = (time.monotonic() - began) * 1e3
 
     def read_ahead(self) -> None:
-        """Returns when what the guest uses of its program and libraries is here, or after a while: in the pause it would take CPU time and
-        the line from what the guest waits for.  Blocking."""
+        """Wait a limited time for the prefetch of the guest's program and libraries, so that it does not compete with the restore."""
         if self._ahead.is_alive():
-            self._ahead.join(READ_AHEAD)
+            self._ahead.join(PREFETCH_WAIT_S)
 
     def know(self, names: Sequence[str]) -> None:
-        """Have this kernel ask home for these names, as the guest is about to be frozen.  Blocking."""
+        """Look up these paths to fill the dentry cache just before the guest is frozen. Blocking."""
         if self.root:
-            self._known = time.monotonic()
+            self._looked_up_at = time.monotonic()
             prefetch.look_up(self.root, names)
 
     @property
     def must_ask(self) -> bool:
-        """Whether this kernel has to ask home for the names of the guest's files."""
-        return bool(self.root) and time.monotonic() - self._known >= KNOWN
+        """Whether the dentries of the guest's files are missing or expired, so that opening them needs a round trip to home."""
+        return bool(self.root) and time.monotonic() - self._looked_up_at >= DENTRY_VALID_S
 
     def look_up(self, names: Sequence[str]) -> None:
-        """Have it ask for these side by side, while CRIU starts, which would wait for one answer after the other."""
+        """Look up these paths in parallel background threads while CRIU starts. CRIU itself would look them up one at a time."""
         names = [name for name in names if prefetch.is_homes(name)]
-        for i in range(min(LOOK_UP, len(names))):
-            threading.Thread(target=prefetch.look_up, args=(self.root, names[i::LOOK_UP]), name="names", daemon=True).start()
+        for i in range(min(LOOKUP_THREADS, len(names))):
+            threading.Thread(target=prefetch.look_up, args=(self.root, names[i::LOOKUP_THREADS]), name="names", daemon=True).start()
 
     def withdraw_start_times(self, targets: procfs.Targets) -> dict[int, int]:
-        """What the guest, which stands still with these descriptors, was told; see :meth:`StartTimes.withdraw`."""
+        """Return the frozen guest's start times, and unmount the overrides unless one is open in ``targets``."""
         if self.start_times is None:
             return {}
         times = self.start_times.told()
@@ -129,18 +130,18 @@ class House:
         return times
 
     def tell_start_times(self, times: dict[int, int]) -> None:
-        """The same processes go on here, also where this cannot be done."""
+        """Reinstall the start time overrides after an aborted move. A failure is only logged."""
         if not times or self.start_times is not None:
             return
         try:
             self.start_times = StartTimes(self.cell.init_pid, self._proc)
         except (OSError, RuntimeError) as e:  # the cell was killed, or no thread can be had
-            log.warning("the guest's processes seem to have been started when they came here: %s", e)
+            log.warning("cannot preserve the start times of the guest's processes: %s", e)
         else:
             self.start_times.tell(times)
 
     def sync(self) -> None:
-        """What the guest wrote to mapped files is at home when this returns."""
+        """Flush the guest's writes to mapped files to home."""
         if self.root:
             fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
@@ -149,15 +150,18 @@ class House:
                 os.close(fd)
 
     def end(self) -> None:
-        """Kill everything in the cell.  A dying process would wait for a silent home to flush its files, so home's files go meanwhile, but
-        not before: a process that still ran would take that for an error."""
+        """Kill everything in the cell and abort the mount of home's files.
+
+        The abort keeps dying processes from waiting for an unreachable home. It follows SIGKILL, so no running process sees an I/O
+        error.
+        """
         self.cell.doom()
         if self.files is not None:
             self.files.abort()
         self.cell.kill()
 
     def close(self) -> None:
-        """Unmount and let go; the cell must have been ended.  Idempotent."""
+        """Unmount home's files and close all descriptors. The cell must have been killed. Idempotent."""
         if self.start_times is not None:
             self.start_times.close()
             self.start_times = None

@@ -21,7 +21,7 @@ from mig.kernel import procfs
 from mig.kernel.ready import readable
 
 MANAGERS = ("systemd", "slurmstepd", "condor_procd")
-"""Signals of other senders are never held back."""
+"""Names of the service managers whose signals are deduplicated. Signals from other senders are never held back."""
 WINDOW_S = 1.0
 """The longest time between a manager's signal to the deputy and to the sentinel.  A signal to the deputy alone is that late."""
 _REMEMBERED_S = 10.0
@@ -29,7 +29,7 @@ _REMEMBERED_S = 10.0
 
 
 class Sentinel:
-    """Without :meth:`start` every signal is delivered at once."""
+    """The sentinel process, and the signals that are held back for it. Until :meth:`start` every signal is delivered at once."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -53,7 +53,7 @@ class Sentinel:
         return self._process.pid
 
     async def watch(self) -> None:
-        """Until it ends, or is cancelled."""
+        """Match the sentinel's signal reports with the deputy's, until the sentinel exits or the task is cancelled."""
         while self._link is not None and (packet := await asyncio.get_running_loop().sock_recv(self._link, link.MAX_PACKET)):
             if isinstance(got := link.unpack(packet), link.Signal) and _is_manager(got.pid):
                 key = got.sig, got.pid
@@ -63,7 +63,7 @@ class Sentinel:
                     self._seen[key] = time.monotonic()
 
     def forward(self, sig: int, sender: int, deliver: Callable[[], None]) -> None:
-        """The deputy got this signal: call ``deliver``, unless the guest got it directly."""
+        """Call ``deliver`` for a signal that the deputy received, unless the guest also received it directly."""
         if self._link is None or not _is_manager(sender):
             deliver()
         elif time.monotonic() - self._seen.pop((sig, sender), -math.inf) >= _REMEMBERED_S:
@@ -80,7 +80,7 @@ class Sentinel:
             self._release(held)
 
     def flush(self) -> None:
-        """Deliver what is held back: the guest is about to leave."""
+        """Deliver all held-back signals now, because the guest is about to leave."""
         for held in list(self._held):
             self._release(held)
 

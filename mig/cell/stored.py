@@ -1,10 +1,9 @@
-"""The keeper of a guest that nobody could take and whose images therefore lie on home's disk, until a node has room for it.
+"""The keeper of a stored guest: one that no node could take, and whose images wait on home's disk until a node has capacity.
 
-It stands at home, in the place of a cell's keeper: the host that was left is the source of a move to it, and it is the source of the move
-that brings the guest back.  So the promise "at most one copy runs" is kept by the same journals: here GO means that the images are the
-guest now.  It needs no CPU and no memory but its own.
+This keeper runs at home and has no cell. It is the destination of the move off the old host, and the source of the move to the next one.
+So the usual journals guarantee that at most one copy runs; GO here means that the images have become the guest.
 
-Signals wait at the home agent meanwhile; SIGKILL ends the guest.
+Signals queue at the home agent meanwhile, except that SIGKILL kills the guest.
 """
 
 from __future__ import annotations
@@ -40,24 +39,24 @@ from mig.model import MoveResult, NodeInfo
 log = logging.getLogger(__name__)
 
 PLAN = (Step.ASK, Step.SHIP, Step.RESTORE, Step.VERIFY)
-"""The guest stands still and is dumped already."""
+"""The steps for moving a stored guest, which is already dumped and needs no freeze."""
 
 
 class Stored(KeeperBase):
-    """Takes in one guest's images, and gives them to the node that takes the guest."""
+    """A keeper that receives one guest's images, keeps them on disk, and sends them to the guest's next host."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
         self.rest: dict[int, bytes] = {}
         """Input that the guest had not read, by external."""
         self.settings: list[Any] | None = None
-        """What CRIU does not carry, as it came."""
+        """The process attributes that CRIU does not restore, as received from the source."""
         self.uses: dict[int, str] = {}
-        """What each process may use of a CPU."""
+        """The CPU features that each process may be using, by in-cell PID."""
         self.held: HeldFiles | None = None
-        """None for a checkpoint, whose files the home agent compares."""
+        """The guest's pinned open files. None for a checkpoint, whose files the home agent verifies."""
         self.sockets: list[dict[str, Any]] = []
-        """What CRIU forgets of network sockets, as it came."""
+        """The network socket state that CRIU does not restore, as received from the source."""
         self._moving = False
 
     @property
@@ -65,7 +64,7 @@ class Stored(KeeperBase):
         """The image directory."""
         return str(self.work / "img")
 
-    # -- coming ----------------------------------------------------------------------------------------------------------------
+    # -- receiving -------------------------------------------------------------------------------------------------------------
 
     async def _take_in(self) -> None:
         self._begin()
@@ -89,7 +88,7 @@ class Stored(KeeperBase):
         self.journal.write(RUNNING)  # accepted: from here on the images are the guest
         await self._answer_go()
 
-    # -- being there -----------------------------------------------------------------------------------------------------------
+    # -- waiting on disk -------------------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
         self.row.state, self.row.since = "stored", time.time()
@@ -116,10 +115,10 @@ class Stored(KeeperBase):
                 log.error("the home agent is gone (%s), and the guest with it", e or type(e).__name__)
             self.over.set()
 
-    # -- going on --------------------------------------------------------------------------------------------------------------
+    # -- moving on -------------------------------------------------------------------------------------------------------------
 
     async def _move(self, order: home.Move) -> None:
-        """The agent wants the guest to go on somewhere: be the source of that move."""
+        """Move the stored guest to the node that the agent names, with this keeper as the source."""
         to = order.to
         what = f"{self.facts.comm} ({self.facts.pid}) could not be brought to {to.name}"
         if self._moving:
@@ -198,36 +197,36 @@ class StoredSource:
         return await self.dest.ship(self.stored.img, **head)
 
     async def serve(self) -> None:
-        """The guest runs there: returns when it needs nothing of us any more."""
+        """Serve memory to the new host after the move. A stored guest has none left to serve."""
 
     async def undo(self, step: Step) -> None:
-        """Undo one step: the images are as they were."""
+        """Undo one step. Only the destination needs an abort, because the images are unchanged."""
         if step is Step.ASK:
             await self.dest.abort()
 
     async def write_commit(self) -> None:
-        """The commit: from here on the destination's copy may run."""
+        """Write the commit record, after which the destination's copy may run."""
         self.journal.write(COMMIT)
 
     async def send_go(self) -> None:
-        """GO and the wait for RUNNING."""
+        """Send GO and wait for the destination's RUNNING."""
         self.cpu_there = (await self.dest.go()).cpu_ms / 1000
 
     async def ask_destination(self) -> str:
-        """What the destination's node says of this move."""
+        """Ask the destination's node for the outcome of this move."""
         return await self.dest.ask(self.mid)
 
     def ahead(self) -> float:
-        """Nothing goes ahead: it does not run."""
+        """Return 0, because a stored guest has no pre-copy phase."""
         return 0.0
 
     def moved(self) -> MoveResult:
-        """What is reported of an arrived move, beside its times."""
+        """Return the statistics of the completed move, other than its timings."""
         cpu = procfs.cpu_s(os.getpid()) - self.cpu_before + self.cpu_there
         return {"bytes": self.bytes, "rounds": 0, "mode": "full", "mode_why": "it was stored", "cpu_ms": round(cpu * 1e3)}
 
     async def settled(self, outcome: Outcome) -> None:
-        """The outcome is known here: the journal has served."""
+        """Record the outcome, confirm an arrival to the destination, and delete the journal."""
         self.journal.conclude(ARRIVED if outcome is Outcome.ARRIVED else ROLLED_BACK)
         if outcome is Outcome.ARRIVED:
             await self.dest.known(self.mid)

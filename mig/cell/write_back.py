@@ -15,7 +15,7 @@ from mig.kernel import procfs
 
 
 def write_back(pids: Iterable[int]) -> None:
-    """Blocking.  Raises :class:`MoveFailed` if home cannot store them."""
+    """Flush the dirty pages of the shared file mappings of ``pids`` to home. Blocking. Raises :class:`MoveFailed` on a write error."""
     for link, path in _mapped(pids).values():
         try:
             os.close(os.open(link, ONLY_FLUSHED | os.O_CLOEXEC))
@@ -24,7 +24,7 @@ def write_back(pids: Iterable[int]) -> None:
 
 
 def _mapped(pids: Iterable[int]) -> dict[tuple[str, int], tuple[str, str]]:
-    """Home's files that are mapped shared and were opened for writing: a link to each, and its path."""
+    """Return the map_files link and path of each of home's files that is mapped shared and writable, by device and inode."""
     found: dict[tuple[str, int], tuple[str, str]] = {}
     for pid in pids:
         for m in procfs.shared_maps(pid):

@@ -1,11 +1,11 @@
-"""Which processes stand in a cell for those that stay at home: parent, session leader, leaders of process groups.  No I/O.
+"""Plan the placeholder processes that represent the guest's parent, session leader and process group leaders in a cell. No I/O.
 
-CRIU gives the root of a restored tree the parent of CRIU itself (``rst_sibling``) and, for a shell job, CRIU's own session and process
-group.  So CRIU must run as a child of a process with the pid of the guest's parent, in a session and a group with the right numbers,
-and these exist only where a process with that very pid has made them.
+CRIU gives the root of a restored tree CRIU's own parent (``rst_sibling``) and, for a shell job, CRIU's own session and process group. So
+CRIU must run as a child of a process with the PID of the guest's parent, in a session and a group with the right IDs. Only a process
+with that very PID can create such a session or group.
 
-A guest that leads its session itself gets its controlling terminal from CRIU, after its children were made: those that it has at that
-moment are in the session, but without the terminal (the kernel hands it on at fork only).
+A guest that leads its own session gets its controlling terminal from CRIU after its children are created. Those children are in the
+session but have no terminal, because the kernel passes it on only at fork.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from mig.cell.namespaces.spec import CellError
 from mig.model import ProcessFacts
 
 SPAN = 64
-"""Free pids wanted from the worker's on: CRIU makes some helpers of its own."""
+"""Number of free PIDs needed after the CRIU worker's PID, for CRIU's own helpers."""
 RESERVED = 300
-"""The kernel does not come back below this pid when it wraps round."""
+"""The lowest PID that the kernel allocates after wrapping around."""
 COMMON_PID_MAX = 32768
-"""The default of many systems; a pid above it could not be restored there, so it is not passed without need."""
+"""The default kernel.pid_max of many systems. Higher PIDs cannot be restored there, so they are avoided where possible."""
 
 
 @dataclass(frozen=True)
 class Family:
-    """The cast.  ``init`` is pid 1 of the cell and may play parent or leader itself.
+    """The PIDs of the processes around a guest in its cell. Init (PID 1) may itself be the parent or the leader.
 
-    ``leader``: pid that leads the session (0: the guest does it itself, or nobody here).  ``parent``: pid of the guest's parent.
-    ``leads_group``: whether the parent is to lead a process group.  ``joins``: the group that the parent joins (0: stays where it is).
-    ``stand_ins``: further pids that lead a group.  ``group``: the group that CRIU joins (0: whatever its parent has).
-    ``worker``: pid of CRIU.  ``background``: a group that can have the terminal while the guest has not (0: none known).
+    * ``leader``: the session leader (0: the guest itself, or none). ``parent``: the guest's parent.
+    * ``leads_group``: whether the parent leads a process group. ``joins``: the group that the parent joins (0: none).
+    * ``stand_ins``: other process group leaders. ``group``: the group that CRIU joins (0: its parent's). ``worker``: CRIU.
+    * ``background``: a group that can own the terminal while the guest is in the background (0: none known).
     """
 
     leader: int
@@ -45,12 +45,12 @@ class Family:
 
     @property
     def host(self) -> int:
-        """The pid, 1 for init, of the process that is in the session and makes the stand-ins and CRIU."""
+        """The PID (1 for init) of the session member that forks the group leaders and CRIU."""
         return self.parent if self.parent != 1 or self.leader in (0, 1) else self.leader
 
 
 def plan(facts: ProcessFacts, pid_max: int) -> Family:
-    """The cast for a guest; raises :class:`CellError` when a needed pid is out of reach."""
+    """Plan the placeholder processes for a guest. Raises :class:`CellError` if a required PID is unavailable."""
     tree = set(facts.tree) | {facts.pid}
     taken = tree | set(facts.tids)
     parent = facts.ppid if facts.ppid > 1 else 1
@@ -61,10 +61,10 @@ def plan(facts: ProcessFacts, pid_max: int) -> Family:
     leads_group = parent in groups
     joins = outer_group if parent != 1 and parent != leader and not leads_group else 0
     stand_ins = tuple(sorted(groups - {parent, 1}))
-    cast = {p for p in (leader, parent, *stand_ins) if p > 1}
-    if clash := cast & taken:
+    needed = {p for p in (leader, parent, *stand_ins) if p > 1}
+    if clash := needed & taken:
         raise CellError("family", f"process {min(clash)} is wanted both for the guest and for a process at home")
-    highest = max(cast | taken)
+    highest = max(needed | taken)
     if highest >= pid_max:
         raise CellError(
             "family",
@@ -73,14 +73,14 @@ def plan(facts: ProcessFacts, pid_max: int) -> Family:
         )
     own = facts.pgid
     background = next((g for g in (outer_foreground, leader) if g and g != own), 0)
-    worker = free_span(cast | taken, min(pid_max, COMMON_PID_MAX) if highest < COMMON_PID_MAX - SPAN else pid_max)
+    worker = free_span(needed | taken, min(pid_max, COMMON_PID_MAX) if highest < COMMON_PID_MAX - SPAN else pid_max)
     return Family(leader, parent, leads_group, joins, stand_ins, outer_group, worker, background)
 
 
 def free_span(taken: set[int], limit: int) -> int:
-    """The middle of the longest run of pids below ``limit`` that are not taken.
+    """Return the middle of the longest range of free PIDs below ``limit``.
 
-    Far from all others on both sides: the guest may still make threads at home, whose pids come right after the last ones there.
+    The middle leaves a margin, because the guest may still create threads at home, whose PIDs follow the last ones allocated there.
     """
     edges = [RESERVED, *sorted(p for p in taken if RESERVED < p < limit), limit]
     width, start = max((b - a, a) for a, b in pairwise(edges))

@@ -1,18 +1,18 @@
-"""The keeper's side of a cell: make it, restore the guest in it, hear of the guest, end it.
+"""The keeper's handle on a cell: create it, restore the guest in it, receive the guest's events, and kill it.
 
-Two cgroups lie under the cell's own: ``own`` for pid 1, the foster parent and the stand-ins, ``guest`` for CRIU's worker and the guest.
-The worker is put into ``guest`` while the cell is prepared, so the restored tree is born there, and so is all that it forks: nothing has
-to be moved in the pause or after it.  That gives
+The cell's cgroup has two children: ``own`` for PID 1, the guest's parent and the other placeholder processes, and ``guest`` for the CRIU
+worker and the guest. The worker joins ``guest`` while the cell is prepared, so the restored tree is created there and no process has to
+change cgroup during the pause. This layout provides:
 
-* the barrier: at the end of :meth:`Cell.restore` the keeper freezes ``guest_cgroup`` (0.1-0.4 ms).  CRIU's death would otherwise let the
-  guest run, as a tracer's does; frozen it stays.
-* the next move: ``guest_cgroup`` is frozen alone, pid 1 and foster parent run on.
-* the end: killing ``cgroup`` leaves nothing.
+* The barrier: after :meth:`Cell.restore` the keeper freezes ``guest_cgroup`` (0.1-0.4 ms). Otherwise CRIU's death would resume the
+  guest, as the death of any tracer does.
+* The next move: ``guest_cgroup`` is frozen alone, while PID 1 and the parent keep running.
+* Cleanup: killing ``cgroup`` leaves nothing behind.
 
-At home the guest's group lies in the unit of its deputy instead (:mod:`mig.cell.cgroups`).
+At home the guest's group is inside its deputy's unit instead (:mod:`mig.cell.cgroups`).
 
-The cell dies with the thread that called :meth:`Cell.start` (PDEATHSIG), before and after the release: the keeper owns the guest's
-pipes and terminal, so the guest could not go on without it.
+The cell always dies with the thread that called :meth:`Cell.start` (PDEATHSIG). The keeper owns the guest's pipes and terminal, so the
+guest could not continue without it.
 """
 
 from __future__ import annotations
@@ -43,20 +43,21 @@ __all__ = ["Cell", "CellError", "CellSpec", "Continued", "Event", "Exited", "Sto
 
 Event = Exited | Stopped | Continued
 _FDS = 200
-"""Descriptors in one message; the kernel takes 253."""
-_AROUND = 24
-"""Bytes that a message, or a name in it, takes beyond its text, at most."""
+"""Maximum number of descriptors sent in one message. The kernel's limit is 253."""
+_OVERHEAD = 24
+"""Upper bound on the encoding overhead, in bytes, of a message or of one name in it."""
 
 
 class Cell:
-    """One cell.  ``init_pid``: its pid 1, as seen here.  ``tty_masters``: the masters of the guest's terminals by the ids of the
-    externals, the caller's to close.
+    """The namespaces, cgroups and placeholder processes in which one guest runs.
 
-    ``cgroup``: everything in the cell.  ``guest_cgroup``: CRIU until the release, and the guest with all its processes and threads;
-    ``freezer``: that directory as a dump from inside sees it.  ``guest_pid``: the guest's pid here, known after :meth:`restore`.
+    * ``init_pid``: the host PID of the cell's PID 1. ``guest_pid``: the guest's host PID, known after :meth:`restore`.
+    * ``tty_masters``: the masters of the guest's terminals by external ID. The caller closes them.
+    * ``cgroup``: everything in the cell. ``guest_cgroup``: the guest, and CRIU until it exits.
+    * ``freezer``: the path of ``guest_cgroup`` for a dump that runs inside the cell.
     """
 
-    def __init__(self, spec: CellSpec, control: socket.socket, desk: socket.socket, middle: int, own: Cgroup, guest: Cgroup) -> None:
+    def __init__(self, spec: CellSpec, control: socket.socket, tty_sock: socket.socket, middle: int, own: Cgroup, guest: Cgroup) -> None:
         self.spec = spec
         self.cgroup = CellGroup(spec.cgroup)
         self.own_cgroup = own
@@ -65,17 +66,17 @@ class Cell:
         self.init_pid = 0
         self.guest_pid = 0
         self.connections = 0
-        """How many :meth:`connect` has made."""
+        """Number of connections that :meth:`connect` has recreated."""
         self.tty_masters: dict[int, int] = {}
         self._control = control
-        self._desk = desk
+        self._tty_sock = tty_sock
         self._middle = middle
         self._pidfd = -1
-        self._answering: list[int] = []
-        """Pidfds of those whose words we wait for, up to the release.  Others hold their sockets too, so these do not tell of their end."""
+        self._peer_pidfds: list[int] = []
+        """Pidfds of the processes that must reply until CRIU exits. Their sockets are shared, so EOF does not reveal their death."""
         self._step = "restore"
         self._replies: asyncio.Queue[Message | None] = asyncio.Queue()  # None: it has ended
-        self._desk_replies: asyncio.Queue[Message | None] = asyncio.Queue()
+        self._tty_replies: asyncio.Queue[Message | None] = asyncio.Queue()
         self._events: asyncio.Queue[Event | None] = asyncio.Queue()
         self._listening = self._doomed = False
         self._order = asyncio.Lock()
@@ -85,11 +86,10 @@ class Cell:
 
     @classmethod
     def start(cls, spec: CellSpec) -> Self:
-        """Make the cell and wait until CRIU stands ready in it; blocking, 60-100 ms.
+        """Create the cell and wait until its CRIU worker is ready. Blocks for 60-100 ms.
 
-        Call it from the main thread, before other threads exist (it forks, and the cell dies with the calling thread).  The
-        descriptors of the guest in ``spec.externals`` are taken over: closed here on return and on error.  Raises :class:`CellError`
-        naming the step that failed; nothing is left then.
+        Call this from the main thread before other threads exist: it forks, and the cell dies with the calling thread. The descriptors
+        in ``spec.externals`` are closed, also on error. Raises :class:`CellError` naming the failed step, and leaves nothing behind.
         """
         layout.rpc()  # imported once here, not in each process of the cell
         ttys.warm_up()
@@ -105,11 +105,11 @@ class Cell:
                 guest = top.attach(spec.unit / f"{paths.HOME_GROUP}{top.path.name.removeprefix(paths.CELL_GROUP)}")
             guest.create()
             control, control_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            desk, desk_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            tty_sock, tty_far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             keeper = os.getpid()
             middle = os.fork()
             if middle == 0:
-                init.run(spec, keeper, own, guest, control_far, desk_far)
+                init.run(spec, keeper, own, guest, control_far, tty_far)
         except OSError as e:
             top.remove()
             raise CellError("fork", str(e)) from e
@@ -117,8 +117,8 @@ class Cell:
             for fd in set(spec.given_fds):
                 os.close(fd)
         control_far.close()
-        desk_far.close()
-        cell = cls(spec, control, desk, middle, own, guest)
+        tty_far.close()
+        cell = cls(spec, control, tty_sock, middle, own, guest)
         cell._pipes_of_home = of_home
         try:
             cell._prepare()
@@ -142,7 +142,7 @@ class Cell:
                 case c.Terminal(id=number):
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):
-                    # its parent waits for nothing from it by now, and in this group the guest will be born
+                    # The worker's parent no longer waits for it, and the guest will be created in this group.
                     self.guest_cgroup.add(worker := procfs.host_pid(self.own_cgroup.procs(), pid))
                 case c.Pivoted():
                     pass
@@ -150,35 +150,35 @@ class Cell:
                     raise _failure(m, "prepare")
             waiting.discard(m.op)
         self._control.setblocking(False)
-        self._desk.setblocking(False)
+        self._tty_sock.setblocking(False)
         stat = procfs.stat(worker)
-        self._answering = [os.pidfd_open(pid) for pid in {stat.ppid, stat.sid if self.spec.led_terminal is not None else stat.ppid}]
+        self._peer_pidfds = [os.pidfd_open(pid) for pid in {stat.ppid, stat.sid if self.spec.led_terminal is not None else stat.ppid}]
 
     def processes(self) -> list[int]:
-        """Pids, here, of all that runs in the cell."""
+        """Return the host PIDs of all processes in the cell."""
         return [*self.own_cgroup.procs(), *self.guest_cgroup.procs()]
 
     # -- the move --------------------------------------------------------------------------------------------------------------
 
     async def open(self, mapped: Iterable[str]) -> None:
-        """The guest will be frozen next: see :mod:`mig.cell.restore.mapped_files`.  Raises :class:`CellError`."""
+        """Open the guest's mapped files ahead of its freeze (:mod:`mig.cell.restore.mapped_files`). Raises :class:`CellError`."""
         self._listen()
-        names, room = [], MAX_PACKET - _AROUND
+        names, space = [], MAX_PACKET - _OVERHEAD
         for name in mapped:
-            if (room := room - len(os.fsencode(name)) - _AROUND) >= 0:
+            if (space := space - len(os.fsencode(name)) - _OVERHEAD) >= 0:
                 names.append(name)
         say(self._control, c.Open(names=names))
         await self._reply(c.Opened)
 
     async def connect(self, each: list[Any]) -> None:
-        """See :mod:`mig.cell.restore.connections`.  Raises :class:`CellError`."""
+        """Recreate these TCP connections in the cell (:mod:`mig.cell.restore.connections`). Raises :class:`CellError`."""
         self._listen()
         say(self._control, c.Connect(each=each))
         await self._reply(c.Connected)
         self.connections += len(each)
 
     def share(self, descriptions: Mapping[int, int]) -> None:
-        """The guest is to get these descriptors, which stay the caller's: see :func:`mig.criu.file_offsets.lead`."""
+        """Pass open file descriptions that the restored guest is to share (:func:`mig.criu.file_offsets.lead`). The caller keeps them."""
         self._listen()
         indexes = list(descriptions)
         for at in range(0, len(indexes), _FDS):
@@ -188,13 +188,14 @@ class Cell:
     async def restore(
         self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False
     ) -> None:
-        """Restore the guest from the images; returns when it stands still, complete, at CRIU's ``pre-resume``.
+        """Restore the guest from the images, and return when it is complete but stopped at CRIU's ``pre-resume`` hook.
 
-        ``lazy``: memory that the images do not hold is served by a pager at ``lazy-pages.socket`` in the image directory.
-        ``shared``: files with the shared memory that they lack, by the images that would have it.
-        ``same_mapped``: what :meth:`open` has opened may be used.
-        ``alternatives``: ids of the externals for which the guest gets ``alt_fd``.  The guest's group has the terminal again, if it had
-        it at home.  Raises :class:`CellError` with CRIU's words; the cell is of no use then but to be killed.
+        * ``alternatives``: IDs of the externals for which the guest gets ``alt_fd``.
+        * ``lazy``: a pager at ``lazy-pages.socket`` in the image directory serves the memory that the images lack.
+        * ``shared``: files with pre-copied shared memory, by the name of the image that they replace.
+        * ``same_mapped``: the files that :meth:`open` opened may be used.
+
+        The terminal's foreground group is restored too. Raises :class:`CellError` with CRIU's messages; the cell must then be killed.
         """
         self._listen()
         files = shared or {}
@@ -209,26 +210,26 @@ class Cell:
             await self._terminal(c.Foreground(group=facts.tpgid))
 
     def check(self) -> None:
-        """At the barrier: raises :class:`CellError` where somebody has ended without whom the guest cannot be let run."""
-        if readable(*self._answering, seconds=0):
+        """At the barrier, raise :class:`CellError` if a process that is needed to resume the guest has died."""
+        if readable(*self._peer_pidfds, seconds=0):
             raise _failure(None, self._step)
 
     def dismiss(self) -> None:
-        """Tell CRIU to leave, and so to let the guest run: it does when it is thawed, without waiting for anybody then."""
+        """Tell CRIU to detach from the guest and exit. It does so as soon as it is thawed, with no further handshake."""
         self._step = "release"
         say(self._control, c.Go())
 
     async def released(self) -> int:
-        """After :meth:`dismiss` and the thaw: wait until CRIU has left; returns the guest's pid in the cell.
+        """Wait until CRIU has exited after :meth:`dismiss` and the thaw. Return the guest's PID inside the cell.
 
-        Raises :class:`CellError` when CRIU fails in its last steps, or its parent dies; whether the guest ran is unknown then.
+        Raises :class:`CellError` if CRIU fails in its last steps or its parent dies. Whether the guest has run is then unknown.
         """
         restored = await self._reply(c.Restored)
         self._stop_watching()
         return restored.pid
 
     def thaw_criu(self) -> None:
-        """After the barrier: CRIU goes on, and the guest will still stand frozen when it has left.  Some 10 ms."""
+        """Thaw only CRIU, by moving it out of the guest's cgroup, so that the guest stays frozen after CRIU exits. Takes about 10 ms."""
         guest = procfs.tree(self.guest_pid)
         for pid in self.guest_cgroup.procs():
             if pid not in guest:
@@ -237,7 +238,7 @@ class Cell:
     # -- while the guest runs --------------------------------------------------------------------------------------------------
 
     async def events(self) -> AsyncIterator[Event]:
-        """What the guest's parent hears of it, to its end: after :class:`Exited` nothing comes, and without it the cell was killed."""
+        """Yield the guest's stops, continues and exit. If the stream ends without :class:`Exited`, the cell was killed."""
         self._listen()
         while (e := await self._events.get()) is not None:
             yield e
@@ -245,27 +246,29 @@ class Cell:
                 return
 
     async def set_foreground(self, on: bool) -> None:
-        """The guest's side has the terminal, or has it not (then reading from it stops the guest by SIGTTIN, as at home).
+        """Put the guest in the foreground or background of its terminal. In the background a read stops it with SIGTTIN, as at home.
 
-        No effect without a controlling terminal, and for a guest that leads its session: there nobody else can have it.
+        This has no effect if the guest has no controlling terminal or leads its own session.
         """
         if self.spec.led_terminal is not None:
             await self._terminal(c.Foreground(on=on))
 
     def signal(self, sig: int) -> None:
-        """Send a signal to the guest; raises ``ProcessLookupError`` when it has ended."""
+        """Send a signal to the guest's root process. Raises ``ProcessLookupError`` if it has exited."""
         signal.pidfd_send_signal(self._pidfd, sig)
 
     # -- the end ---------------------------------------------------------------------------------------------------------------
 
     def doom(self) -> None:
-        """None of its processes gets back to its program, though some may not end yet: see :meth:`kill`."""
+        """Start killing the cell without waiting. No process returns to user space afterwards, but some may not exit yet: see
+        :meth:`kill`.
+        """
         self._doomed = True
         if self._middle:
             self.cgroup.begin_to_kill()
 
     def is_dying(self) -> bool:
-        """Whether it is being killed, by whomever: its pid 1 begins to end before the kernel kills the others."""
+        """Return whether the cell is being killed, by anyone. Its PID 1 starts exiting before the kernel kills the other processes."""
         try:
             init = procfs.stat(self.init_pid)
         except ProcessLookupError:
@@ -273,10 +276,10 @@ class Cell:
         return self._doomed or init.is_exiting or bool(init.pending >> (signal.SIGKILL - 1) & 1)
 
     def kill(self) -> None:
-        """End every process of the cell, frozen or not, and remove its cgroups; idempotent.  ``tty_masters`` stay open.
+        """Kill every process in the cell, frozen or not, and remove its cgroups. Idempotent. ``tty_masters`` stay open.
 
-        Raises ``TimeoutError`` when a process does not end: one that closes a file of home's waits for home's answer, so the mount must
-        be aborted first where home no longer answers.
+        Raises ``TimeoutError`` if a process does not exit. Closing one of home's files waits for home's reply, so abort the mount first
+        if home is unreachable.
         """
         if self._middle:
             self.cgroup.kill()
@@ -290,14 +293,14 @@ class Cell:
         self._stop_watching()
         if self._listening:
             loop = asyncio.get_running_loop()
-            for sock in (self._control, self._desk):
+            for sock in (self._control, self._tty_sock):
                 if sock.fileno() >= 0:
                     loop.remove_reader(sock)
             self._replies.put_nowait(None)
-            self._desk_replies.put_nowait(None)
+            self._tty_replies.put_nowait(None)
             self._events.put_nowait(None)
         self._control.close()
-        self._desk.close()
+        self._tty_sock.close()
         if self._pidfd >= 0:
             os.close(self._pidfd)
             self._pidfd = -1
@@ -306,8 +309,8 @@ class Cell:
 
     async def _terminal(self, order: c.Foreground) -> None:
         async with self._order:
-            say(self._desk, order)
-            m = await self._desk_replies.get()
+            say(self._tty_sock, order)
+            m = await self._tty_replies.get()
         if not isinstance(m, c.Done):
             raise _failure(m, "terminal")
 
@@ -322,22 +325,22 @@ class Cell:
             self._listening = True
             loop = asyncio.get_running_loop()
             loop.add_reader(self._control, self._readable)
-            loop.add_reader(self._desk, self._desk_readable)
-            for pidfd in self._answering:
-                loop.add_reader(pidfd, self._fell_silent, pidfd)
+            loop.add_reader(self._tty_sock, self._tty_readable)
+            for pidfd in self._peer_pidfds:
+                loop.add_reader(pidfd, self._on_peer_exit, pidfd)
 
-    def _fell_silent(self, pidfd: int) -> None:
-        """No more answers will come, after what it has still said."""
+    def _on_peer_exit(self, pidfd: int) -> None:
+        """Fail pending requests because a process of the cell has exited, once its remaining messages have been read."""
         if not readable(self._control, seconds=0):
             asyncio.get_running_loop().remove_reader(pidfd)
             self._replies.put_nowait(None)
-            self._desk_replies.put_nowait(None)
+            self._tty_replies.put_nowait(None)
 
     def _stop_watching(self) -> None:
-        while self._answering:
+        while self._peer_pidfds:
             if self._listening:
-                asyncio.get_running_loop().remove_reader(self._answering[-1])
-            os.close(self._answering.pop())
+                asyncio.get_running_loop().remove_reader(self._peer_pidfds[-1])
+            os.close(self._peer_pidfds.pop())
 
     def _readable(self) -> None:
         match m := self._packet(self._control):
@@ -349,11 +352,11 @@ class Cell:
             case _:
                 self._replies.put_nowait(m)
 
-    def _desk_readable(self) -> None:
-        self._desk_replies.put_nowait(self._packet(self._desk))
+    def _tty_readable(self) -> None:
+        self._tty_replies.put_nowait(self._packet(self._tty_sock))
 
     def _packet(self, sock: socket.socket) -> Message | None:
-        """The next message; None when the cell has ended."""
+        """Return the next message on ``sock``, or None if the cell has exited."""
         try:
             return hear(sock, *c.NEWS)
         except (EOFError, ConnectionError):
@@ -362,7 +365,7 @@ class Cell:
 
 
 def _failure(m: Message | None, step: str) -> CellError:
-    """The error that a message other than the expected one stands for."""
+    """Convert an unexpected message (None for EOF) into a :class:`CellError`."""
     match m:
         case c.Failed():
             return CellError(m.step, m.message, reasons=m.reasons, hint=m.hint)

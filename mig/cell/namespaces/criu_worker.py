@@ -1,4 +1,4 @@
-"""Starting a CRIU worker with a given pid, parent and process group, which :meth:`mig.criu.session.Worker.start` leaves to chance."""
+"""Start a CRIU worker with a chosen PID, parent and process group, which :meth:`mig.criu.session.Worker.start` cannot do."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ _libc.syscall.restype = ctypes.c_long
 
 
 class Launch:
-    """All that a worker needs but its process.
+    """The socket, descriptors and command line for a CRIU worker that has yet to be forked.
 
-    The process that makes this object keeps it until the worker is done: CRIU asks the socket who made it, and looks up the
-    descriptors of requests in that process.
+    The process that creates this object must keep it until the worker is done: CRIU reads the socket's peer credentials, and resolves
+    the descriptors of requests in that process.
     """
 
     def __init__(self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = ()) -> None:
-        """``groups``: of a tree whose processes all are user ``uid``'s, their group and supplementary groups."""
+        """``groups`` is the GID and supplementary groups of the tree, if all its processes belong to ``uid``."""
         self.pid = pid
         self.group = group
         self.uid = uid
@@ -45,7 +45,7 @@ class Launch:
         self.argv = [*layout.command(criu_dir, shim=True), "swrk", str(self.theirs.fileno())]
 
     def fork(self, *, sibling: bool, pass_fds: Iterable[int]) -> None:
-        """Fork and exec the worker: as our child, or as our ``sibling``, a child of our parent's in our session."""
+        """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session."""
         next_pid(self.pid)
         # fork(2) has no flags; none of what Python does after a fork matters to a child that only execs
         pid = _libc.syscall(_NR_CLONE, CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0) if sibling else os.fork()
@@ -70,20 +70,20 @@ class Launch:
         os.execve(self.argv[0], self.argv, self.env)
 
     def drop(self) -> None:
-        """Let go of a copy of this object that is another process's business."""
+        """Close the descriptors of this object in a forked process that does not own it."""
         self.ours.close()
         self.theirs.close()
         os.close(self.stderr_fd)
         os.close(self.null_fd)
 
     def worker(self) -> Worker:
-        """The worker, once it answers: exec and linking are over.  To be called by the worker's parent, which made this object.
+        """Wait until the worker responds, and return it. Call this in the worker's parent, which created this object.
 
-        Raises :class:`~mig.criu.log.CriuError` when it does not answer.
+        Raises :class:`~mig.criu.log.CriuError` if the worker does not respond.
         """
         self.theirs.close()
         os.close(self.null_fd)
-        # Worker asks of its process no more than this class has
+        # Worker uses only the part of Popen that _Process implements.
         worker = Worker(cast("subprocess.Popen[bytes]", _Process(self.pid)), self.ours, self.stderr_fd)
         rpc: Any = layout.rpc()
         try:
@@ -95,14 +95,14 @@ class Launch:
 
 
 class _Process:
-    """A child that was not made by ``subprocess``."""
+    """A minimal ``Popen`` substitute for a child that ``subprocess`` did not start."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
 
     def wait(self, timeout: float | None = None) -> int:
-        """As ``Popen.wait``."""
+        """Wait for the child and return its exit code, like ``Popen.wait``."""
         if self.returncode is None and timeout is not None:
             pidfd = os.pidfd_open(self.pid)
             try:
@@ -115,6 +115,6 @@ class _Process:
         return self.returncode
 
     def kill(self) -> None:
-        """As ``Popen.kill``."""
+        """Send SIGKILL unless the child has been reaped."""
         if self.returncode is None:
             os.kill(self.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The making of a cell, from inside: what the keeper forks becomes pid 1 and its cast of stand-ins.
+"""Build a cell from inside: the process that the keeper forks creates PID 1 and the placeholder processes.
 
 ::
 
@@ -6,10 +6,10 @@
                                                         └─ leader, pid = home's session ── parent, pid = home's parent ── CRIU, guest
                                                                                                 └─ leaders of process groups
 
-Leader and parent may be one process, or init itself.  Is the parent pid 1 and the leader another, then the leader forks CRIU with
-``CLONE_PARENT``: in the leader's session, but init's child, as the guest will be.
+The leader and the parent may be one process, or init itself. If the parent is PID 1 and the leader is not, the leader forks CRIU with
+``CLONE_PARENT``, so that CRIU and the guest are in the leader's session but are children of init.
 
-Everything needed later is imported by now: after the change of root, imports would come from another machine's files.
+All modules must be imported up front: after pivot_root, imports would read another machine's files.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from mig.messages import cell as messages
 INIT = 1
 
 
-def run(spec: CellSpec, keeper: int, own: Cgroup, guest: Cgroup, control: socket.socket, desk: socket.socket) -> NoReturn:
-    """The life of the forked process; never returns into the keeper's stack."""
+def run(spec: CellSpec, keeper: int, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket) -> NoReturn:
+    """Run the process that the keeper has forked. Never returns into the keeper's stack."""
     try:
         libc.pdeathsig()
         if os.getppid() == keeper:  # else it died before we could ask to die with it
-            _middle(spec, own, guest, control, desk)
+            _middle(spec, own, guest, control, tty_control)
     finally:
         os._exit(1)
 
 
-def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, desk: socket.socket) -> None:
+def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket) -> None:
     step = "namespaces"
     try:
-        _close_others(spec, control, desk)
+        _close_others(spec, control, tty_control)
         os.setsid()
         os.chdir("/")  # pivot_root moves only those that stand at the old root
         if spec.network >= 0:
@@ -59,8 +59,8 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             os.close(spec.network)
         remote = libc.CLONE_NEWUTS | libc.CLONE_NEWIPC if spec.mode == "remote" else 0
         libc.unshare(libc.CLONE_NEWNS | libc.CLONE_NEWPID | remote)
-        # Also without an offset: a thread frozen inside the vdso of a time namespace is in the middle of reading a page that
-        # only processes of time namespaces have, and would get SIGBUS elsewhere.  The other way round the vdso notices and starts again.
+        # Create a time namespace even without an offset. A thread frozen in the vDSO of a time namespace may be reading a page that only
+        # exists in time namespaces, and would get SIGBUS elsewhere. In the other direction the vDSO notices and retries.
         clocks.offset_children(spec.clocks)
         alive, never = os.pipe()
         pid = os.fork()
@@ -68,26 +68,26 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             os.close(alive)
             libc.set_name("mig-cell-reaper")
             say(control, messages.Init(pid=pid))
-            for fd in (control.fileno(), desk.fileno(), spec.img_fd, *spec.given_fds):
+            for fd in (control.fileno(), tty_control.fileno(), spec.img_fd, *spec.given_fds):
                 os.close(fd)  # our copies would hide that all others are gone
             os.waitpid(pid, 0)
             os._exit(0)
         libc.pdeathsig()
         os.close(never)
         if readable(alive, seconds=0):
-            os._exit(1)  # the middle, whose parent's pid says nothing in here, is gone already
+            os._exit(1)  # the middle process has died (getppid() cannot tell across the PID namespace)
         os.close(alive)
-        own.add(0)  # ourselves; not the middle, which survives a kill of the cell by the moment that it takes to reap us
+        own.add(0)  # init only: the middle process must survive a kill of the cell to reap init
         libc.set_name(paths.CELL)
         step = "setup"
-        Init(spec, guest.path, control, desk).run()
+        Init(spec, guest.path, control, tty_control).run()
     except Exception as e:
         report(control, step, e)
 
 
-def _close_others(spec: CellSpec, control: socket.socket, desk: socket.socket) -> None:
-    """A descriptor of the keeper's that stays open here is one whose other side never sees it end."""
-    keep = {0, 1, 2, control.fileno(), desk.fileno(), spec.img_fd}
+def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.socket) -> None:
+    """Close all inherited descriptors that the cell does not need, because a stray copy would keep its peer from seeing EOF."""
+    keep = {0, 1, 2, control.fileno(), tty_control.fileno(), spec.img_fd}
     keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else [])}
     edges = sorted(keep)
     for a, b in zip(edges, [*edges[1:], 1 << 32], strict=True):
@@ -96,21 +96,21 @@ def _close_others(spec: CellSpec, control: socket.socket, desk: socket.socket) -
 
 
 class Init:
-    """Pid 1 of the cell, and, in forked copies, the stand-ins."""
+    """The cell's PID 1. Its forked copies run the session leader and the guest's parent."""
 
-    def __init__(self, spec: CellSpec, guest_cgroup: Path, control: socket.socket, desk: socket.socket) -> None:
+    def __init__(self, spec: CellSpec, guest_cgroup: Path, control: socket.socket, tty_control: socket.socket) -> None:
         self.spec = spec
         self.guest_cgroup = guest_cgroup
         self.control = control
-        self.desk_sock = desk
-        self.desk: Desk | None = None
+        self.tty_sock = tty_control
+        self.tty_control: Desk | None = None
         self.launch: Launch | None = None
         self.slave = -1
         self.root = ""
         self.step = "setup"
 
     def run(self) -> None:
-        """Set the cell up and serve; returns only by an exception, which it reports itself."""
+        """Set up the cell and serve the keeper. Returns only after an exception, which it reports to the keeper."""
         try:
             self._run()
         except Exception as e:
@@ -131,118 +131,118 @@ class Init:
             if tty is spec.led_terminal:
                 self.slave = terminal.open_slave(self.root, tty.index)
         self.step = "family"
-        cast = ancestors.plan(spec.facts, int(Path("/proc/sys/kernel/pid_max").read_text()))
+        layout = ancestors.plan(spec.facts, int(Path("/proc/sys/kernel/pid_max").read_text()))
         ready, up = os.pipe()
-        self._cast(cast, up)
+        self._fork_ancestors(layout, up)
         self.step = "CRIU"
-        worker = self._await(cast, ready, up)
+        worker = self._wait_for_worker(layout, ready, up)
         self.step = "root"
         if spec.mode == "remote":
             mounts.enter(self.root)
         say(self.control, messages.Pivoted())
         self.step = "restore"
         if worker is not None:
-            parent.restore(spec, worker, self.control, self.desk)
-        self._let_go()
-        parent.attend(spec.facts.pid, self.control, self.desk, leader=cast.leader if spec.led_terminal is not None else 0)
+            parent.restore(spec, worker, self.control, self.tty_control)
+        self._close_guest_ends()
+        parent.attend(spec.facts.pid, self.control, self.tty_control, leader=layout.leader if spec.led_terminal is not None else 0)
 
-    # -- the cast --------------------------------------------------------------------------------------------------------------
+    # -- ancestors -------------------------------------------------------------------------------------------------------------
 
-    def _cast(self, cast: Family, up: int) -> None:
-        """Fork leader and parent, as far as init is not that itself; they fork the rest."""
-        if cast.parent == INIT:
-            self.launch = self._launch(cast)
-        if cast.leader == INIT:
-            self._lead(cast)
-        if cast.host == INIT:
+    def _fork_ancestors(self, layout: Family, up: int) -> None:
+        """Fork the session leader and the parent, unless init has those roles. They fork the remaining processes."""
+        if layout.parent == INIT:
+            self.launch = self._launch(layout)
+        if layout.leader == INIT:
+            self._lead(layout)
+        if layout.host == INIT:
             assert self.launch is not None  # the parent is init, or it would be the host
-            self._stand_ins(cast.stand_ins)
+            self._fork_group_leaders(layout.stand_ins)
             self._start_worker(self.launch, sibling=False)
-        elif cast.leader in (0, INIT, cast.parent):
-            self._fork(cast.parent, lambda: self._be_parent(cast, up))
+        elif layout.leader in (0, INIT, layout.parent):
+            self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
-            self._fork(cast.leader, lambda: self._be_leader(cast, up))
+            self._fork(layout.leader, lambda: self._run_leader(layout, up))
 
-    def _fork(self, pid: int, life: Callable[[], None]) -> None:
+    def _fork(self, pid: int, body: Callable[[], None]) -> None:
         if fork_as(pid) == 0:
             try:
-                life()
+                body()
             except Exception as e:
                 report(self.control, self.step, e)
             finally:
                 os._exit(1)
 
-    def _lead(self, cast: Family) -> None:
-        """Become the session's leader, and the owner of its terminal."""
+    def _lead(self, layout: Family) -> None:
+        """Become the session leader and acquire the controlling terminal."""
         os.setsid()
         if self.slave >= 0:
             fcntl.ioctl(self.slave, termios.TIOCSCTTY, 0)
-            self.desk = Desk(self.desk_sock, terminal.Foreground(self.slave, self.spec.facts.pgid, cast.background))
+            self.tty_control = Desk(self.tty_sock, terminal.Foreground(self.slave, self.spec.facts.pgid, layout.background))
 
-    def _be_leader(self, cast: Family, up: int) -> None:
-        """A leader that is not the parent."""
-        self._lead(cast)
-        if cast.parent != INIT:
-            self._fork(cast.parent, lambda: self._be_parent(cast, up))
+    def _run_leader(self, layout: Family, up: int) -> None:
+        """Run as a session leader that is not also the guest's parent."""
+        self._lead(layout)
+        if layout.parent != INIT:
+            self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
             assert self.launch is not None  # init's
-            self._stand_ins(cast.stand_ins)
+            self._fork_group_leaders(layout.stand_ins)
             self._start_worker(self.launch, sibling=True)
             self.launch.drop()
             os.write(up, b"1")
         os.close(up)
-        self._let_go()
-        parent.attend(0, self.control, self.desk)
+        self._close_guest_ends()
+        parent.attend(0, self.control, self.tty_control)
 
-    def _be_parent(self, cast: Family, up: int) -> None:
-        """The foster parent."""
+    def _run_parent(self, layout: Family, up: int) -> None:
+        """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
         libc.set_name("mig-foster")
-        if cast.leader == cast.parent:
-            self._lead(cast)
+        if layout.leader == layout.parent:
+            self._lead(layout)
         else:
-            self.desk = None
-        if cast.leads_group and cast.leader != cast.parent:
+            self.tty_control = None
+        if layout.leads_group and layout.leader != layout.parent:
             os.setpgid(0, 0)
-        self._stand_ins(cast.stand_ins)
-        if cast.joins:
-            os.setpgid(0, cast.joins)
+        self._fork_group_leaders(layout.stand_ins)
+        if layout.joins:
+            os.setpgid(0, layout.joins)
         self.step = "CRIU"
-        launch = self._launch(cast)
+        launch = self._launch(layout)
         self._start_worker(launch, sibling=False)
         worker = launch.worker()
-        say(self.control, messages.Worker(pid=cast.worker))
+        say(self.control, messages.Worker(pid=layout.worker))
         os.write(up, b"1")
         os.close(up)
         self.step = "restore"
-        parent.restore(self.spec, worker, self.control, self.desk)
-        self._let_go()
-        parent.attend(self.spec.facts.pid, self.control, self.desk)
+        parent.restore(self.spec, worker, self.control, self.tty_control)
+        self._close_guest_ends()
+        parent.attend(self.spec.facts.pid, self.control, self.tty_control)
 
-    def _stand_ins(self, pids: Iterable[int]) -> None:
+    def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
             processes.stand_in(pid)
 
-    def _launch(self, cast: Family) -> Launch:
+    def _launch(self, layout: Family) -> Launch:
         facts = self.spec.facts
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
-        return Launch(str(self.spec.criu_dir), cast.worker, cast.group, self.spec.img_fd, facts.uid, groups)
+        return Launch(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups)
 
     def _start_worker(self, launch: Launch, *, sibling: bool) -> None:
         launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)
 
-    def _await(self, cast: Family, ready: int, up: int) -> Worker | None:
-        """Until CRIU stands ready; the worker, if it is ours."""
+    def _wait_for_worker(self, layout: Family, ready: int, up: int) -> Worker | None:
+        """Wait until CRIU is ready. Return the worker if it is init's child, otherwise None."""
         os.close(up)
-        if cast.host != INIT and os.read(ready, 1) != b"1":
+        if layout.host != INIT and os.read(ready, 1) != b"1":
             os._exit(1)  # whoever should have written has told the keeper why not
         os.close(ready)
         if self.launch is None:
             return None
         worker = self.launch.worker()
-        say(self.control, messages.Worker(pid=cast.worker))
+        say(self.control, messages.Worker(pid=layout.worker))
         return worker
 
-    def _let_go(self) -> None:
-        """The ends of the guest's pipes: EOF and SIGPIPE must arise when the guest closes its own."""
+    def _close_guest_ends(self) -> None:
+        """Close our copies of the guest's pipe ends, so that EOF and SIGPIPE occur when the guest closes its own."""
         for fd in (*self.spec.given_fds, self.spec.img_fd):
             os.close(fd)

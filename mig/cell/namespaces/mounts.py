@@ -1,6 +1,7 @@
-"""The mounts of a cell: home's tree with its own /proc, /dev and /.cell on a host; only /proc (and a terminal's /dev/pts) at home.
+"""Set up the mounts of a cell.
 
-All this happens in the mount namespace of the cell, so it ends with the cell's last process.
+On a host the root is home's tree, with a local /proc, /dev and /.cell. At home only /proc and, for a terminal, /dev/pts are replaced.
+All mounts are in the cell's mount namespace, so they vanish with its last process.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.kernel import libc, syscalls
 
 KDAT = "/run/criu.kdat"
-"""CRIU's cache of what the kernel can do: without it each restore looks again (22 ms)."""
+"""CRIU's cache of kernel features. Without it each restore probes the kernel again (22 ms)."""
 
 TOOLBOX = "/.cell"
-"""On a host: ``criu/``, ``cg/`` (the cgroup of the guest), ``tmp/``, ``dev/`` (home's) and ``shm/`` (:mod:`mig.criu.unlinked`).  Home's
-file server hides it from listings."""
+"""The cell's private directory on a host, which home's file server hides from listings.
+
+It contains ``criu/``, ``cg/`` (the guest's cgroup), ``tmp/``, ``dev/`` (home's /dev) and ``shm/`` (:mod:`mig.criu.unlinked`).
+"""
 
 _NODES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
 _LINKS = (
@@ -34,7 +37,7 @@ _DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
 
 
 def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
-    """Mount everything; the caller is pid 1 of the cell in a new mount namespace.  Returns the future root (``""`` at home)."""
+    """Create all mounts of the cell and return its future root (``""`` at home). The caller is PID 1, in a new mount namespace."""
     libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # at home the guest gets what is mounted later
     if spec.mode == "home":
         libc.mount("proc", "/proc", "proc")
@@ -66,9 +69,9 @@ def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
 
 
 def enter(root: str) -> None:
-    """Make ``root`` the root of every process of this mount namespace, CRIU's worker included, and let go of the node's tree.
+    """Make ``root`` the root of every process in this mount namespace, including the CRIU worker, and detach the node's own tree.
 
-    pivot_root moves the root and working directory of those whose root and working directory are the old root.
+    pivot_root changes a process's root and working directory only if they are the old root.
     """
     os.chdir(root)
     libc.pivot_root(".", f".{TOOLBOX}/old")
@@ -93,8 +96,10 @@ def _devices(dev: str, toolbox: str) -> None:
 
 
 def _homes_shm(root: str) -> int | None:
-    """A descriptor of home's /dev/shm, None if it has none.  Call it before anything is mounted below ``root``: then no symbolic link of
-    home's leads to a directory of this node."""
+    """Return a descriptor of home's /dev/shm, or None if home has none.
+
+    Call this before anything is mounted below ``root``, so that no symlink of home's can lead to a directory of this node.
+    """
     top = os.open(root, os.O_PATH | os.O_CLOEXEC)
     try:
         return syscalls.open_in_root(top, "/dev/shm", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -105,7 +110,7 @@ def _homes_shm(root: str) -> int | None:
 
 
 def _system_log(dev: str, toolbox: str) -> str:
-    """Where ``/dev/log`` shall lead, so that the guest's messages are in home's log; "" for nowhere."""
+    """Return the symlink target for ``/dev/log`` that leads to home's syslog socket, or "" if there is none."""
     try:
         if stat.S_ISLNK(os.lstat(f"{dev}/log").st_mode):
             return os.readlink(f"{dev}/log")  # systemd has its socket below /run
@@ -117,16 +122,16 @@ def _system_log(dev: str, toolbox: str) -> str:
 
 
 def _no_segments(proc: str) -> None:
-    """No System V shared memory in this cell, whose guest was offered MIT-SHM by its X server at home.
+    """Disable System V shared memory in a cell whose guest was offered MIT-SHM by its X server at home.
 
-    It would tell the number of a segment of the cell, and the server would read and write the one that has this number at home.  Toolkits
-    send their pictures by the connection when ``shmget`` fails.
+    The guest would send the ID of a segment in the cell, and the server would access the segment with that ID at home. Toolkits fall
+    back to sending images over the connection when ``shmget`` fails.
     """
     Path(f"{proc}/sys/kernel/shmmni").write_text("0")
 
 
 def _homes_boot_id(proc: str, spec: CellSpec) -> None:
-    """Lock files record the boot id (Qt's QLockFile does), and one with another id than the reader's counts as stale."""
+    """Mount home's boot ID over this node's, because some lock files (Qt's QLockFile) count as stale if their boot ID differs."""
     file = spec.work / "boot_id"
     file.write_text(f"{spec.facts.boot}\n")
     file.chmod(0o444)
@@ -134,7 +139,9 @@ def _homes_boot_id(proc: str, spec: CellSpec) -> None:
 
 
 def _hide(proc: str) -> None:
-    """What root could do harm with to this node: CRIU opens a guest's files as root, and a link of home's may lead anywhere."""
+    """Mask the /proc entries through which root could harm this node. CRIU opens guest files as root, and home's symlinks may lead
+    anywhere.
+    """
     for name in _HIDDEN:
         if os.path.exists(f"{proc}/{name}"):
             libc.mount("/dev/null", f"{proc}/{name}", None, libc.MS_BIND)
@@ -145,7 +152,9 @@ def _hide(proc: str) -> None:
 
 
 def _toolbox(at: str, criu_dir: Path, guest_cgroup: Path) -> None:
-    """What a dump from inside needs and home's tree may lack: CRIU with its libraries, the guest's freezer, a scratch directory."""
+    """Mount what a dump inside the cell needs and home's tree may lack: CRIU with its libraries, the guest's cgroup, a scratch
+    directory.
+    """
     libc.mount("tmpfs", at, "tmpfs", libc.MS_NOSUID | libc.MS_NODEV, "mode=711")
     for name in ("criu", "cg", "tmp", "old"):
         os.mkdir(f"{at}/{name}")

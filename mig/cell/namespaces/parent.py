@@ -1,7 +1,7 @@
-"""What the processes of a cell do once they stand: the parent restores and watches the guest, the others hold their numbers.
+"""The main loops of a cell's processes: the guest's parent restores and watches the guest, and the others only occupy their PIDs.
 
-The parent (the foster parent, or pid 1 itself) talks with the keeper over one packet socket, ``control``; the process that leads the
-session obeys it over another, ``desk``, about the terminal.  They are two processes or one.
+The parent (possibly PID 1) talks to the keeper over the packet socket ``control``. The session leader, which may be the same process,
+takes the keeper's terminal requests over a second socket.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from mig.messages.message import M, Message, read
 
 MAX_PACKET = 1 << 16
 _MOST_FDS = 253
-"""In one packet (the kernel's limit)."""
+"""The kernel's limit on descriptors in one packet."""
 
 
 def say(sock: socket.socket, m: Message, *fds: int) -> None:
-    """One packet, one message, with descriptors."""
+    """Send a message as one packet, with the descriptors ``fds`` attached."""
     packet = wire.dumps(m.to_map())  # packets have a length of their own
     if fds:
         socket.send_fds(sock, [packet], fds)
@@ -60,16 +60,16 @@ def say(sock: socket.socket, m: Message, *fds: int) -> None:
 
 
 def hear(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
-    """The next packet; raises ``EOFError`` when the other side is gone.  Descriptors that come along are added to ``fds``."""
+    """Receive one message of a ``known`` type, appending attached descriptors to ``fds``. Raises ``EOFError`` if the peer has closed."""
     if fds is None:
         packet = sock.recv(MAX_PACKET)
     else:
-        packet, came, _, _ = socket.recv_fds(sock, MAX_PACKET, _MOST_FDS)
-        fds += came
+        packet, received, _, _ = socket.recv_fds(sock, MAX_PACKET, _MOST_FDS)
+        fds += received
     if not packet:
-        raise EOFError("the other side is gone")
+        raise EOFError("the peer has closed the socket")
     if (m := read(wire.unpack(packet), *known)) is None:
-        raise wire.WireError("the other side says what is not due")
+        raise wire.WireError("the peer sent an unexpected message")
     return m
 
 
@@ -79,34 +79,34 @@ def report(sock: socket.socket, step: str, e: Exception) -> None:
     say(sock, Failed(step=getattr(e, "step", step), **error.to_wire()))
 
 
-def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk | None) -> None:
-    """Wait for the word, restore, stand at the barrier until the next word, and let the guest go.  Raises what CRIU says.
+def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control: Desk | None) -> None:
+    """Restore the guest on the keeper's request, wait at the barrier for Go, and let CRIU finish. Raises CRIU's errors.
 
-    Nothing here has to run while the keeper holds the guest's cgroup frozen, in which CRIU and the guest are.
+    This process has nothing to do while the keeper keeps the cgroup of CRIU and the guest frozen.
     """
     files: list[int] = []
     descriptions: list[int] = []
-    once, connections = OpenedOnce(), Connections()
-    while not isinstance(word := wait(control, desk, Open, Connect, Share, Restore, fds=files), Restore):
-        if isinstance(word, Open):
-            once.ahead(word.names)
-            _rehearse(spec.img_fd, once)
+    mapped, connections = OpenedOnce(), Connections()
+    while not isinstance(message := wait(control, tty_control, Open, Connect, Share, Restore, fds=files), Restore):
+        if isinstance(message, Open):
+            mapped.ahead(message.names)
+            _warm_up(spec.img_fd, mapped)
             say(control, Opened())
-        elif isinstance(word, Connect):
-            connections.make(word.each)
+        elif isinstance(message, Connect):
+            connections.make(message.each)
             say(control, Connected())
-        elif isinstance(word, Share):
-            file_offsets.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.files, files, strict=True)))
+        elif isinstance(message, Share):
+            file_offsets.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(message.files, files, strict=True)))
             descriptions += files
             files.clear()
-    req = options.restore(spec.img_fd, lazy=word.lazy)
+    req = options.restore(spec.img_fd, lazy=message.lazy)
     unix_ends.restore(f"/proc/self/fd/{spec.img_fd}", {g.external.key: g.fd for g in spec.ends})
     for g in spec.ends:
         inherit = req.opts.inherit_fd.add()
-        inherit.key, inherit.fd = g.external.key, g.alt_fd if g.external.id in word.alternatives else g.fd
-    files += shared_memory.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(word.shared or (), files, strict=True)))
+        inherit.key, inherit.fd = g.external.key, g.alt_fd if g.external.id in message.alternatives else g.fd
+    files += shared_memory.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(message.shared or (), files, strict=True)))
     if spec.mode == "remote":  # at home opening a file asks nobody
-        once.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(word.same_mapped))
+        mapped.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(message.same_mapped))
         unlinked.to_cell(f"/proc/self/fd/{spec.img_fd}")
     connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
@@ -115,43 +115,44 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, desk: Desk |
 
         def notify(name: str, _pid: int) -> bool:
             nonlocal dismissed
-            if name == "pre-resume":  # CRIU and the guest stand still until we answer
+            if name == "pre-resume":  # CRIU and the guest wait until we return
                 terminals.finish()
                 for fd in (*files, *descriptions):
                     os.close(fd)
                 say(control, Barrier())
                 connections.finish()
-                wait(control, desk, Go)
+                wait(control, tty_control, Go)
                 dismissed = True
             return True
 
         try:
             worker.call(req, notify)
         except CriuError:
-            if not dismissed or worker.close() >= 0:  # all that it had left to do was to let go, which its death has done
+            if not dismissed or worker.close() >= 0:  # if CRIU was killed after Go, its death has detached it, which was its last task
                 raise
     worker.close()  # ends it: from now on the guest's cgroup holds the guest alone
     say(control, Restored(pid=spec.facts.pid))
-    once.close()
+    mapped.close()
 
 
-def _rehearse(img_fd: int, once: OpenedOnce) -> None:
-    """See :mod:`mig.criu.warmup`."""
+def _warm_up(img_fd: int, mapped: OpenedOnce) -> None:
+    """Run the image patching on dummy images so that it is fast during the pause. See :mod:`mig.criu.warmup`."""
     options.restore(img_fd).SerializeToString()
-    with contextlib.suppress(OSError), warmup.images(f"/proc/self/fd/{img_fd}") as img:  # without room the images will not come either
-        once.lead(img, same=True)
+    # if the disk is full, receiving the images fails too
+    with contextlib.suppress(OSError), warmup.images(f"/proc/self/fd/{img_fd}") as img:
+        mapped.lead(img, same=True)
         ttys.Images(img).look()
 
 
 class Desk:
-    """The terminal's side of the keeper's orders."""
+    """The session leader's handler for the keeper's requests to change the terminal's foreground group."""
 
     def __init__(self, sock: socket.socket, foreground: terminal.Foreground) -> None:
         self.sock = sock
         self._foreground = foreground
 
     def serve_one(self) -> None:
-        """Obey one order and say how it went; raises ``EOFError`` when there will be no more."""
+        """Handle one request and send the result. Raises ``EOFError`` if the keeper has closed the socket."""
         order = hear(self.sock, Foreground)
         try:
             if order.group is not None:
@@ -164,36 +165,38 @@ class Desk:
             say(self.sock, Done())
 
 
-def wait(control: socket.socket, desk: Desk | None, *due: type[M], fds: list[int] | None = None) -> M:
-    """The keeper's next word on ``control``, obeying orders for the terminal meanwhile.  ``fds``: as for :func:`hear`."""
-    while desk is not None:
-        ready = readable(control, desk.sock)
+def wait(control: socket.socket, tty_control: Desk | None, *due: type[M], fds: list[int] | None = None) -> M:
+    """Return the keeper's next message on ``control``, serving terminal requests meanwhile. Attached descriptors are appended to
+    ``fds``.
+    """
+    while tty_control is not None:
+        ready = readable(control, tty_control.sock)
         if control in ready:
             break
-        desk.serve_one()
+        tty_control.serve_one()
     return hear(control, *due, fds=fds)
 
 
-def attend(guest: int, control: socket.socket, desk: Desk | None, *, leader: int = 0) -> NoReturn:
-    """Reap for ever, telling the keeper what becomes of ``guest`` if it is our child; obey orders for the terminal.
+def attend(guest: int, control: socket.socket, tty_control: Desk | None, *, leader: int = 0) -> NoReturn:
+    """Reap children and serve terminal requests forever. State changes of the child ``guest`` are reported to the keeper.
 
-    ``leader``: a child of ours, pid 1, that leads the session of the guest's terminal.  It ends only when somebody kills it, and then the
-    guest gets a SIGHUP: the whole cell ends, and nobody takes that for the guest's own end.
+    ``leader`` is a child of PID 1 that leads the session of the guest's terminal. If someone kills it the guest gets SIGHUP, so the
+    whole cell exits to keep that from being reported as the guest's own exit.
     """
-    bell, ring = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    wakeup_r, wakeup_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(ring, warn_on_full_buffer=False)
+    signal.set_wakeup_fd(wakeup_w, warn_on_full_buffer=False)
     while True:
         _reap(guest, control, leader)
-        sources: list[int | socket.socket] = [bell, *([desk.sock] if desk is not None else [])]
+        sources: list[int | socket.socket] = [wakeup_r, *([tty_control.sock] if tty_control is not None else [])]
         ready = readable(*sources)
-        if bell in ready:
-            os.read(bell, 4096)
-        if desk is not None and desk.sock in ready:
+        if wakeup_r in ready:
+            os.read(wakeup_r, 4096)
+        if tty_control is not None and tty_control.sock in ready:
             try:
-                desk.serve_one()
+                tty_control.serve_one()
             except EOFError:  # the keeper ends; the cell is killed with it
-                desk = None
+                tty_control = None
 
 
 def _reap(guest: int, control: socket.socket, leader: int) -> None:
@@ -210,7 +213,7 @@ def _reap(guest: int, control: socket.socket, leader: int) -> None:
                 say(control, Continued())
             else:
                 say(control, Exited(status=status, utime=used.ru_utime, stime=used.ru_stime))
-        except ConnectionError:  # the keeper is gone: nobody is left to be told
+        except ConnectionError:  # the keeper has exited
             return
 
 

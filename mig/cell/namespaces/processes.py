@@ -1,4 +1,4 @@
-"""Forks with a wanted pid, and processes that stand for others by their number alone."""
+"""Fork with a chosen PID, and create placeholder processes that only occupy a PID."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from mig.kernel import libc
 
 
 def next_pid(pid: int) -> None:
-    """The next process of our pid namespace gets this pid, if it is free; nobody else may fork between."""
+    """Make ``pid``, if it is free, the next PID allocated in this PID namespace. No other process may fork in between."""
     with open("/proc/sys/kernel/ns_last_pid", "w") as f:
         f.write(str(pid - 1))
 
 
 def fork_as(pid: int) -> int:
-    """Fork with a given pid for the child; raises ``ChildProcessError`` in the parent when it was taken (the child is gone then)."""
+    """Fork a child with the given PID. If the PID is taken, reap the child and raise ``ChildProcessError``."""
     next_pid(pid)
     child = os.fork()
     if child == 0:
@@ -29,10 +29,7 @@ def fork_as(pid: int) -> int:
 
 
 def stand_in(pid: int = 0) -> int:
-    """Fork a process, with this pid if one is given, that leads a process group and does nothing else, whatever is sent to it.
-
-    Returns its pid.  It holds no descriptor of ours.
-    """
+    """Fork an idle process group leader, with ``pid`` if given, and return its PID. It ignores signals and holds no descriptors."""
     child = fork_as(pid) if pid else os.fork()
     if child == 0:
         try:
@@ -49,12 +46,12 @@ def stand_in(pid: int = 0) -> int:
 
 
 def deaf() -> None:
-    """Ignore every signal that can be, but SIGCHLD: the guest may signal its whole group, or all processes."""
+    """Ignore all catchable signals except SIGCHLD, because the guest may signal its whole group or all processes."""
     for sig in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}:
         signal.signal(sig, signal.SIG_IGN)
 
 
 def hearing() -> None:
-    """The opposite, before an exec: an ignored signal would stay ignored."""
+    """Reset all signals to their default action before an exec, which would keep ignored signals ignored."""
     for sig in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(sig, signal.SIG_DFL)

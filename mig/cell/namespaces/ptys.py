@@ -1,6 +1,7 @@
-"""The terminals inside a moved tree, at the restore: made here, with home's numbers, and handed to CRIU by path (:mod:`mig.criu.ttys`).
+"""Recreate the ptys that are internal to a moved tree, with their original numbers, and pass them to CRIU by path
+(:mod:`mig.criu.ttys`).
 
-Runs in the process that starts CRIU, in the cell, while the guest does not run yet.
+This code runs in CRIU's parent process inside the cell, before the guest resumes.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from mig.channels.tty_modes import open_slave, packet_mode
 from mig.criu.ttys import Images, Pair
 
 LEADERS = "leaders"
-"""A file beside the images: who leads the session of which terminal (read by mig/criu/shim.c)."""
+"""Name of a file in the image directory that lists each terminal's session leader, for mig/criu/shim.c."""
 
 
 class Terminals:
-    """The terminals of one restore.  In a ``with`` block around it; :meth:`finish` before the guest runs."""
+    """The ptys of one restore. Use it as a context manager around the restore, and call :meth:`finish` before the guest resumes."""
 
     def __init__(self, img_fd: int) -> None:
         self._dir = f"/proc/self/fd/{img_fd}"
@@ -37,7 +38,7 @@ class Terminals:
         self._close()
 
     def make(self) -> None:
-        """Make them, and lead CRIU to them.  Raises :class:`mig.errors.MigError`, ``OSError``."""
+        """Create the ptys and patch the images to refer to them. Raises :class:`mig.errors.MigError` or ``OSError``."""
         image = Images(self._dir)
         found = image.look()
         if not (found.pairs or found.dead or found.others or found.aliases):
@@ -52,7 +53,7 @@ class Terminals:
         Path(self._dir, LEADERS).write_text("".join(f"{sid} {n}\n" for sid, n in found.leaders.items()))
 
     def finish(self) -> None:
-        """The guest stands complete: what was unread is unread again, what was hung up is hung up, and nothing of it is open here."""
+        """After the restore, put back each pty's unread data, hangup state and modes, and close our descriptors."""
         for n, pair in self._pairs.items():
             master = self._masters[n]
             pty_queues.put_back(master, pair.to_slave, pair.to_master)

@@ -1,4 +1,4 @@
-"""What a cell is made from."""
+"""The parameters of a cell, and the error that its operations raise."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Mode = Literal["remote", "home"]
 
 
 class CellError(MigError):
-    """A cell could not be made, or the guest could not be restored in it.  ``step`` names what failed; CRIU's words are in ``reasons``."""
+    """Creating a cell or restoring the guest in it failed. ``step`` names the failed step, and ``reasons`` has CRIU's messages."""
 
     code = "cell"
 
@@ -27,10 +27,10 @@ class CellError(MigError):
 
 @dataclass
 class Given:
-    """What the guest gets in place of something that it shares with the world at home.
+    """The descriptor that the guest gets in place of one external (a pipe, socket or terminal shared with home).
 
-    ``fd`` is the guest's end of a pipe; a terminal has none (-1), its slave is made in the cell.  ``alt_fd`` is another end that
-    :meth:`Cell.restore` may be told to give instead (at home: a pipe that holds what was read too early, or the real one).
+    ``fd`` is the guest's end; it is -1 for a terminal, whose slave is created in the cell. ``alt_fd`` is an alternative that
+    :meth:`Cell.restore` can give instead: at home, a proxied pipe in place of the real one while data is still buffered.
     """
 
     external: External
@@ -40,13 +40,14 @@ class Given:
 
 @dataclass
 class CellSpec:
-    """Everything that :meth:`mig.cell.namespaces.cell.Cell.start` needs.
+    """The parameters of :meth:`mig.cell.namespaces.cell.Cell.start`.
 
-    ``root``: where home's files are mounted (a mount point in the caller's mount namespace, with the mount points ``/.cell`` and
-    ``/run/criu.kdat`` in it); unused in mode ``home``, where the cell sees this node's own tree.  ``work``: a directory of this cell's
-    own on this node.  ``img_fd``: the image directory.  ``cgroup``: a cgroup-v2 directory, made here and removed by ``kill``.
-    ``clocks``: nanoseconds by which the guest's CLOCK_MONOTONIC and CLOCK_BOOTTIME are ahead of the keeper's.  ``network``:
-    the namespace with home's network, for a cell that gets it (-1: it uses this node's).
+    * ``root``: the mount point of home's files in the caller's mount namespace, containing ``/.cell`` and ``/run/criu.kdat``. Unused in
+      mode ``home``, where the cell sees this node's own tree.
+    * ``work``: the cell's working directory on this node. ``img_fd``: the image directory.
+    * ``cgroup``: the cgroup v2 directory that the cell creates and ``kill`` removes.
+    * ``clocks``: the offsets of the guest's CLOCK_MONOTONIC and CLOCK_BOOTTIME from the keeper's, in nanoseconds.
+    * ``network``: a descriptor of the namespace with home's network, or -1 to use this node's.
     """
 
     mode: Mode
@@ -59,7 +60,7 @@ class CellSpec:
     clocks: tuple[int, int] = (0, 0)
     network: int = -1
     unit: Path | None = None
-    """The v2 group in which the guest's is made, if not in ``cgroup``."""
+    """The v2 group under which the guest's group is created, or None for ``cgroup``."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property
@@ -69,7 +70,7 @@ class CellSpec:
 
     @property
     def led_terminal(self) -> External | None:
-        """The controlling terminal of the guest, if its session is led by one of ours, not by the guest itself."""
+        """The guest's controlling terminal if a placeholder process leads its session, otherwise None."""
         f = self.facts
         led = f.sid not in (0, f.pid)
         return next((e for e in self.terminals if led and e.index == pts_index(f.tty_nr)), None)

@@ -1,8 +1,8 @@
-"""When the processes of a guest were started, as it is told.
+"""Preserve the start times that /proc reports for a guest's processes.
 
-Programs know a process by its number and by when it was started (field 22 of ``/proc/PID/stat``): psutil takes one whose time has changed
-for another.  The kernel tells when CRIU has made it, and there is no way to change that.  So the ``stat`` of each process that was restored
-is covered by a file of ours, which is read anew each time and says the same but for that field.
+Programs identify a process by its PID and start time (field 22 of ``/proc/PID/stat``); psutil takes a changed time for PID reuse. The
+kernel reports when CRIU created the process, and that cannot be changed. So a FUSE file is bind-mounted over the ``stat`` of each
+restored process. It passes the real contents through and replaces that one field.
 """
 
 from __future__ import annotations
@@ -22,27 +22,29 @@ from mig.kernel import libc, procfs
 
 log = logging.getLogger(__name__)
 
-_PLACE = "tty"
-"""A directory of /proc in which our files are for the moment in which they are mounted on others."""
+_STAGING = "tty"
+"""The directory in /proc on which the FUSE file system is mounted temporarily, as the source of the bind mounts."""
 _START = 22
-_MOST = 4096
-"""Bytes of a write, of which there is none: the kernel wants room for one."""
+_MAX_WRITE = 4096
+"""The max_write announced to the kernel, which requires one although nothing is written."""
 _FOR_EVER = 1 << 40
-"""Seconds."""
+"""Cache timeout for entries and attributes, in seconds: effectively infinite."""
 
 
 def proc_of(init: int) -> int:
-    """A descriptor of the /proc that the cell has.  The way there leads over home's files: with this one nobody waits for a silent home."""
+    """Open the cell's /proc. Its path crosses home's files, so keeping the descriptor avoids blocking on an unreachable home later."""
     return os.open(f"/proc/{init}/root/proc", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
 
 class StartTimes:
-    """Of the guest in the cell whose first process is ``init``.  To be made before the guest is there: most is done beside its move."""
+    """The start time overrides in the cell whose PID 1 is ``init``. Create it before the restore, so that setup stays out of the pause."""
 
     def __init__(self, init: int, proc: int, expected: Iterable[int] = ()) -> None:
-        """``proc``: its /proc, see :func:`proc_of`; stays the caller's.  ``expected``: the processes that will come, as far as is known.
-        Raises ``OSError``, on a node without FUSE."""
-        self._times: dict[int, tuple[int, int]] = {}  # by process, as the guest numbers it: its own file, and the time to tell
+        """``proc`` comes from :func:`proc_of` and remains the caller's. ``expected`` lists the PIDs that are likely to be restored.
+
+        Raises ``OSError`` on a node without FUSE.
+        """
+        self._times: dict[int, tuple[int, int]] = {}  # by in-cell PID: the real stat file, and the start time to report
         self._orders: queue.SimpleQueue[Mapping[int, int]] = queue.SimpleQueue()
         self._done = threading.Event()
         self._ours = 0  # the device of our files
@@ -56,12 +58,12 @@ class StartTimes:
             on_failure.pop_all()
 
     def tell(self, times: Mapping[int, int]) -> None:
-        """These processes, which stand still, were started at these times, in ticks.  Blocking, for a moment; once."""
+        """Set the start times, in clock ticks by in-cell PID, of frozen processes. Blocks briefly; call it only once."""
         self._orders.put(times)
         self._done.wait(timeouts.FACTS())
 
     def told(self) -> dict[int, int]:
-        """What is told of those that live."""
+        """Return the overridden start times of the processes that are still alive."""
         living = {}
         for pid, (fd, time) in self._times.items():
             with contextlib.suppress(ProcessLookupError):
@@ -70,7 +72,7 @@ class StartTimes:
         return living
 
     def is_open(self, targets: procfs.Targets) -> bool:
-        """Whether one of our files is among these descriptors.  CRIU finds it by its name only as long as it covers the other."""
+        """Return whether the guest has one of the FUSE files open. CRIU can then resolve its path only while it stays mounted."""
         names = {f"/proc/{pid}/stat" for pid in self._times}
         for pid, its in targets.items():
             for fd in [fd for fd, to in its.items() if to in names]:
@@ -80,38 +82,38 @@ class StartTimes:
         return False
 
     def withdraw(self) -> None:
-        """The processes stand still: each has its own file again, which CRIU reads faster."""
+        """Unmount the overrides of the frozen processes, because CRIU reads the real files faster."""
         self._orders.put({})
-        self._thread.join(timeouts.FACTS())  # it has ended long ago where nothing could be mounted
+        self._thread.join(timeouts.FACTS())  # the thread has already exited if mounting failed
 
     def close(self) -> None:
-        """No process will come, or all have ended."""
+        """Stop the mounting thread. Call this when all processes have exited or none will be restored."""
         self._orders.put({})
         self._orders.put({})
 
     def _work(self, namespace: int, proc: int, expected: Iterable[int]) -> None:
-        """In a thread that is in the cell's mount namespace."""
+        """Enter the cell's mount namespace, mount the overrides, and unmount them on request. Runs in its own thread."""
         try:
             libc.unshare(libc.CLONE_FS)
             libc.setns(namespace, libc.CLONE_NEWNS)
             os.fchdir(proc)
             options = f"fd={self._device},rootmode=40000,user_id=0,group_id=0,allow_other"
-            libc.mount("stat", _PLACE, "fuse.stat", libc.MS_NOSUID | libc.MS_NODEV, options)
+            libc.mount("stat", _STAGING, "fuse.stat", libc.MS_NOSUID | libc.MS_NODEV, options)
             threading.Thread(target=self._serve, name="stat", daemon=True).start()
             try:
-                self._ours = os.lstat(_PLACE).st_dev
+                self._ours = os.lstat(_STAGING).st_dev
                 for pid in expected:
-                    os.lstat(f"{_PLACE}/{pid}")  # the kernel knows our file from now on: nobody will wait for its answer in the pause
+                    os.lstat(f"{_STAGING}/{pid}")  # cache the dentry now, so that no lookup is needed during the pause
                 self._cover(self._orders.get())
             finally:
-                libc.umount2(_PLACE, libc.MNT_DETACH)
+                libc.umount2(_STAGING, libc.MNT_DETACH)
             self._done.set()
             self._orders.get()
             for pid in self._times:
                 with contextlib.suppress(OSError):  # it has ended
                     libc.umount2(f"{pid}/stat", libc.MNT_DETACH)
         except OSError as e:
-            log.warning("the guest's processes seem to have been started when they came here: %s", e)
+            log.warning("cannot preserve the start times of the guest's processes: %s", e)
         finally:
             os.close(namespace)
             os.close(proc)
@@ -121,19 +123,19 @@ class StartTimes:
         for pid, time in times.items():
             with contextlib.suppress(FileNotFoundError):
                 self._times[pid] = os.open(f"{pid}/stat", os.O_RDONLY | os.O_CLOEXEC), time
-                libc.mount(f"{_PLACE}/{pid}", f"{pid}/stat", None, libc.MS_BIND)
+                libc.mount(f"{_STAGING}/{pid}", f"{pid}/stat", None, libc.MS_BIND)
 
     # -- the file system ---------------------------------------------------------------------------------------------------------
 
     def _serve(self) -> None:
-        """Until the last of our files is unmounted, which the end of its process does."""
+        """Serve FUSE requests until the last override is unmounted, which also happens when its process exits."""
         buffer = bytearray(1 << 16)
         while True:
             try:
                 n = os.readv(self._device, [buffer])
             except OSError as e:
                 if e.errno in (errno.ENOENT, errno.EINTR):
-                    continue  # whoever asked does not wait any more
+                    continue  # the request was interrupted
                 for fd in (self._device, *(fd for fd, _ in self._times.values())):
                     os.close(fd)
                 return
@@ -150,7 +152,7 @@ class StartTimes:
     def _answer(self, op: int, node: int, body: memoryview) -> bytes:
         match op:
             case p.INIT:
-                return p.INIT_OUT.pack(7, min(p.offered_flags(body)[0], 38), _MOST, 0, 64, 48, _MOST, 1, 1, 0, 0, 0, 0, 0)
+                return p.INIT_OUT.pack(7, min(p.offered_flags(body)[0], 38), _MAX_WRITE, 0, 64, 48, _MAX_WRITE, 1, 1, 0, 0, 0, 0, 0)
             case p.LOOKUP:
                 pid = int(p.name_at(body))
                 return p.ENTRY_OUT.pack(pid, 0, _FOR_EVER, _FOR_EVER, 0, 0) + _attributes(pid)

@@ -1,4 +1,4 @@
-"""The terminal of a cell: a pty with home's number, and who in its session has it."""
+"""The terminal of a cell: a pty with the same number as at home, and its foreground process group."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ TTY_GROUP = 5  # gid of `tty`, as devpts gives it
 
 
 def open_numbered(root: str, wanted: int) -> int:
-    """A pty master of the cell's devpts whose slave is /dev/pts/``wanted``; raises :class:`CellError` when that number is taken.
+    """Open a pty master in the cell whose slave is /dev/pts/``wanted``. Raises :class:`CellError` if that number is taken.
 
-    The kernel gives the lowest free number, so those below are opened and let go.
+    The kernel allocates the lowest free number, so all lower ones are opened temporarily.
     """
     spare: list[int] = []
     try:
@@ -38,7 +38,7 @@ def open_numbered(root: str, wanted: int) -> int:
 
 
 def open_any() -> tuple[int, int]:
-    """A master of the cell's devpts, in the cell, with the number that is free."""
+    """Open a pty master with any free number, from inside the cell. Return the descriptor and the number."""
     master = os.open("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
     fcntl.ioctl(master, TIOCSPTLCK, struct.pack("i", 0))
     (number,) = struct.unpack("i", fcntl.ioctl(master, TIOCGPTN, bytes(4)))
@@ -46,12 +46,12 @@ def open_any() -> tuple[int, int]:
 
 
 def open_slave(root: str, index: int) -> int:
-    """The slave, without making it anybody's controlling terminal."""
+    """Open a pty slave without making it the controlling terminal."""
     return os.open(f"{root}/dev/pts/{index}", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
 
 
 def make(root: str, tty: External, uid: int) -> int:
-    """A master for the terminal ``tty`` of a guest of ``uid``, set up as the one at home."""
+    """Create the pty for ``tty``, owned by ``uid`` and with the modes and window size that it has at home. Return its master."""
     master = open_numbered(root, tty.index)
     os.chown(f"{root}/dev/pts/{tty.index}", uid, TTY_GROUP)
     if tty.termios:
@@ -64,9 +64,9 @@ def make(root: str, tty: External, uid: int) -> int:
 
 
 class Foreground:
-    """Gives the terminal to one process group of its session or another; lives in a process of that session.
+    """Switches a terminal's foreground process group, from a process in that terminal's session.
 
-    Without job control by us: the process must ignore SIGTTOU, as it is itself nearly always in the background.
+    The process must ignore SIGTTOU, because it is nearly always in the background itself.
     """
 
     def __init__(self, slave: int, guest: int, background: int) -> None:
@@ -75,13 +75,13 @@ class Foreground:
         self._background = background
 
     def give(self, group: int) -> None:
-        """The terminal goes to ``group``; raises ``OSError`` when there is no such group in the session."""
+        """Make ``group`` the foreground group. Raises ``OSError`` if the session has no such group."""
         os.tcsetpgrp(self._slave, group)
         if group != self._background:
             self._guests = group
 
     def switch(self, on: bool) -> None:
-        """``on``: back to the group of the guest's that had it last; else to one that is not the guest's."""
+        """Give the terminal back to the guest's last foreground group if ``on``, and otherwise to a group outside the guest."""
         now = os.tcgetpgrp(self._slave)
         if on:
             if now == self._background:

@@ -1,4 +1,4 @@
-"""The keeper's answers to home's questions about a thread that waits for a file request (:mod:`mig.homefs.callers`)."""
+"""Answer home's queries about the guest thread that issued a file request (:mod:`mig.homefs.callers`)."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from mig.messages.message import Message
 _READ, _WRITE, _READV, _WRITEV, _SENDFILE, _SPLICE, _COPY_FILE_RANGE, _PREADV2, _PWRITEV2 = 0, 1, 19, 20, 40, 275, 326, 327, 328
 _CREAT, _OPENAT2, _FLAGS_AT = 85, 437, {2: 1, 257: 2}  # open and openat: which argument has the flags
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
-_LOOKS = 2500
+_MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
 
 
 async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]]) -> None:
-    """No, if the thread is not the guest's."""
+    """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's."""
     on = False
     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
         if m.what == LOCKED_DIRECTORY:
@@ -41,8 +41,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
 
 
 async def _call(tid: int) -> procfs.Syscall:
-    """In which it waits for home; it may not have gone to sleep yet.  Asynchronous I/O does not wait, and counts as no call."""
-    for _ in range(_LOOKS):
+    """Return the system call in which thread ``tid`` waits for home, polling until it sleeps. Asynchronous I/O yields call number -1."""
+    for _ in range(_MAX_POLLS):
         if (call := procfs.syscall(tid, tid)) is not None:
             return call
         await asyncio.sleep(0.002)
@@ -68,7 +68,7 @@ def _is_homes_directory(pid: int, fd: int) -> bool:
 
 
 def _uses_position(call: procfs.Syscall, tid: int, ino: int) -> bool:
-    """Of the file with this inode number."""
+    """Return whether ``call`` uses the file position, rather than an explicit offset, of the file with inode ``ino``."""
     if call.nr in (_PREADV2, _PWRITEV2):
         return call.args[3] == _NO_OFFSET
     if call.nr not in (_SENDFILE, _SPLICE, _COPY_FILE_RANGE):
@@ -79,7 +79,9 @@ def _uses_position(call: procfs.Syscall, tid: int, ino: int) -> bool:
 
 
 def _must_not_enter(tid: int, ino: int) -> bool:
-    """Whether it stays on one file system, and was not told to start at this mount point."""
+    """Return whether the thread's command stays on one file system (like ``find -xdev``) and was not given mount point ``ino`` as
+    operand.
+    """
     argv = [os.fsdecode(a) for a in procfs.cmdline(tid)]
     if not commands.stays_on_one_filesystem(argv):
         return False

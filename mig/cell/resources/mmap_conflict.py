@@ -1,4 +1,4 @@
-"""The guest uses memory of a file that home uses too: home asks what it has mapped, and has it stand still before it comes home."""
+"""Answer home when it and the guest map the same file: report the guest's mappings, and freeze the guest until it is moved home."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ _FUTEX_WAITV = 449
 
 
 async def answer(guest: Guest, m: Mapped | StandStill, tell: Callable[[Message], Awaitable[None]], *, stands: bool) -> None:
-    """Answer home.  ``stands``: a move or a checkpoint holds the guest already, and CRIU may be at work in it.
+    """Report whether the guest maps a file, or freeze or thaw the guest, as ``m`` requests.
 
-    A thread of a guest that stands still and waits for home's answer in the kernel stands only when it has that.
+    ``stands`` means that a move or checkpoint has already frozen the guest, so the freezer is left alone. A thread that waits in the
+    kernel for home's reply freezes only after that reply.
     """
     on = True
     if isinstance(m, Mapped):
@@ -32,7 +33,10 @@ async def answer(guest: Guest, m: Mapped | StandStill, tell: Callable[[Message],
 
 
 def _has_mapped(pids: list[int], ino: int, sleeps: bool) -> bool:
-    """By the inode alone: a file may be mapped under a name that it has lost, as every semaphore is that sem_open(3) creates."""
+    """Return whether a process has a shared mapping of inode ``ino`` and, with ``sleeps``, waits on a futex in it.
+
+    Paths are not compared, because a file may have lost the name it was mapped under, as with every sem_open(3) semaphore.
+    """
     for pid in pids:
         areas = [v for v in procfs.shared_maps(pid) if may_be(v.ino, ino) and is_homes(v.path)]
         if areas and (not sleeps or _sleeps_in(pid, areas)):
@@ -41,7 +45,10 @@ def _has_mapped(pids: list[int], ino: int, sleeps: bool) -> bool:
 
 
 def _sleeps_in(pid: int, areas: list[procfs.Mapping]) -> bool:
-    """The futex is the first argument of each call that waits for a single one, and stays in its register for restart_syscall(2)."""
+    """Return whether a thread of ``pid`` waits on a futex in ``areas``.
+
+    The futex address is the first argument of every single-futex call, and stays in its register for restart_syscall(2).
+    """
     tids = []
     with contextlib.suppress(ProcessLookupError):
         tids = procfs.threads(pid)

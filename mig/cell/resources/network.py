@@ -1,4 +1,4 @@
-"""A guest's network in its cell.  Home has nothing to do with it before the guest uses it; what it says first waits so long."""
+"""The guest's network in its cell. The tunnel to home is set up on first use, and the first packets queue until then."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from mig.trust import links
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 0.2
-"""Seconds between two looks whether it has a socket at which others may reach it, as long as it has said nothing."""
-_AGAIN_S = 1.0
+_POLL_S = 0.2
+"""Seconds between checks for a bound socket while the guest has not sent a packet yet."""
+_RETRY_S = 1.0
 
 
 class CellNetwork:
-    """Of the cell whose first process is ``pid`` and whose packets come and go by ``device`` (-1: it has its host's network).
+    """The network of the cell whose PID 1 is ``pid``. ``device`` is its TUN descriptor, or -1 if it uses the host's network.
 
-    ``connect``: makes a channel for packets to home; ``join``: has home use it.
+    ``connect`` opens a packet channel to home, and ``join`` asks home to start routing through it.
     """
 
     def __init__(
@@ -44,29 +44,29 @@ class CellNetwork:
 
     @property
     def is_homes(self) -> bool:
-        """Whether it is home's network."""
+        """Whether the cell uses home's network rather than the host's."""
         return self._device >= 0
 
     @property
     def used(self) -> bool:
-        """Whether home takes part in it."""
+        """Whether the tunnel to home has been set up."""
         return self._tunnel > 0
 
     def carry(self, channel: socket.socket) -> None:
-        """Packets go by this channel once :meth:`go` says so.  Blocking, for a moment."""
+        """Set up the tunnel over ``channel``, paused until :meth:`go`. Blocks briefly."""
         assert self._lent is not None
         with channel:
             self._inside = self._inside or Inside(self._pid, self._lent)
             self._tunnel = links.carry_tun(channel, self._device)
 
     def go(self) -> None:
-        """What the guest's sockets have to say has waited in the device."""
+        """Unpause the tunnel, releasing the packets that have queued in the TUN device."""
         if self._tunnel:
             links.pause(self._tunnel, False)
             self._joined = True
 
     def begin(self, tell: Tell) -> None:
-        """The guest runs; ``tell`` sends a message to home."""
+        """Start tracking the ports of the running guest. ``tell`` sends a message to home."""
         if self._lent is not None:
             self._ports = CellPorts(self._pid, self._lent, self.placeholders.datagrams, tell)
 
@@ -87,29 +87,29 @@ class CellNetwork:
             log.warning("the guest gets more ports only once a second, and may run out of them in between: %s", e)
 
     def who_has(self, protocol: str, local: tuple[str, int]) -> str:
-        """See :meth:`mig.cell.resources.ports.CellPorts.who_has`."""
+        """Return the guest's bound address that receives traffic for ``local``, or "" if there is none."""
         return self._ports.who_has(protocol, local) if self._ports is not None else ""
 
     async def _first_use(self) -> None:
         if self._joined:
             return
-        loop, says = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._device, says.set)
+        loop, sent = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._device, sent.set)
         try:
-            while not says.is_set() and sum(used_ports.counts(self._pid)) <= len(self.placeholders.datagrams):
+            while not sent.is_set() and sum(used_ports.counts(self._pid)) <= len(self.placeholders.datagrams):
                 try:
-                    await asyncio.wait_for(says.wait(), _LOOK_S)
+                    await asyncio.wait_for(sent.wait(), _POLL_S)
                 except TimeoutError:
                     continue
         finally:
             loop.remove_reader(self._device)
         await self.join()
         while not self._joined:
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
             await self.join()
 
     async def join(self) -> None:
-        """Have home take part, if it does not yet."""
+        """Set up the tunnel and have home route the guest's traffic, unless that is done already. A failure is only logged."""
         async with self._joining:
             if self.is_homes and not self._joined:
                 try:
@@ -121,7 +121,7 @@ class CellNetwork:
                     log.error("the guest cannot use its home's network yet: %s", e or type(e).__name__)
 
     def change(self, lent: HomesNetwork) -> None:
-        """Home has other addresses or ways, or keeps other ports for the guest."""
+        """Apply a change of home's addresses, routes or port grants to the cell."""
         if self._lent is None:
             return
         try:
@@ -135,20 +135,20 @@ class CellNetwork:
             log.error("the cell could not follow a change of home's network: %s", e)
 
     def deliver(self, packet: bytes) -> None:
-        """See :mod:`mig.network.oversized`."""
+        """Inject an oversized datagram from home into the cell. See :mod:`mig.network.oversized`."""
         try:
             oversized.deliver(self._device, packet)
         except OSError as e:
             log.warning("a datagram for the guest is lost: %s", e)
 
     def deafen(self, on: bool) -> None:
-        """See :meth:`mig.network.cell_rules.Inside.deafen`."""
+        """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.Inside.deafen`."""
         if self._inside is not None:
             self._inside.deafen(on)
 
     async def finish(self) -> None:
-        """Connections that the guest had closed have still something to say; returns when they have said it, or were given time enough."""
-        log.info("closed connections are still being sent to their end")
+        """Wait, with a timeout, until the connections that the guest has closed have sent their remaining data."""
+        log.info("waiting for closed connections to send their remaining data")
         deadline = time.monotonic() + timeouts.LAST_WORDS()
         busy = True
         while busy and time.monotonic() < deadline:
@@ -156,7 +156,7 @@ class CellNetwork:
             busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the placeholders, port tracking and packet rules. Idempotent."""
         self.placeholders.close()
         if self._ports is not None:
             self._ports.close()

@@ -1,6 +1,7 @@
-"""Sockets of ours in a cell's network, in the place of those that programs at home have (:mod:`mig.network.home_names`).
+"""Placeholder sockets in a cell for the abstract names and ports that programs at home use (:mod:`mig.network.home_names`).
 
-So the guest finds those names and ports in use, and can connect to the names.  What it has taken first is its own until it lets go.
+The guest then finds those names and ports in use, and can connect to the names. A name or port that the guest bound first stays its own
+until it closes the socket.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ BACKLOG = 4096
 
 
 class Name(NamedTuple):
-    """See :attr:`Taken.names`."""
+    """One Unix socket name that is bound at home, as listed in :attr:`Taken.names`."""
 
     name: bytes
     kind: int
@@ -29,22 +30,22 @@ class Name(NamedTuple):
 
 
 def names_of(taken: Taken) -> set[Name]:
-    """Abstract ones only: we are root, and any other would be a file of this node."""
+    """Return the abstract names in ``taken``. Path names are skipped, because binding one as root would create a file on this node."""
     return {n for n in map(Name._make, taken.names[:MOST]) if n.name[:1] == b"\0"}
 
 
 class Placeholders:
-    """In the network of process ``pid``; 0: the cell has no network of its own, and gets none of them."""
+    """The placeholder sockets in the network namespace of process ``pid``. ``pid`` is 0 if the cell shares the node's, and gets none."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self.names: dict[Name, socket.socket] = {}
         self._ports: dict[tuple[int, str, int], socket.socket] = {}
         self.datagrams: set[int] = set()
-        """The inodes of those of UDP, which the kernel lists among the guest's."""
+        """Inodes of the UDP placeholders, which the kernel lists among the guest's sockets."""
 
     def have(self, taken: Taken, *, ports: bool = True) -> bool:
-        """These and no others; whether all could be had."""
+        """Bind and close placeholders to match ``taken``. Return whether all could be bound."""
         if not self._pid:
             return True
         kinds = {socket.SOCK_STREAM: taken.ports, socket.SOCK_DGRAM: taken.datagrams} if ports else {}
@@ -67,14 +68,14 @@ class Placeholders:
         return len(self.names) + len(self._ports) == len(names) + len(places)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close all placeholders. Idempotent."""
         for s in (*self.names.values(), *self._ports.values()):
             s.close()
         self._pid, self.names, self._ports = 0, {}, {}
 
 
 def let_reach(s: socket.socket) -> None:
-    """The guest may connect or send to this unix socket, and we are to know as which user."""
+    """Make a Unix socket accept the guest's connections or datagrams, with the sender's credentials."""
     if s.type == socket.SOCK_DGRAM:
         s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
     else:
@@ -89,7 +90,7 @@ def _bound(family: int, kind: int, where: bytes | tuple[str, int]) -> socket.soc
             s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         s.bind(where)
     except OSError as e:
-        log.debug("%r of home has no place here: %s", where, e)  # the guest has it, or the cell has not that address
+        log.debug("cannot bind a placeholder for home's %r: %s", where, e)  # the guest has it, or the cell has not that address
         if s is not None:
             s.close()
         return None

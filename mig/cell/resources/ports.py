@@ -28,21 +28,21 @@ log = logging.getLogger(__name__)
 Tell = Callable[[Message], Awaitable[object]]
 
 _POLL_S, _RECOUNT_S, _SHARE = 0.2, 1.0, 0.01
-"""Seconds between two looks at listening sockets, and between two counts of connections; more if that exceeds this share of a CPU."""
+"""Seconds between polls of listening sockets, seconds between connection counts, and the CPU share above which both slow down."""
 _EVERY = 16
-"""One SYN of so many waits until the keeper has checked that enough ports are left."""
+"""One in this many SYNs is held until the keeper has checked that enough ports are left."""
 _TIME_WAIT_S = 60.0
 _BEFORE_DEAF = -450
 _TW_BUCKETS = Path("/proc/sys/net/ipv4/tcp_max_tw_buckets")
 
 
 def wanted(used: int, *, connecting: bool) -> int:
-    """How many ports a guest needs that uses so many.  One that is ``connecting`` may not wait for its connections, and needs more room."""
+    """Return how many ports to request for a guest that uses ``used``. A guest that is ``connecting`` gets more headroom."""
     return min(4 * used + 4 * _EVERY, max(12288, used + 2048)) if connecting else used + used // 16
 
 
 class CellPorts:
-    """Of the cell whose first process is ``pid``.  ``ignore``: inodes of our own sockets there.  Raises ``OSError``."""
+    """Port accounting for the cell whose PID 1 is ``pid``. ``ignore`` has the inodes of the keeper's own sockets. Raises ``OSError``."""
 
     def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], tell: Tell) -> None:
         self._pid, self._lent, self._tell = pid, lent, tell
@@ -52,9 +52,9 @@ class CellPorts:
         self._bound: set[Bound] = set()
         self._groups: list[str] = []
         self._counted = (0, 0)
-        """Sockets of TCP and UDP at the last report."""
+        """Numbers of TCP and UDP sockets at the last report."""
         self._foreign = 0
-        """Of those of TCP, how many had no ephemeral port."""
+        """Number of TCP sockets at the last report that had no ephemeral port."""
         self._dirty, self._lingering, self._wanted, self._recount = True, False, 0, 0.0
         self._samples: collections.deque[float] = collections.deque()
         """When the sampled SYNs of the last minute were sent."""
@@ -62,7 +62,7 @@ class CellPorts:
         self._buckets = self._default_buckets = 0
 
     def change(self, lent: HomesNetwork) -> None:
-        """The cell's settings are now those of ``lent``."""
+        """Adopt the port pool in ``lent``, and abort the sockets on ports that home has revoked."""
         self._dirty |= lent.pool != self._lent.pool
         lost = [(protocol, address, port) for protocol, address, port in lent.lost]
         self._lent, self._pool = lent, portset.of(lent.pool)
@@ -71,14 +71,14 @@ class CellPorts:
             self._census.abort(place)
 
     def who_has(self, protocol: str, local: tuple[str, int]) -> str:
-        """The address to which the guest has bound this port, if it can be reached at ``local``; "" if not."""
+        """Return the guest's bound address that receives traffic for ``local``, or "" if there is none."""
         bound = self._census.bound(protocol, connected=True)
         found = next((a for a in (local[0], "::" if ":" in local[0] else "0.0.0.0") if (protocol, a, local[1]) in bound), "")
         self._dirty |= bool(found)  # home keeps the port now, and must hear when it is closed
         return found
 
     async def report(self) -> None:
-        """Tell home of each change; does not return."""
+        """Report every change in the guest's port usage to home. Never returns."""
         while True:
             began = time.thread_time()
             self._limit_time_wait()
@@ -155,8 +155,10 @@ class CellPorts:
                     log.warning("home does not answer a request for more ports")
 
     def _limit_time_wait(self) -> None:
-        """A connection in TIME_WAIT holds its port for a second at least, and for a minute if the peer sends no timestamps.  While the
-        guest connects fast enough to run out of ports that way, only a quarter of its free ports may be in that state."""
+        """Limit TIME_WAIT sockets to a quarter of the free ports while the guest connects fast enough to run out of ports.
+
+        A TIME_WAIT socket holds its port for at least a second, and for a minute if the peer sends no timestamps.
+        """
         while self._samples and self._samples[0] < time.monotonic() - _TIME_WAIT_S:
             self._samples.popleft()
         if not self._samples and not self._buckets:
@@ -170,6 +172,6 @@ class CellPorts:
             self._buckets = buckets
 
     def close(self) -> None:
-        """Idempotent."""
+        """Remove the SYN sampling and close the diagnostic sockets. Idempotent."""
         self._parts.close()
         self._census.close()

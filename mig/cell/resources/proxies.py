@@ -1,9 +1,9 @@
-"""The keeper's ends of everything that its guest shares with home: which there are, what the guest is given, and their life.
+"""The keeper's proxies for the guest's externals: the pipes, sockets and terminals whose other end is at home.
 
-On another node every external is proxied.  At home the guest gets home's real pipe ends, except where bytes are still in our hands: input
-that was taken out of the old cell, or output that a slow reader at home has not taken yet; those pipes stay proxied, so that order is
-kept.  Terminals are always proxied: a terminal has one session, and that is home's.  So are connections to services, whose ends at home are
-the agent's too: they would stay open when the guest closes its own.
+On a host every external is proxied. At home the guest gets the real pipe ends, unless data is still buffered (input drained from the old
+cell, or output that a slow reader has not taken); such pipes stay proxied to preserve order. Terminals are always proxied, because a
+terminal belongs to one session, the one at home. So are service connections: the agent holds their ends too, so they would stay open
+when the guest closes its own.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ log = logging.getLogger(__name__)
 
 
 class Proxies:
-    """All externals of one cell.  Made before the cell; live once the guest runs."""
+    """The proxies for all externals of one cell. They are created before the cell, and pass data once the guest runs."""
 
     def __init__(self, externals: list[External], mode: str) -> None:
         self.externals, self.mode = externals, mode
         self.proxied = {e.id for e in externals}
         self.agent_pid = 0
-        """Of the home agent, where that is on this node."""
+        """PID of the home agent if it runs on this node, otherwise 0."""
         self.prefixes: dict[int, bytes] = {}
         self._socks: dict[int, socket.socket] = {}
         self._ours: dict[int, int] = {}  # our end of a pipe of the cell
@@ -42,11 +42,11 @@ class Proxies:
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
 
     def connected(self, e: External, sock: socket.socket) -> None:
-        """The connection to the home agent for ``e``."""
+        """Register ``sock`` as the channel to the home agent for external ``e``."""
         self._socks[e.id] = sock
 
     def take_real_ends(self, agent_pid: int, fds: dict[int, int]) -> None:
-        """At home: copies of the real pipe ends, which the agent holds."""
+        """At home, duplicate the real pipe ends from the agent's descriptors ``fds``."""
         self.agent_pid = agent_pid
         if self.mode == "home":
             for e in self.externals:
@@ -55,7 +55,7 @@ class Proxies:
                     self._home_keys[e.id] = f"pipe:[{os.fstat(fd).st_ino}]"
 
     def given(self) -> list[Given]:
-        """What the guest gets; the descriptors are the receiver's."""
+        """Create and return the guest's end of each external. The caller owns the descriptors."""
         out = []
         for e in self.externals:
             if e.kind == "tty":
@@ -78,9 +78,9 @@ class Proxies:
         return out
 
     def settle(self, rest: dict[int, bytes], busy: Collection[int]) -> set[int]:
-        """Before the restore: ``rest``, input that comes back into the pipes; ``busy``, outputs with bytes in the agent's memory.
+        """Decide, before the restore, which pipes at home must stay proxied, and return their IDs.
 
-        Returns the ids of the pipes at home that must be proxied after all.
+        ``rest`` is unread input to put back into the pipes. ``busy`` lists the outputs for which the agent still buffers data.
         """
         self.prefixes = {i: b for i, b in rest.items() if b}
         if self.mode != "home":
@@ -99,7 +99,7 @@ class Proxies:
         return alternatives
 
     def start(self, guest: Guest, tty_masters: dict[int, int]) -> None:
-        """The guest runs: pass data.  ``tty_masters`` by the ids of the terminals, ours from now on."""
+        """Start relaying data for the restored guest. Takes ownership of ``tty_masters``, which is keyed by external ID."""
         for e in self.externals:
             if e.id not in self.proxied:
                 continue
@@ -128,8 +128,10 @@ class Proxies:
         return CellSocket(end, connection, self._keys[number], prefix, guest.pids, closed, _lost)
 
     def adopt(self, e: External, end: socket.socket, connection: socket.socket, guest: Guest) -> None:
-        """A connection that the guest has made here: ``end`` is what its socket, of which ``e`` tells, is connected to.  Without a key it
-        is none of the guest's own, and stays here when that moves on."""
+        """Start proxying a connection that the guest has made on this node. ``end`` is the peer of the guest's socket ``e``.
+
+        If ``e`` has no key, the socket is not one of the guest's own and stays behind when the guest moves.
+        """
         if e.key:
             self.externals.append(e)
         self.proxied.add(e.id)
@@ -138,20 +140,20 @@ class Proxies:
         live.start()
 
     def hang_up(self, number: int) -> None:
-        """The service of this external is gone."""
+        """Hang up external ``number`` because its service at home has closed."""
         if isinstance(live := self._live.get(number), CellSocket):
             live.hang_up()
 
     def keys(self) -> dict[str, int]:
-        """The pipes, sockets and terminals of the guest as /proc names them in the cell, with their ids."""
+        """Return the external IDs by the /proc link target (such as ``pipe:[123]``) that each external has in the cell."""
         return {k: i for i, k in self._keys.items() if k}
 
     def ended(self) -> set[int]:
-        """Pipes of which all that the guest will ever read is here."""
+        """Return the IDs of the input pipes whose data has arrived up to EOF."""
         return {i for i, p in self._live.items() if isinstance(p, CellInput) and p.ended}
 
     async def drain(self) -> dict[int, bytes]:
-        """The guest stands still: its output to the agent; returns the input that it has not read."""
+        """Flush the frozen guest's output to the agent, and return its unread input by external ID."""
         rest = {}
         for i, p in list(self._live.items()):
             await p.drain()
@@ -160,7 +162,7 @@ class Proxies:
         return rest
 
     def resume(self) -> None:
-        """The move was given up: unread input back, data flows again."""
+        """Put unread input back and resume relaying after an aborted move."""
         for p in list(self._live.values()):
             p.resume()
 
@@ -170,7 +172,7 @@ class Proxies:
         return bool(keys) and any(d.tid for d in demand.waiting(pids, lambda pid, fd, target: target in keys))
 
     async def finish(self) -> None:
-        """The guest has ended: all its output reaches the agent.  Raises ``ConnectionError`` if that of a pipe may not have."""
+        """Flush all output of the exited guest to the agent. Raises ``ConnectionError`` if a pipe's output may be incomplete."""
         for p in list(self._live.values()):
             try:
                 await p.finish()

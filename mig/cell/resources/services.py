@@ -1,8 +1,7 @@
-"""On the guest's host, in the place of each unix socket of a service at home: a socket of ours
-(:mod:`mig.homefs.special.service_sockets`; for
-abstract names :mod:`mig.cell.resources.placeholders`).
+"""Forward the guest's connections to Unix sockets at home (services) through proxy sockets on its host.
 
-A connection that the guest makes to it becomes one of the externals, which go where the guest goes.
+See :mod:`mig.homefs.special.service_sockets` for path names, and :mod:`mig.cell.resources.placeholders` for abstract names. Each
+connection becomes an external, which follows the guest when it moves.
 """
 
 from __future__ import annotations
@@ -33,30 +32,30 @@ from mig.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
-_AGAIN_S = 1.0
-"""Seconds until a name or port of home's that the guest has is tried again."""
-Which = int | Name
-"""A service: the number under which its file was offered, or its abstract name."""
+_RETRY_S = 1.0
+"""Seconds between attempts to bind a placeholder for a name or port that the guest is using itself."""
+ServiceId = int | Name
+"""Identifies a service: the number under which home offered its socket file, or its abstract name."""
 Connect = Callable[..., Awaitable[socket.socket]]
-"""A connection to the home agent that begins with these words."""
+"""A function that opens a connection to the home agent with the given hello fields."""
 
 
 class Services:
-    """Those that one guest has looked up; ``root``: where home's files are mounted for us."""
+    """The proxy sockets for the services that one guest has looked up. ``root`` is the keeper's mount of home's files."""
 
     def __init__(self, root: str, connect: Connect, proxies: Proxies, guest: Guest) -> None:
         self._root, self._connect, self._proxies, self._guest = root, connect, proxies, guest
-        self._open: dict[Which, tuple[socket.socket, asyncio.Future[Any]]] = {}
-        self._datagrams: dict[int, Which] = {}  # by the inode of our socket
+        self._open: dict[ServiceId, tuple[socket.socket, asyncio.Future[Any]]] = {}
+        self._datagrams: dict[int, ServiceId] = {}  # by the inode of our socket
         self._named: dict[Name, asyncio.Future[int | None]] = {}  # who serves it; of datagrams: to the id of their external
         self._taken = Taken()
         self._following = asyncio.Lock()
         self.making = 0
-        """Connections that the guest has and that are not externals yet."""
+        """Number of connections that the guest has made but that are not externals yet."""
         self._tasks = Tasks()
 
     async def offer(self, order: Offer, tell: Callable[[Message], Awaitable[None]]) -> None:
-        """Have a socket at that name, or none any more."""
+        """Create, replace or remove the proxy socket that ``order`` names, and report the result to home."""
         number, kind = order.number, order.kind
         if number in self._open:
             s, serving = self._open.pop(number)
@@ -74,7 +73,7 @@ class Services:
         with netlink.within(self._guest.pid):  # a dump there finds only sockets that were made there
             s = socket.socket(socket.AF_UNIX, kind | socket.SOCK_NONBLOCK)
         try:
-            await _beside(lambda: self._bind_there(s, number))
+            await _in_new_thread(lambda: self._bind_in_toolbox(s, number))
             let_reach(s)
         except OSError:
             s.close()
@@ -82,11 +81,11 @@ class Services:
         self._open[number] = s, self._serve(s, number)
 
     async def follow(self, placeholders: Placeholders, taken: Taken) -> None:
-        """Have sockets in the place of these, and serve those to which the guest can connect."""
+        """Update the placeholders to match ``taken``, retrying until all are bound, and serve those that accept connections."""
         self._taken = taken
         with contextlib.suppress(FileNotFoundError):  # the cell has ended
             while self._taken is taken and not await self._have(placeholders, taken):
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
 
     async def _have(self, placeholders: Placeholders, taken: Taken) -> bool:
         async with self._following:
@@ -102,50 +101,50 @@ class Services:
                     self._named[name] = self._serve(s, name)
             return whole
 
-    def _serve(self, s: socket.socket, which: Which) -> asyncio.Future[Any]:
+    def _serve(self, s: socket.socket, service: ServiceId) -> asyncio.Future[Any]:
         if s.type != socket.SOCK_DGRAM:
-            return self._tasks.spawn(self._accept(s, which))
-        self._datagrams[os.fstat(s.fileno()).st_ino] = which
-        return self._tasks.spawn(self._pass_on(s, which))
+            return self._tasks.spawn(self._accept(s, service))
+        self._datagrams[os.fstat(s.fileno()).st_ino] = service
+        return self._tasks.spawn(self._forward_datagrams(s, service))
 
-    def _bind_there(self, s: socket.socket, number: int) -> None:
-        """In a thread with a working directory of its own: the path may be longer than a socket's name."""
+    def _bind_in_toolbox(self, s: socket.socket, number: int) -> None:
+        """Bind ``s`` by a relative name, since the full path may exceed ``sun_path``. Needs its own thread, whose directory it changes."""
         libc.unshare(libc.CLONE_FS)
         os.chdir(self._root + TOOLBOX)
         s.bind(str(number))
 
-    async def _accept(self, listener: socket.socket, which: Which) -> None:
+    async def _accept(self, listener: socket.socket, service: ServiceId) -> None:
         while True:
             await _readable(listener)
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 s, _ = listener.accept()
-                self._tasks.spawn(self._connected(s, which))
+                self._tasks.spawn(self._connected(s, service))
 
-    async def _connected(self, s: socket.socket, which: Which) -> None:
-        """The guest has connected to a service."""
+    async def _connected(self, s: socket.socket, service: ServiceId) -> None:
+        """Forward a connection that the guest has just made to the service at home."""
         self.making += 1
         try:
             _, uid, _ = CREDENTIALS.unpack(s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
             with contextlib.closing(UnixDiag(self._guest.pid)) as diag:  # in whose network the connection was made
                 _, guests = diag.ask(os.fstat(s.fileno()).st_ino)
-            await self._adopt(s, which, uid, f"socket:[{guests}]")
+            await self._adopt(s, service, uid, f"socket:[{guests}]")
         finally:
             self.making -= 1
 
-    async def _pass_on(self, s: socket.socket, which: Which) -> int | None:
-        """The guest's datagrams, all of them as those of who sends the first; returns as :meth:`_adopt`."""
+    async def _forward_datagrams(self, s: socket.socket, service: ServiceId) -> int | None:
+        """Forward the guest's datagrams to a service, all with the first sender's UID. Returns like :meth:`_adopt`."""
         await _readable(s)
         _, ancillary, _, sender = s.recvmsg(1, socket.CMSG_SPACE(CREDENTIALS.size), socket.MSG_PEEK)
         s.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 0)
-        self._open.pop(which, None)  # it ends with the service
-        return await self._adopt(s, which, CREDENTIALS.unpack(ancillary[0][2])[1], "", bound=bool(sender))
+        self._open.pop(service, None)  # it ends with the service
+        return await self._adopt(s, service, CREDENTIALS.unpack(ancillary[0][2])[1], "", bound=bool(sender))
 
     async def claim_datagrams(self) -> None:
-        """The guest is about to move on: each of its sockets that sends to one of ours becomes an external of its own."""
+        """Before a move, turn each guest socket that is connected to a datagram proxy into an external of its own."""
         if not self._datagrams:
             return
         known = self._proxies.keys()
-        found: dict[str, tuple[Which, int]] = {}
+        found: dict[str, tuple[ServiceId, int]] = {}
         with contextlib.closing(UnixDiag(self._guest.pid)) as diag:
             for pid in self._guest.pids():
                 with contextlib.suppress(ProcessLookupError):
@@ -154,21 +153,21 @@ class Services:
                             _, to = diag.ask(int(d.target[len("socket:[") : -1]))
                             if to in self._datagrams:
                                 found[d.target] = self._datagrams[to], procfs.status(pid).uids[1]
-        for key, (which, uid) in found.items():
-            await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), which, uid, key)
+        for key, (service, uid) in found.items():
+            await self._adopt(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM), service, uid, key)
 
-    async def _adopt(self, end: socket.socket, which: Which, uid: int, key: str, *, bound: bool = False) -> int | None:
-        """Join ``end`` with the service, as this user; returns the id of that external.  Where that fails it is closed.
+    async def _adopt(self, end: socket.socket, service: ServiceId, uid: int, key: str, *, bound: bool = False) -> int | None:
+        """Connect ``end`` to the service as user ``uid`` and return the new external's ID. On failure, close ``end`` and return None.
 
-        ``bound``: whether the guest's datagram socket has a name.
+        ``bound`` says whether the guest's datagram socket has a name.
         """
-        named = {"name": which.name} if isinstance(which, Name) else {"number": which}
+        named = {"name": service.name} if isinstance(service, Name) else {"number": service}
         connection = None
         try:
             connection = await self._connect(kind="service", **named, type=int(end.type), uid=uid, named=bound or None)
             made = Reached.from_map(await wire.arecv(connection)).id
         except (OSError, EOFError, TimeoutError) as e:
-            log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, which, e or type(e).__name__)
+            log.warning("user %d's connection to unix socket %s of home is refused there: %s", uid, service, e or type(e).__name__)
             if connection is not None:
                 connection.close()
             end.close()
@@ -177,7 +176,7 @@ class Services:
         return made
 
     def close(self) -> None:
-        """Offer nothing any more; connections stay."""
+        """Close the proxy sockets. Established connections stay open."""
         self._tasks.cancel()
         for s, _ in self._open.values():
             s.close()
@@ -193,8 +192,8 @@ async def _readable(s: socket.socket) -> None:
         loop.remove_reader(fd)
 
 
-async def _beside(work: Callable[[], None]) -> None:
-    """Do something that waits for home, in a thread of its own."""
+async def _in_new_thread(work: Callable[[], None]) -> None:
+    """Run ``work``, which may block on home, in a new daemon thread."""
     done: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def run() -> None:

@@ -1,7 +1,7 @@
-"""Plain connections (:mod:`mig.network.plain`) in the cell to which they come.
+"""Recreate plain TCP connections (:mod:`mig.network.plain`) in the destination's cell.
 
-The foster parent makes them while the source still dumps.  Then it adds them to the images, as files whose names lead CRIU to copies of
-its descriptors, in the way of :mod:`mig.cell.namespaces.ptys`.
+The guest's parent creates them while the source is still dumping. It then adds them to the images as files whose paths make CRIU take
+copies of its descriptors, as :mod:`mig.cell.namespaces.ptys` does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mig.criu import images, layout
 from mig.network import plain
 
 _FIRST_ID = 1 << 30
-"""CRIU counts its files from 1."""
+"""The first file ID for added connections, far above CRIU's own IDs, which start at 1."""
 _NO_POSITION = 2**64 - 1
 _NOBODY = {"uid": 0, "euid": 0, "signum": 0, "pid_type": 0, "pid": 0}
 
@@ -30,20 +30,20 @@ def warm_up() -> None:
 
 
 class Connections:
-    """Those of one restore."""
+    """The plain connections that are recreated for one restore."""
 
     def __init__(self) -> None:
         self._made: list[tuple[socket.socket, plain.Saved]] = []
         self._files = bytearray()
         self._descriptors: dict[int, bytearray] = {}
-        """By process, as they will lie in the images."""
+        """Serialized fdinfo entries to append to the images, by PID."""
         self._watches: dict[int, dict[int, Any]] = {}
-        """By process and epoll descriptor."""
+        """Epoll entries to merge into the images, by PID and epoll descriptor."""
 
-    def make(self, came: Iterable[Any]) -> None:
-        """Raises ``OSError``; ``TypeError`` or ``ValueError`` for what no honest source sends."""
+    def make(self, received: Iterable[Any]) -> None:
+        """Recreate the connections that the source sent. Raises ``OSError``, or ``TypeError`` or ``ValueError`` for malformed input."""
         kinds, me = layout.image("fdinfo"), os.getpid()
-        for c in map(plain.Saved._make, came):
+        for c in map(plain.Saved._make, received):
             self._made.append((sock := plain.make(c), c))
             number = _FIRST_ID + len(self._made)
             file = {"id": number, "flags": os.O_RDWR, "pos": _NO_POSITION, "fown": _NOBODY, "name": f"/.cell/master/{me}/{sock.fileno()}"}
@@ -57,7 +57,7 @@ class Connections:
                 its[epoll].tfd.add(id=0, tfd=c.fd, events=events, data=data)
 
     def lead(self, img_dir: str) -> None:
-        """Change the images."""
+        """Add the connections and their epoll watches to the images."""
         if not self._made:
             return
         kinds, watched = layout.image("fdinfo"), dict[int, Any]()
@@ -76,7 +76,7 @@ class Connections:
         images.write_entries(path, magic + self._files, files)
 
     def finish(self) -> None:
-        """The guest stands complete: they are its alone."""
+        """After the restore, activate the connections and close our copies of them."""
         while self._made:
             sock, c = self._made.pop()
             plain.finish(sock, c)

@@ -1,10 +1,10 @@
-"""The keeper's side of open files whose position the guest shares with processes at home (``{ job; echo end; } > out``).
+"""The keeper's side of open files whose offset the guest shares with processes at home (``{ job; echo end; } > out``).
 
-On a host the guest's open file is bound to the real description, which home's file server has (:mod:`mig.homefs.special.file_offsets`).
-At home the
-guest gets that description itself.  Either way we keep a duplicate, by which the guest's descriptors are found at its next freeze.
+On a host, the guest's open file is bound to the real open file description in home's file server
+(:mod:`mig.homefs.special.file_offsets`). At home the guest gets that description itself. In both cases the keeper holds a duplicate, to
+identify the guest's descriptors at its next freeze.
 
-Images that an older version has made have no marks.  The guest then has a position of its own, which home is told when it ends.
+Images from an older version do not mark these files. The guest then has a private offset, which is reported to home when it exits.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import socket
 import threading
 from collections.abc import Iterable, Mapping
 
-from mig.criu import file_offsets as marked
+from mig.criu import file_offsets as criu_offsets
 from mig.criu.file_offsets import Mark, Shared
 from mig.errors import MoveFailed
 from mig.homefs import ioctls
@@ -27,26 +27,27 @@ from mig.kernel import libc, procfs
 from mig.model import SharedFile
 
 _AT_ONCE = 200
-"""Descriptors in one message; the kernel takes 253."""
+"""Maximum number of descriptors sent in one message. The kernel's limit is 253."""
 log = logging.getLogger(__name__)
 
 
 def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
-    """Before a restore on a host, whose mount is at ``root``: the marked files that are to be bound.  ``served``: see :func:`ioctls.hello`.
+    """Flag the shared files in the images for binding, before a restore on a host, and return their marks.
 
-    After home's restart nobody has the descriptions any more.  Output that others have written to as well is appended to from then on.
+    ``root`` is the mount of home's files, and ``served`` is the result of :func:`ioctls.hello`. After a reboot of home the descriptions
+    no longer exist; output files that have other writers then get O_APPEND instead.
     """
-    marks = marked.marks(img)
+    marks = criu_offsets.marks(img)
     if marks and served > 0:
-        marked.add_flags(img, dict.fromkeys(marks, ioctls.TO_BE_BOUND))
+        criu_offsets.add_flags(img, dict.fromkeys(marks, ioctls.TO_BE_BOUND))
         return marks
     if appended := [i for i, m in marks.items() if m.at_end and m.flags & os.O_ACCMODE == os.O_WRONLY and _has_others(root, m)]:
-        marked.add_flags(img, dict.fromkeys(appended, os.O_APPEND))
+        criu_offsets.add_flags(img, dict.fromkeys(appended, os.O_APPEND))
     return {}
 
 
 def _path(fd: int) -> str | None:
-    """Its name, if that still leads to it."""
+    """Return the path of ``fd``, or None if that path no longer refers to the same file."""
     path = os.readlink(f"/proc/self/fd/{fd}")
     return path if os.path.lexists(path) and os.path.samestat(os.lstat(path), os.fstat(fd)) else None
 
@@ -58,9 +59,9 @@ def _has_others(root: str, m: Mark) -> bool:
 
 
 class Positions:
-    """Duplicates of the guest's descriptors, by index in ``shared``.  Taken while the guest is frozen after its restore.
+    """Duplicates of the guest's descriptors with shared offsets, by index in ``shared``. Create it while the restored guest is frozen.
 
-    ``marks``: the files that have the real position; ``bind``: they are on a host, and get it now.
+    ``marks`` lists the files that use the real offset. With ``bind`` (on a host) they are bound to home's descriptions now.
     """
 
     def __init__(self, shared: list[SharedFile], pids: Iterable[int], marks: Mapping[int, Mark] = {}, *, bind: bool = False) -> None:
@@ -71,9 +72,9 @@ class Positions:
         self._queue: tuple[socket.socket, socket.socket] | None = None
         self._lock = threading.Lock()
         self.mounts: set[int] = set()
-        """At home the descriptions belong to these mounts, outside the cell's namespace."""
+        """At home, the IDs of the mounts outside the cell's namespace to which the descriptions belong."""
         self.external: dict[str, int] = {}
-        """So CRIU has to take them for external: its names of them, and their indexes."""
+        """At home, the index of each description by its CRIU ``--external`` key, which the foreign mounts make necessary."""
         for i, m in marks.items():
             self._fds[i] = libc.pidfd_getfd(here[m.pid], m.fd)
             if bind:
@@ -105,15 +106,15 @@ class Positions:
             self._real.remove(index)
 
     def mark(self, img: str, targets: procfs.Targets) -> None:
-        """The guest, with these descriptors, is frozen and dumped.  Blocking; raises :class:`MoveFailed`."""
+        """Mark the shared files in the images of the frozen, dumped guest. Blocking. Raises :class:`MoveFailed`."""
         if not self._real:
             return
         try:
             with self._lock:
                 self._take_out()
                 if self.external:
-                    marked.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
-                marked.mark(img, {i: self._settle(self._fds[i]) for i in self._real}, targets)
+                    criu_offsets.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
+                criu_offsets.mark(img, {i: self._settle(self._fds[i]) for i in self._real}, targets)
         except OSError as e:
             raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e
         finally:
@@ -123,10 +124,10 @@ class Positions:
         return Shared(fd, *ioctls.settle(fd)) if self._bound else Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
 
     def put_away(self) -> None:
-        """Keep them in the queue of a socket from now on.  Blocking: each is closed, which home hears of.
+        """Park the duplicates in a socket's queue. Blocking, because each close is a request to home.
 
-        A process that is killed waits for an answer at each file of home's that it has open.  If those who would get it are killed as well,
-        it waits for ever, because we have the device of the mount, too.  What is in a queue is dropped without a word.
+        A killed process waits for a FUSE reply for each of home's files that it has open. If the helpers that reply are killed too, the
+        keeper would wait forever, because it also holds the FUSE device. Descriptors in a queue are dropped without a request.
         """
         with self._lock:
             if self._fds and self._queue is None:
@@ -137,7 +138,7 @@ class Positions:
                 self._close()
 
     def read(self) -> dict[int, int]:
-        """The guest has ended.  The positions that were its own, in bytes from the start; home has the others when this returns."""
+        """After the guest's exit, flush the shared offsets to home, and return the private ones by index."""
         with self._lock:
             self._take_out()
             for i in self._real:
@@ -159,7 +160,7 @@ class Positions:
             self._drop_queue()
 
     def close(self) -> None:
-        """Let go; idempotent."""
+        """Close all duplicates. Idempotent."""
         with self._lock:
             self._close()
             self._drop_queue()

@@ -1,4 +1,4 @@
-"""The guest's memory as far as it comes after the guest: the keeper's pager, if there is one, and what its news mean for the row."""
+"""The keeper's side of post-copy: control the pager that fetches the guest's memory, and show its progress in the status row."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ log = logging.getLogger(__name__)
 
 
 class Arriving:
-    """Without a pager everything is in the images, and all of this is done at once.
+    """The guest memory that arrives by post-copy. Without a pager all memory is in the images, and every method returns at once.
 
-    ``source``: where the memory comes from, as the prepare message tells it; ``row`` is kept up to date until ``over``; ``whole`` is called
-    once when all of it is on this node and the guest runs.  ``no_pager``: why there is none, though there is a source.
+    ``source`` is the page server named in the prepare message. ``row`` is kept up to date until ``over`` is set. ``whole`` is called
+    once, when the guest runs and all its memory has arrived. ``no_pager`` says why the pager could not be started.
     """
 
     def __init__(self, source: dict[str, Any], row: GuestState, over: asyncio.Event, whole: Callable[[All], None]) -> None:
@@ -33,10 +33,10 @@ class Arriving:
         self.no_pager = ""
         self._pager: PagerLink | None = None
         self._filled = False  # all of it was fetched before GO
-        self._told_whole = False
+        self._reported_complete = False
 
     def start(self, images: Path, cell: Path) -> None:
-        """Start the pager, blocking; where that is not possible here the source sends everything in the images."""
+        """Start the pager. Blocking. If that fails, ``no_pager`` is set and the source sends all memory in the images."""
         if not self.source:
             return
         able = features.probe()
@@ -50,7 +50,7 @@ class Arriving:
             log.warning("no pager: %s", e.message)
 
     async def lay_out(self, memory: Any, lost: Callable[[str], None]) -> bool:
-        """Tell the pager what the images lack; False when they hold everything.  ``lost`` is called when it can never arrive."""
+        """Tell the pager which memory the images lack, and return False if they lack none. ``lost`` is called if it can never arrive."""
         if self._pager is None:
             if memory:
                 raise wire.WireError("the images lack memory, and there is no pager")
@@ -63,12 +63,12 @@ class Arriving:
         return True
 
     async def restored(self) -> None:
-        """Wait until the pager has the restored processes in its hands."""
+        """Wait until the pager has taken over the page faults of the restored processes."""
         if self._pager is not None:
             await self._pager.restored()
 
     async def fill(self, word: asyncio.Future[Any]) -> bool:
-        """Fetch all of it before the guest runs; False if the source said something else meanwhile (``word``)."""
+        """Fetch all memory before the guest resumes. Return False if the source's next message, ``word``, arrives first."""
         if self._pager is not None:
             await self._pager.push()
             whole: asyncio.Future[Any] = asyncio.ensure_future(self._pager.whole.wait())
@@ -82,33 +82,33 @@ class Arriving:
         return True
 
     async def push(self) -> None:
-        """The guest runs: all of its memory is wanted now, if it was not fetched before."""
+        """Start fetching the remaining memory in the background, unless :meth:`fill` has fetched it."""
         if self._pager is not None and not self._filled:
             await self._pager.push()
 
     def news(self) -> None:
-        """Pages have arrived, or the source does not answer."""
+        """Copy the pager's progress to the status row, and call ``whole`` once all memory has arrived."""
         if self._pager is None or self.over.is_set() or not self.row.host_pid:
             return
         self.row.arriving, self.row.waiting_s = self._pager.missing, round(self._pager.silent, 1)
         self.row.waiting_for = self.source.name if self.source and self._pager.silent else ""
-        if (figures := self._pager.report) and not self._told_whole and self.row.state in ("running", "stopped", "moving"):
-            self._told_whole = True
+        if (figures := self._pager.report) and not self._reported_complete and self.row.state in ("running", "stopped", "moving"):
+            self._reported_complete = True
             self.whole(figures)
 
     @property
     def done(self) -> bool:
-        """Whether every page is in its place."""
+        """Whether all pages have been installed in the guest."""
         return self._pager is None or self._pager.arrived.is_set()
 
     async def wait(self, timeout: float) -> bool:
-        """Wait until it is done, ``timeout`` seconds at the most (0: for ever); whether it is."""
+        """Wait up to ``timeout`` seconds (0: forever) for all pages to be installed, and return whether they are."""
         if self._pager is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._pager.arrived.wait(), timeout or None)
         return self.done
 
     def close(self) -> None:
-        """End the pager; nothing of the cell may be left.  Idempotent."""
+        """Stop the pager. All processes of the cell must have exited. Idempotent."""
         if self._pager is not None:
             self._pager.close()

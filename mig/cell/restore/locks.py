@@ -1,7 +1,7 @@
-"""Locks of a guest as CRIU wants to see them in its images, from the table of home's file server.
+"""Convert the lock table of home's file server into lock entries for a guest's CRIU images.
 
-The table knows open files by home's numbers, the images by process and descriptor.  The guest's descriptors tell home's number themselves:
-by a question for a lock on a byte that no file has (``WHOSE``), from which home learns as well which owner of locks is an open file.
+The table identifies open files by home's file handle, the images by PID and descriptor. To map one to the other, each descriptor is
+queried for a lock at the special offset ``WHOSE``: home replies with the handle, and also learns which lock owner is that open file.
 """
 
 from __future__ import annotations
@@ -23,9 +23,8 @@ FLAGS = {"flock": FL_FLOCK, "ofd": FL_OFD}
 
 
 @dataclass(frozen=True)
-class Opened:
-    """A descriptor of the guest.  ``pid`` as this node numbers it, ``inner`` as its cell does; ``number``: its open file's at home, or 0
-    (unknown)."""
+class GuestDescriptor:
+    """A descriptor of the guest. ``pid`` is the host PID, ``inner`` the in-cell PID, and ``number`` home's file handle (0 if unknown)."""
 
     pid: int
     inner: int
@@ -35,8 +34,8 @@ class Opened:
     number: int = 0
 
 
-def opened(held: Iterable[HeldLock], pids: Iterable[int]) -> list[Opened]:
-    """The descriptors by which the files with these locks are open in the guest, which stands frozen; blocking."""
+def opened(held: Iterable[HeldLock], pids: Iterable[int]) -> list[GuestDescriptor]:
+    """Return the frozen guest's descriptors for the files that have these locks. Blocking."""
     inodes = {_shown(h) for h in held}
     out = []
     for p in pids:
@@ -45,20 +44,19 @@ def opened(held: Iterable[HeldLock], pids: Iterable[int]) -> list[Opened]:
             for fd, d in procfs.descriptors(p).items():
                 with contextlib.suppress(OSError):
                     if (ino := os.stat(f"/proc/{p}/fd/{fd}").st_ino) in inodes:
-                        out.append(Opened(p, inner, fd, d.flags, ino, _number(p, fd)))
+                        out.append(GuestDescriptor(p, inner, fd, d.flags, ino, _number(p, fd)))
     return out
 
 
 async def into_images(img: str, ask: Callable[[], Awaitable[list[HeldLock]]], pids: Collection[int]) -> None:
-    """Write the guest's locks into its images; ``ask`` gives home's table.  What CRIU saw itself are locks of files in the cell's own
-    memory."""
+    """Add the locks from home's table, which ``ask`` fetches, to the images. CRIU itself saw only locks on the cell's in-memory files."""
     if held := await ask():
         found = await asyncio.to_thread(opened, held, pids)
         images.write_locks(img, [*images.locks(img), *of_guest(await ask(), found)])
 
 
 def _shown(h: HeldLock) -> int:
-    """The inode number that this host has for the file of a lock; an older home has one for both."""
+    """Return the inode number that this host sees for a lock's file. An older home sends only the real inode number."""
     return h.get("shown", h["ino"])
 
 
@@ -73,8 +71,8 @@ def _number(pid: int, fd: int) -> int:
     return 0 if kind == sc.F_UNLCK else start  # an older home knows nothing of the question
 
 
-def of_guest(held: Iterable[HeldLock], found: Collection[Opened]) -> list[Lock]:
-    """The locks with a descriptor for each, by which its owner may take it again."""
+def of_guest(held: Iterable[HeldLock], found: Collection[GuestDescriptor]) -> list[Lock]:
+    """Convert the ``held`` locks to image entries, choosing for each a descriptor through which its owner can retake it."""
     out = []
     for h in held:
         kind = sc.F_WRLCK if h["type"] == "write" else sc.F_RDLCK

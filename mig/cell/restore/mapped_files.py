@@ -1,8 +1,8 @@
-"""Files that a guest has mapped are opened before it is frozen, and once for all of its processes.
+"""Open a guest's mapped files before it is frozen, once for all its processes.
 
-CRIU opens the program, each mapped file, the root and the working directory anew for every process, and on a host it waits for home three
-times for each.  But nobody has a position in such a file, and processes that were forked share it anyway.  So whoever starts CRIU opens
-them, and the images lead CRIU to copies of these descriptors, in the way of :mod:`mig.cell.namespaces.ptys`.
+CRIU reopens the executable, each mapped file, the root and the working directory for every process, and on a host each open takes three
+round trips to home. These files have no offset, and forked processes share them anyway. So CRIU's parent opens them, and patches the
+images to make CRIU take copies of its descriptors, as :mod:`mig.cell.namespaces.ptys` does.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from mig.homefs.protocol import ONLY_MAPPED
 from mig.kernel import syscalls
 
 FEW = 4
-"""Processes: below it nothing is opened in the pause."""
+"""Minimum number of processes for which opening a file during the pause pays off."""
 MOST = 500
-"""Descriptors that are opened for this."""
+"""Maximum number of files to open ahead."""
 _KINDS = "fdinfo", "mm", "fs", "remap_file_path"
 
 
 def warm_up() -> None:
-    """Load what this module needs, before somebody stands frozen.  Raises ``ImportError``."""
+    """Import the image types that this module needs, so that no import happens during the pause. Raises ``ImportError``."""
     for name in _KINDS:
         layout.image(name)
 
 
 class OpenedOnce:
-    """Those of one restore; to be kept until the guest stands complete."""
+    """The mapped files that are opened ahead for one restore. Keep the object until the restore is complete."""
 
     def __init__(self) -> None:
         self._ahead: dict[str, tuple[int, os.stat_result]] = {}
         self._all: list[int] = []
 
     def ahead(self, names: Iterable[str]) -> None:
-        """Open these while the guest still runs at its source."""
+        """Open these paths while the guest still runs at its source."""
         for name in names:
             if (fd := self._open(name)) >= 0:
                 with contextlib.suppress(OSError):
@@ -48,20 +48,23 @@ class OpenedOnce:
                     self._ahead[name] = fd, os.fstat(fd)
 
     def lead(self, img_dir: str, *, same: bool) -> None:
-        """Open what else is worth it, and change the images.  ``same``: the guest has mapped what it had at :meth:`ahead`."""
+        """Open any other files that many processes map, and patch the images to use our descriptors.
+
+        ``same`` means that the guest's mappings have not changed since :meth:`ahead`.
+        """
         img = Path(img_dir)
         processes = images.of_kind(img_dir, "mm")
         many = len(processes) >= FEW
         if not (many or same):
             return
-        fit = _fit(img, processes)
+        fit = _shareable(img, processes)
         magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
         by_name: dict[str, list[Any]] = {}
         for e in files:
             if e.id in fit and e.HasField("reg") and e.reg.flags & os.O_ACCMODE == os.O_RDONLY:
                 by_name.setdefault(images.name_of(e.reg.name), []).append(e.reg)
         for name, regs in sorted(by_name.items(), key=lambda item: -len(item[1])):
-            fd = self._still(name) if same else -1
+            fd = self._unchanged_fd(name) if same else -1
             if fd < 0 and many and sum(fit[r.id] for r in regs) >= FEW:
                 fd = self._open(name)
             for reg in regs if fd >= 0 else ():
@@ -69,13 +72,13 @@ class OpenedOnce:
         images.write_entries(img / "files.img", magic, files)
 
     def close(self) -> None:
-        """Our descriptors."""
+        """Close all files that were opened ahead."""
         self._ahead.clear()
         while self._all:
             os.close(self._all.pop())
 
-    def _still(self, name: str) -> int:
-        """What was opened ahead, if the name leads there still and it has not changed; else -1."""
+    def _unchanged_fd(self, name: str) -> int:
+        """Return the descriptor opened ahead for ``name`` if the path still refers to that unchanged file, otherwise -1."""
         with contextlib.suppress(KeyError, OSError):
             fd, was = self._ahead[name]
             if os.path.samestat(now := os.lstat(name), was) and now.st_ctime_ns == was.st_ctime_ns:
@@ -83,7 +86,7 @@ class OpenedOnce:
         return -1
 
     def _open(self, name: str) -> int:
-        """-1 for what is neither a file nor a directory of home's, or cannot be opened: CRIU will say why."""
+        """Open a regular file or directory of home's. Return -1 for anything else or on error, which CRIU will then report."""
         if len(self._all) >= MOST:
             return -1
         try:
@@ -99,8 +102,8 @@ class OpenedOnce:
         return fd
 
 
-def _fit(img: Path, processes: Iterable[str]) -> dict[int, int]:
-    """How often each file, by CRIU's number, is only mapped to be read, or stood in."""
+def _shareable(img: Path, processes: Iterable[str]) -> dict[int, int]:
+    """Count the uses of each file, by CRIU file ID, that is only mapped read-only or is a working or root directory."""
     fit, unfit = Counter[int](), _held(img)
     for path in processes:
         for mm in images.read_entries(path, layout.image("mm").mm_entry)[1]:
@@ -114,7 +117,7 @@ def _fit(img: Path, processes: Iterable[str]) -> dict[int, int]:
 
 
 def _held(img: Path) -> set[int]:
-    """What has a descriptor, and so a position of its own, and what CRIU finds in another way than by its name."""
+    """Return the IDs of files that cannot be shared: those with a descriptor, and so an offset, and those that CRIU remaps."""
     held = images.held_files(img)
     if (remap := img / "remap-fpath.img").exists():
         held |= {e.orig_id for e in images.read_entries(remap, layout.image("remap_file_path").remap_file_path_entry)[1]}

@@ -1,7 +1,7 @@
-"""Whom the pipes of a restored guest belong to.
+"""Give a restored guest the ownership of its pipes.
 
-The keeper and CRIU make them as root.  A program that opens one anew by its name (``> /dev/stderr``, ``/dev/fd/63``, ``/proc/self/fd/0``)
-is let in by the owner and mode of the pipe, which at home are those of whoever made it: the guest's user.
+The keeper and CRIU create pipes as root. Reopening one by path (``> /dev/stderr``, ``/dev/fd/63``, ``/proc/self/fd/0``) is checked
+against the pipe's owner and mode, and at home the owner is the guest's user.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from mig.kernel import procfs
 
 
 def give_pipes(pids: Iterable[int], but: Collection[int]) -> None:
-    """Every pipe that one of the processes ``pids`` holds belongs to the first of them that does; ``but`` are inodes to leave alone."""
+    """Chown each pipe of ``pids`` to the user of the first process that holds it, except for the inodes in ``but``."""
     seen = {f"pipe:[{ino}]" for ino in but}
     for pid, its in procfs.targets(pids).items():
         for fd, target in its.items():

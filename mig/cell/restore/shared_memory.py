@@ -1,7 +1,7 @@
-"""Shared memory that has come ahead of the images (:mod:`mig.migration.shared_precopy`), and how the guest gets it.
+"""Receive pre-copied shared memory (:mod:`mig.migration.shared_precopy`) and hand it to the restored guest.
 
-It waits in files of the kind that the guest will have.  CRIU makes one for each area and would fill it from its images; where the images
-lack an area, its shim puts ours in the place of that file (``mig/criu/shim.c``).  So nothing is copied while the guest stands still.
+The data is written to files of the kind that the guest will have. CRIU would create such a file for each area and fill it from the
+images; its shim (``mig/criu/shim.c``) substitutes ours instead. So nothing is copied while the guest is frozen.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _PUNCH = 0x3
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE"""
 _IMAGE = re.compile(r"pagemap-shmem-\d+\.img|ghost-file-[0-9a-f]+\.img")
 _OURS, _EMPTY = ".ours", ".lacks"
-"""For the shim: what says who has the file, as ``PID FD``, and CRIU's image, in which there is nothing."""
+"""File name suffixes for the shim: a file that contains ``PID FD`` of our descriptor, and CRIU's renamed, empty image."""
 
 
 class Shared:
-    """The files of one guest."""
+    """The files that hold one guest's pre-copied shared memory."""
 
     def __init__(self) -> None:
         self._files: dict[int, int] = {}
@@ -43,8 +43,10 @@ class Shared:
         return os.memfd_create(m.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
 
     async def take(self, sock: socket.socket, m: Ahead, root: str = "") -> None:
-        """Write what has come of an area; ``root``: of the guest, as seen from here.  Raises :class:`wire.WireError` for what no honest
-        source sends."""
+        """Receive the parts of an area that ``m`` announces from ``sock``. Raises :class:`wire.WireError` for malformed input.
+
+        ``root`` is the guest's root directory as the keeper sees it.
+        """
         if m.number not in self._files:
             if len(self._files) == MOST:
                 raise wire.WireError(f"more than {MOST} areas of shared memory")
@@ -65,11 +67,14 @@ class Shared:
                 start += n
 
     def take_originals(self, img_dir: str, originals: Iterable[Original]) -> None:
-        """At home: see :mod:`mig.criu.unlinked`."""
+        """At home, open the original deleted files that the guest shares with other processes. See :mod:`mig.criu.unlinked`."""
         self._originals = unlinked.open_originals(img_dir, originals)
 
     def whole(self, areas: Iterable[tuple[str, int, int]]) -> dict[str, int]:
-        """The files of ``areas`` (:attr:`mig.messages.migration.Images.shared`), by their images.  Raises :class:`wire.WireError`."""
+        """Size the files of ``areas`` (:attr:`mig.messages.migration.Images.shared`) and return them by image name.
+
+        Raises :class:`wire.WireError` for an invalid area.
+        """
         files = dict(self._originals)
         for image, number, size in areas:
             if number not in self._files or not 0 < size <= _LARGEST or not _IMAGE.fullmatch(image):
@@ -79,16 +84,16 @@ class Shared:
         return files
 
     def close(self) -> None:
-        """The guest has them, or needs them no more.  Idempotent."""
+        """Close our descriptors of the files. Idempotent."""
         for fd in (*self._files.values(), *self._originals.values()):
             os.close(fd)
         self._files, self._originals = {}, {}
 
 
 def lead(img_dir: str, files: Mapping[str, int]) -> list[int]:
-    """Have CRIU, which this process has started, take these files of this process.  Without the shim it fails, as it finds no image.
+    """Patch the image directory so that the CRIU worker, a child of this process, uses these files. This requires the shim.
 
-    Returns further descriptors, to be kept until it has.
+    Return additional descriptors that must stay open until the restore is complete.
     """
     opened = []
     for image, fd in files.items():
