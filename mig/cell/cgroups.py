@@ -22,7 +22,7 @@ from mig.messages.units import Cgroups
 log = logging.getLogger(__name__)
 
 
-class InUnit:
+class HomeCgroups:
     """The cgroup placement of a guest that runs at home: inside its deputy's groups (its systemd unit or batch job)."""
 
     def __init__(self, groups: Cgroups) -> None:

@@ -43,7 +43,7 @@ class Dumped(OSError):
     """Raised in place of the commit when the dump is complete, so that the runner rolls back and the guest resumes."""
 
 
-class Snapshot(HostSource):
+class CheckpointSource(HostSource):
     """The steps of taking one checkpoint of ``keeper``'s guest and sending it home."""
 
     lazy = Checkpointed
@@ -73,7 +73,7 @@ class Snapshot(HostSource):
                 ended = self.proxies.ended()
                 self.facts.externals = [dataclasses.replace(e, ended=e.id in ended) for e in self.facts.externals]
                 self.rest = await self.proxies.drain()
-                self.house.sync()
+                self.prepared.sync()
             case Step.LOCKS:
                 await locks.into_images(self.img, self._held, self.group.procs())
             case _:
@@ -109,7 +109,7 @@ class Snapshot(HostSource):
 
     async def _look(self) -> ProcessFacts:
         now = await look(self.keeper)
-        reasons = [*now.reasons, *await self.against_storing(now)]
+        reasons = [*now.reasons, *await self.storage_obstacles(now)]
         if now.connected:
             await self.keeper.network.join()
         if any(e.kind == "socket" for e in now.externals):
@@ -136,7 +136,7 @@ class Snapshot(HostSource):
             self.carrier = FullDump("its home runs an older version")
         if isinstance(self.carrier, Checkpointed):
             await self.dest.tell(PagesAhead(source=await self.carrier.prepare(), pids=list(self.carrier.pids.values())))
-        await self.start_dumper(self.house.cell.init_pid)
+        await self.start_dumper(self.prepared.cell.init_pid)
 
     async def write_commit(self) -> None:
         """Have home record the checkpoint mark (the checkpoint's position in its logs), then raise :class:`Dumped` instead of
@@ -163,7 +163,7 @@ class Snapshot(HostSource):
 async def take(keeper: Host, order: home.Save) -> home.Saved:
     """Take the checkpoint that ``order`` requests, and return the result or the error as a message for home."""
     facts, began = keeper.facts, asyncio.get_running_loop().time()
-    source = Snapshot(keeper, keeper.home, order)
+    source = CheckpointSource(keeper, keeper.home, order)
     try:
         result = await Runner(source, list(PLAN)).run()
         pause = round(((source.thawed_at or result.ended_at) - result.frozen_at) * 1e3, 1) if result.frozen_at else 0.0

@@ -22,7 +22,7 @@ from mig import logs, native, process_names, timeouts, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.held_files import add_ghosts
-from mig.cell.stored import Stored, StoredSource
+from mig.cell.stored import StoredKeeper, StoredSource
 from mig.checkpoints.disk import State
 from mig.checkpoints.full_images import Pages, put_together
 from mig.criu import images
@@ -40,7 +40,7 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 
-class Recovered(Stored):
+class CheckpointKeeper(StoredKeeper):
     """A keeper that holds a checkpoint until it is moved to a new host.
 
     ``img`` is the checkpoint's image directory, which is not modified. ``old`` maps files that have since been replaced to copies of
@@ -56,7 +56,7 @@ class Recovered(Stored):
         """The memory missing from the images, by process, if it can be sent by post-copy. Otherwise None."""
         self._pages: dict[str, Pages] | None = None
 
-    async def _take_in(self) -> None:
+    async def _receive_guest(self) -> None:
         self._begin()
         try:
             self._work = workdir.make_on_disk(self.mid, 0)
@@ -86,15 +86,15 @@ class Recovered(Stored):
         return self._pages
 
     def _source(self, dest: Destination, request: dict[str, Any]) -> StoredSource:
-        return RecoveredSource(self, dest, request)
+        return RestartSource(self, dest, request)
 
 
-class RecoveredSource(StoredSource):
+class RestartSource(StoredSource):
     """The steps of moving a checkpoint to a new host: by post-copy if the destination has a pager, otherwise with all memory in the
     images.
     """
 
-    def __init__(self, recovered: Recovered, dest: Destination, request: dict[str, Any]) -> None:
+    def __init__(self, recovered: CheckpointKeeper, dest: Destination, request: dict[str, Any]) -> None:
         super().__init__(recovered, dest, request)
         self._recovered = recovered
         self._pages: PageSource | None = None
@@ -162,7 +162,7 @@ def _link(file: Path, name: Path) -> None:
 
 def main() -> int:
     """Run the keeper until its guest has moved to a host or is killed."""
-    p = argparse.ArgumentParser(prog="mig-recovered", description="keeper of a guest that restarts from a checkpoint (started by its home agent)")
+    p = argparse.ArgumentParser(prog="mig-recovered", description="keeper of a restarted guest (started by its home agent)")
     p.add_argument("--state", type=int, required=True, help="descriptor with the request and the checkpoint's state")
     p.add_argument("--conn", type=int, help="descriptor for reporting a failure; older agents pass none")
     a = p.parse_args()
@@ -178,7 +178,7 @@ def main() -> int:
     conn = socket.socket(socket.AF_UNIX) if a.conn is None else socket.socket(fileno=a.conn)
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     old = {os.fsdecode(path): str(copy) for path, copy in m.get("old", ())}
-    asyncio.run(Recovered(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
+    asyncio.run(CheckpointKeeper(conn, request, node, Path(m["images"]), State.from_map(m["state"]), old).serve())
     return 0
 
 

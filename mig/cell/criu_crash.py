@@ -17,7 +17,7 @@ from mig.criu.log import CriuKilled
 _CRASHES = (signal.SIGTRAP, signal.SIGSEGV)
 
 
-class Harm:
+class CriuCrash:
     """Tracks whether CRIU died while dumping the guest. ``saved`` returns whether a checkpoint exists; ``end`` kills the cell."""
 
     def __init__(self, saved: Callable[[], bool], end: Callable[[], None]) -> None:

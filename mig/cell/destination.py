@@ -19,20 +19,20 @@ from functools import partial
 from mig import wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
-from mig.cell.cgroups import InUnit, OnHost
+from mig.cell.cgroups import HomeCgroups, OnHost
 from mig.cell.guest import Guest
-from mig.cell.keeper_base import KeeperBase, made
+from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
 from mig.cell.namespaces.ipc import IpcPlaceholders
-from mig.cell.prepared_cell import House, cell_cgroup
+from mig.cell.prepared_cell import PreparedCell, cell_cgroup
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.cell.restore import file_offsets
-from mig.cell.restore.file_offsets import Positions
-from mig.cell.restore.home_locks import BroughtHome
-from mig.cell.restore.lazy_memory import Arriving
-from mig.cell.restore.shared_memory import Shared
+from mig.cell.restore.file_offsets import SharedOffsets
+from mig.cell.restore.home_locks import HomeLocks
+from mig.cell.restore.lazy_memory import LazyMemory
+from mig.cell.restore.shared_memory import SharedMemory
 from mig.cpu import features
 from mig.cpu.features import Abilities
 from mig.cpu.programs import Stay, together
@@ -65,7 +65,7 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 
-class TakingIn(KeeperBase):
+class DestinationKeeper(KeeperBase):
     """The part of a keeper that acts as the destination of a move."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
@@ -75,13 +75,13 @@ class TakingIn(KeeperBase):
         self.agreed = dataclasses.replace(
             Agreement.of(self.facts, root_allowed=request.root_allowed), withheld=self.withheld.gids
         )  # fmt: skip
-        self._house: House | None = None
+        self._prepared: PreparedCell | None = None
         self.proxies = Proxies(self.facts.externals, self.mode)
         self._guest: Guest | None = None
-        self.shared = Shared()
+        self.shared = SharedMemory()
         self.ipc = IpcPlaceholders()
-        self.memory = Arriving(request.memory_source, self.row, self.over, self._memory_whole)
-        self.positions: Positions | None = None
+        self.memory = LazyMemory(request.memory_source, self.row, self.over, self._memory_whole)
+        self.positions: SharedOffsets | None = None
         self._descriptions: dict[int, int] = {}  # at home: shared open file descriptions, by index in the facts
         self._clocks = (0, 0)
         self._to_network: socket.socket | None = None
@@ -93,25 +93,25 @@ class TakingIn(KeeperBase):
         self._served = -1  # see mig.homefs.ioctls.hello
         self._connects = False
         self._stay: Stay | None = None
-        self._shelved = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
+        self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
-        self._in_unit = InUnit(Cgroups())
-        self.on_host: OnHost | None = None
+        self._home_cgroups = HomeCgroups(Cgroups())
+        self.host_cgroups: OnHost | None = None
 
     @property
-    def house(self) -> House:
+    def prepared(self) -> PreparedCell:
         """The cell with its mount of home's files."""
-        return made(self._house, "cell")
+        return require(self._prepared, "cell")
 
     @property
     def network(self) -> CellNetwork:
         """The cell's network."""
-        return made(self._network, "network")
+        return require(self._network, "network")
 
     @property
     def guest(self) -> Guest:
         """The guest's processes in the cell."""
-        return made(self._guest, "guest")
+        return require(self._guest, "guest")
 
     # -- preparing: before the loop that serves, because the cell is forked ----------------------------------------------------
 
@@ -130,30 +130,30 @@ class TakingIn(KeeperBase):
         alike = self.facts.groups is not None and not self.facts.rights.caps
         checked = not alike or not self.request.home_decides
         namespace = self._namespace
-        self._house = House(
+        self._prepared = PreparedCell(
             self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
-            network=namespace.fd if namespace is not None else -1, unit=self._in_unit.parent,
+            network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent,
         )  # fmt: skip
-        self._in_unit.prepare(self.house.cell, min(self.agreed.uids), min(self.agreed.gids))
+        self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
-            self.on_host = OnHost(self.house.cell, self.request.limits or Limits())
+            self.host_cgroups = OnHost(self.prepared.cell, self.request.limits or Limits())
         if files is not None:
-            self._served = ioctls.hello(self.house.root, renumbered=self.house.device != self.facts.device)
+            self._served = ioctls.hello(self.prepared.root, renumbered=self.prepared.device != self.facts.device)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
         join = partial(self.ask_agent, home.Speaks(), home.Joined)
-        self._network = CellNetwork(device, self.house.cell.init_pid, lent, connect, join)
+        self._network = CellNetwork(device, self.prepared.cell.init_pid, lent, connect, join)
         if namespace is not None:
             namespace.close()
         if self.request.taken is not None:  # some of the ports may be its own, which CRIU must find free
             self._network.placeholders.have(self.request.taken, ports=not self.facts.connected)
-        self.ipc = IpcPlaceholders(self.house.cell.init_pid if self.mode == "remote" else 0, self.work)
+        self.ipc = IpcPlaceholders(self.prepared.cell.init_pid if self.mode == "remote" else 0, self.work)
         self.ipc.have(self.request.taken or Taken())
         if self._to_network is not None:
             self._network.carry(self._to_network)
         if lent is not None and (self.facts.connected or lent.private_ports or lent.private_addresses):
             addresses = set(lent.private_addresses) - set(lent.addresses)
-            self._internal = Internal(self.house.cell.init_pid, lent.private_ports, addresses)
+            self._internal = Internal(self.prepared.cell.init_pid, lent.private_ports, addresses)
 
     async def _connect_home(self) -> None:
         """Connect to the home agent: one control link, and one channel for each external."""
@@ -181,7 +181,7 @@ class TakingIn(KeeperBase):
         self.proxies.take_real_ends(ends.pid, ends.fds)
         if self.mode == "home":
             self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}
-        self._in_unit = InUnit(ends.cgroups)
+        self._home_cgroups = HomeCgroups(ends.cgroups)
         self.agreed = dataclasses.replace(
             self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
         )
@@ -191,25 +191,25 @@ class TakingIn(KeeperBase):
 
     # -- the move --------------------------------------------------------------------------------------------------------------
 
-    async def _take_in(self) -> None:
+    async def _receive_guest(self) -> None:
         """Report the cell as prepared, restore the guest up to the barrier, and resume it when the source sends GO."""
-        cell = self.house.cell
-        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._shelved)
+        cell = self.prepared.cell
+        self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._frozen)
         shim = not layout.shim_problem()
         # The source may name arbitrary connections only if the cell has its own network namespace, whose traffic home filters.
         self._connects = shim and self.network.is_homes
         prepared = Prepared(
-            took_ms=round(self.house.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
-            rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.house.device,
+            took_ms=round(self.prepared.took_ms, 1), no_pager=self.memory.no_pager, restores=RESTORES, network=self._no_network,
+            rings=io_uring.places(), shares=shim, looks_up=self.mode == "remote", connects=self._connects, device=self.prepared.device,
             pins=True,
             shm=True,
         )  # fmt: skip
-        await asyncio.to_thread(self.house.read_ahead)
-        await self._say(prepared)
+        await asyncio.to_thread(self.prepared.read_ahead)
+        await self._send(prepared)
         img = str(self.work / "img")
         self._warm_up(img)
         helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
-        head = self._due(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
+        head = self._expect(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
         if head.connections != cell.connections:
             raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
         t0 = time.monotonic()
@@ -218,8 +218,8 @@ class TakingIn(KeeperBase):
         t1 = time.monotonic()
         await self._validate_images()
         t2 = time.monotonic()
-        if self.house.must_ask:
-            self.house.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
+        if self.prepared.needs_lookup:
+            self.prepared.look_up([*layout.OWN_FILES, *(f.name for f in images.list_files(img))])
         await reach(Fault.BEFORE_RESTORE)
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
         self.settings = Settings.from_wire(head.settings)
@@ -233,8 +233,8 @@ class TakingIn(KeeperBase):
         marks = await self._shared_positions(img) if self.facts.shared_files else {}
         await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
         self.shared.close()
-        if self.house.files is not None:
-            self.house.files.hold()
+        if self.prepared.files is not None:
+            self.prepared.files.hold()
         await self.memory.restored()
         cell.guest_cgroup.freeze()  # the barrier: the guest and CRIU stay frozen even if another process dies
         self._guest = Guest(cell)
@@ -243,20 +243,20 @@ class TakingIn(KeeperBase):
         if head.sockets:
             socket_state.apply([socket_state.Rest.from_map(r) for r in head.sockets], {n: p for p, n in self._guest.numbers().items()})
         await reach(Fault.AT_BARRIER)
-        await self._say(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
+        await self._send(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
         # While the source commits: steps that cannot fail unless the connection to home does.
-        self._in_unit.restored(procfs.tree(self.guest.pid))
+        self._home_cgroups.restored(procfs.tree(self.guest.pid))
         self.settings.apply(self.guest.pids(), at_home=self.mode == "home", trusted=self.agreed.root_allowed)
-        if self.house.start_times is not None:
-            self.house.start_times.tell(self.settings.starts())
+        if self.prepared.start_times is not None:
+            self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
-        self.positions = Positions(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
-        self.services = Services(self.house.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
+        self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
+        self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         word = await wire.arecv(self.conn)
         if word.get("op") == Fill.op:
             word = await self._fill()
-        self._due(word, Go)
+        self._expect(word, Go)
         await reach(Fault.BEFORE_RUNNING)
         if self.request.leased:
             await self._lease.begin(self.agent)
@@ -280,9 +280,9 @@ class TakingIn(KeeperBase):
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
         if self.mode == "remote":
-            return await asyncio.to_thread(file_offsets.prepare, img, self.house.root, self._served)
+            return await asyncio.to_thread(file_offsets.prepare, img, self.prepared.root, self._served)
         found = {i: m for i, m in criu_offsets.marks(img).items() if i in self._descriptions}
-        self.house.cell.share({i: self._descriptions[i] for i in found})
+        self.prepared.cell.share({i: self._descriptions[i] for i in found})
         while self._descriptions:
             os.close(self._descriptions.popitem()[1])
         return found
@@ -302,13 +302,13 @@ class TakingIn(KeeperBase):
                 case Ahead() as part:
                     await self.shared.take(self.conn, part, root)
                 case LookUp(names=names, mapped=mapped):
-                    await asyncio.to_thread(self.house.know, [*layout.OWN_FILES, *names])
+                    await asyncio.to_thread(self.prepared.look_up_now, [*layout.OWN_FILES, *names])
                     if self.mode == "remote" and self.request.opens_ahead:
-                        await self.house.cell.open(mapped)
-                    await self._say(LookedUp())
+                        await self.prepared.cell.open(mapped)
+                    await self._send(LookedUp())
                 case Connections(each=each) if self._connects:
                     priority.group_high(in_cell)
-                    await self.house.cell.connect(each)
+                    await self.prepared.cell.connect(each)
                     if self._internal is not None:
                         self._internal.note((c.local, c.remote) for c in map(plain.Saved._make, each))
                 case _:
@@ -333,18 +333,18 @@ class TakingIn(KeeperBase):
             self.row.uses = together(uses).text
         return self.row.uses
 
-    async def _home_locks(self) -> BroughtHome:
+    async def _home_locks(self) -> HomeLocks:
         """Return the locks that the guest takes over from the file server when it returns home. Empty on any other move."""
         img = str(self.work / "img")
         if self.mode != "home" or not images.locks(img):
-            return BroughtHome()
-        return BroughtHome(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks)
+            return HomeLocks()
+        return HomeLocks(img, (await self.agent.talk(home.AskLocks(), home.Locks)).locks)
 
     async def _fill(self) -> wire.Map:
         """Fetch all memory while the copy waits at the barrier. Return the source's next message, which may cut the fetch short."""
         word = asyncio.ensure_future(wire.arecv(self.conn))
         if await self.memory.fill(word):
-            await self._say(Filled())
+            await self._send(Filled())
         return await word
 
     async def _validate_images(self) -> None:
@@ -361,17 +361,17 @@ class TakingIn(KeeperBase):
 
     def _memory_lost(self, why: str) -> None:
         """Kill the guest because its missing pages can never arrive, and it would read zeros in their place."""
-        if self.over.is_set() or self._house is None:
+        if self.over.is_set() or self._prepared is None:
             return
         if self.row.state == "moving" and not self.row.host_pid:
             log.error("before the resume: %s", why)
-            self._house.end()  # this fails the restore or the barrier, which aborts the move
+            self._prepared.end()  # this fails the restore or the barrier, which aborts the move
             self.conn.close()
             return
         log.error("memory is lost: %s; killing the guest", why)
-        self._tasks.spawn(self._end_lost(why))
+        self._tasks.spawn(self._report_lost(why))
 
-    async def _end_lost(self, why: str) -> None:
+    async def _report_lost(self, why: str) -> None:
         await self.tell_agent(home.Lost(why=why))
         await self.watchers.event(
             t=time.time(), kind="lost", pid=self.facts.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
@@ -389,7 +389,7 @@ class TakingIn(KeeperBase):
         self.shared.take_originals(str(self.work / "img"), answer.originals)
         return answer.busy
 
-    def _end_copy(self) -> None:
+    def _kill_copy(self) -> None:
         try:
             for pid in self._guest.pids() if self._guest is not None else ():  # its robust mutexes stay locked for the original
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -398,8 +398,8 @@ class TakingIn(KeeperBase):
                 for s in sockets.of_tree(self._guest.pids()).values():
                     s.silence()
         finally:
-            if self._house is not None:
-                self._house.end()
+            if self._prepared is not None:
+                self._prepared.end()
 
     def close(self) -> None:
         """Release everything except the journal."""
@@ -408,11 +408,11 @@ class TakingIn(KeeperBase):
             self.positions.close()
         self.memory.close()
         self.shared.close()
-        self._in_unit.sentinel.close()
+        self._home_cgroups.sentinel.close()
         if self._network is not None:
             self._network.close()
         if self._internal is not None:
             self._internal.close()
-        if self._house is not None:
-            self._house.close()
+        if self._prepared is not None:
+            self._prepared.close()
         super().close()

@@ -1,7 +1,7 @@
-"""A later move's source: the guest lives in a cell here and goes on to another node, or home.
+"""The source's side of a move for a guest that runs in a cell here and leaves for another node or for home.
 
-Implements :class:`mig.migration.runner.Actions`.  Memory goes straight to the next host; the home agent holds input meanwhile and
-re-points the channels afterwards.
+Implements :class:`mig.migration.runner.Actions`. Memory goes directly to the next host. The home agent holds input back meanwhile, and
+redirects the channels afterwards.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from collections.abc import Iterable
 from typing import Any, Protocol, TypeVar
 
 from mig import logs, timeouts
-from mig.cell.criu_crash import Harm
+from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
-from mig.cell.prepared_cell import House
+from mig.cell.prepared_cell import PreparedCell
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
 from mig.cell.restore import locks
-from mig.cell.restore.file_offsets import Positions
+from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.write_back import write_back
 from mig.cpu.features import Abilities
 from mig.criu import images, pipe_data
@@ -55,49 +55,50 @@ log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
 
-_LOOKS = 16
-"""Looks at a guest that starts programs all the time, about which something is found that may be gone in a moment."""
+_MAX_INSPECTIONS = 16
+"""Maximum number of inspections while the obstacles found may be transient, as in a guest that keeps starting programs."""
 
 
 class Host(Protocol):
-    """What a move away needs of the guest's keeper."""
+    """The interface of the keeper that :class:`HostSource` depends on."""
 
     mode: str
-    """``remote``, or ``home`` where the guest is at home."""
+    """``home`` if the guest runs on its home node with direct access to its files, otherwise ``remote``."""
     node: NodeInfo
     home: NodeInfo
     facts: ProcessFacts
     row: GuestState
     proxies: Proxies
-    positions: Positions | None
+    positions: SharedOffsets | None
     services: Services
     settings: Settings
     withheld: Withheld
-    harm: Harm
+    criu_crash: CriuCrash
     held: bool
-    """Whether a move or a checkpoint has the guest stand still, which nobody else may end."""
+    """Whether a move or a checkpoint has frozen the guest. Nothing else may thaw it then."""
 
     @property
-    def house(self) -> House: ...
+    def prepared(self) -> PreparedCell: ...
     @property
     def guest(self) -> Guest: ...
     @property
     def network(self) -> CellNetwork: ...
     def uses(self) -> dict[int, Abilities]: ...
     def used(self) -> str: ...
-    def let_go_on(self) -> None: ...
+    def refreeze_if_needed(self) -> None: ...
     async def tell_agent(self, m: Message) -> None: ...
     async def ask_agent(self, question: Message, answer: type[M]) -> M: ...
 
 
 async def look(keeper: Host) -> ProcessFacts:
-    """The guest as it is now, with everything that speaks against a move from here."""
+    """Inspect the keeper's guest and return its current facts, including all reasons why it cannot be moved."""
     then, root = keeper.facts, keeper.guest.pid
     at_home = keeper.mode == "home"
     # a move has its shared memory open, the agent its named pipes, and the deputy what it had
     ours = [os.getpid(), keeper.proxies.agent_pid, *procfs.tree(then.pid)] if at_home else []
-    for _ in range(_LOOKS):
-        # in a thread: a look at a file of which the guest waits for a page waits too, maybe until we have answered home's questions
+    for _ in range(_MAX_INSPECTIONS):
+        # In a thread: inspecting a file blocks while the guest waits for one of its pages, possibly until we have answered a query from
+        # home.
         now = await asyncio.to_thread(
             gather,
             root,
@@ -108,7 +109,7 @@ async def look(keeper: Host) -> ProcessFacts:
             homes_network=at_home or keeper.network.is_homes,
             other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
         )
-        left = _orphans(keeper.house.cell.guest_cgroup, root)
+        left = _orphans(keeper.prepared.cell.guest_cgroup, root)
         orphans = [f"process {p} has lost its parent and would be left behind: wait until it has ended" for p in left]
         if not now.passing and not orphans:
             break
@@ -119,50 +120,52 @@ async def look(keeper: Host) -> ProcessFacts:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
     return dataclasses.replace(
         now, reasons=[*now.reasons, *orphans], pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
-        device=keeper.house.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
+        device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
         **keeper.withheld.whole(now),
     )  # fmt: skip
 
 
 def _orphans(group: Cgroup, root: int) -> list[int]:
-    """Numbers, as the guest sees them, of processes in its cell that do not descend from its root."""
-    strangers = set(group.procs()) - {*procfs.tree(root)}  # looked up afterwards: what is born meanwhile is nobody's stranger
+    """Return the in-cell PIDs of the processes in ``group`` that do not descend from ``root``."""
+    unrelated = set(group.procs()) - {*procfs.tree(root)}  # the tree is read second, so a new child is not mistaken for an orphan
     orphans = []
-    for p in strangers:
+    for p in unrelated:
         with contextlib.suppress(ProcessLookupError):
             if procfs.state(p) not in (None, "Z", "X"):
                 orphans.append(procfs.inner(p))
     return sorted(orphans)
 
 
-def _given_away(names: set[str]) -> Changed:
+def _renamed_error(names: set[str]) -> Changed:
     return Changed(f"{min(names)} was renamed or replaced at home in the middle of the move", hint="try again")
 
 
 class HostSource(SourceBase):
-    """The actions of one move of ``keeper``'s guest to ``dest``; ``request`` is the agent's part of the prepare message."""
+    """The steps of one move of ``keeper``'s guest to ``dest``. ``request`` is the agent's part of the prepare message."""
 
     def __init__(self, keeper: Host, dest: Destination, request: dict[str, Any], memory: tuple[str, int] = ("auto", 0)) -> None:
         asked = HomesPart.from_map(request)
-        super().__init__(asked.mid, dest, keeper.house.cell.guest_cgroup, keeper.facts, keeper.guest.pid, keeper.node)
+        super().__init__(asked.mid, dest, keeper.prepared.cell.guest_cgroup, keeper.facts, keeper.guest.pid, keeper.node)
         logs.about(self.mid)
         self.keeper, self.request, self.store = keeper, request, asked.store
         self.wanted = (LEAVING, 0) if self.store else memory
         self.minds_device = not self.store
         self.external_files = keeper.positions.external if keeper.positions is not None else ()
         self.cpu_before = self.cpu_used()
-        self.house, self.guest, self.proxies = keeper.house, keeper.guest, keeper.proxies
+        self.prepared, self.guest, self.proxies = keeper.prepared, keeper.guest, keeper.proxies
         self.settings, self.at_home = keeper.settings, keeper.mode == "home"
         self.rest: dict[int, bytes] = {}
         self.misnamed: set[str] = set()
         self.finishes = False
-        """Whether connections that it has closed are still busy here."""
+        """Whether connections that the guest has closed are still sending from this node."""
         self.keeps, self.kept = False, 0
-        """Whether home can put back the names of its sockets, should the copy be given up (an older one does not know), and of how many."""
+        """``keeps``: whether home can restore the guest's socket names after an abort (older versions cannot). ``kept``: how many it
+        saved.
+        """
         self._knows = False
 
     def cpu_used(self) -> float:
-        """As elsewhere, without the guest, which is below us."""
+        """Return the CPU seconds used by the keeper and its helpers, excluding the guest."""
         return procfs.cpu_s(os.getpid(), but=self.group.procs())
 
     async def do(self, step: Step) -> None:
@@ -182,7 +185,7 @@ class HostSource(SourceBase):
             case Step.FREEZE:
                 self.keeper.held = True
                 await self.freeze()
-                self.started = self.house.withdraw_start_times(self.targets)
+                self.started = self.prepared.withdraw_start_times(self.targets)
                 if (why := self.unfit()) and not self.store:
                     raise MoveFailed(why, hint="try again")
                 if self.inet and not self.facts.connected:
@@ -192,14 +195,14 @@ class HostSource(SourceBase):
             case Step.DUMP:
                 await all_of(self._dump(), self._let_finish())
             case Step.DRAIN:
-                # not before the dump, which would ask for everything anew, and before the restore, which begins with the last image
+                # After the dump, which would refill the caches, and before the restore, which starts with the last image.
                 expire = self.keeper.ask_agent(self._expire(), home.Expired)
                 expired, self.rest = await all_of(expire, self.proxies.drain())
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
-                if given_away := set(expired.misnamed) - self.misnamed:
-                    raise _given_away(given_away)
+                if renamed := set(expired.misnamed) - self.misnamed:
+                    raise _renamed_error(renamed)
                 self._refuse_copies(expired.originals)
-                self.house.sync()
+                self.prepared.sync()
             case Step.LOCKS:
                 await self._locks()
             case Step.SHIP:
@@ -212,15 +215,15 @@ class HostSource(SourceBase):
                 await self.fill()
             case Step.VERIFY:
                 self.verify()
-                if self._knows and (given_away := await self._replaced() - self.misnamed):
-                    raise _given_away(given_away)
+                if self._knows and (renamed := await self._replaced() - self.misnamed):
+                    raise _renamed_error(renamed)
 
     async def _replaced(self) -> set[str]:
-        """Names by which the copy has opened other files than the guest had.  The move needs no home that is silent."""
+        """Return the paths that the restored copy resolved to other files than the guest had open. Empty if home does not reply in time."""
         try:
             return set((await asyncio.wait_for(self.keeper.ask_agent(home.AskReplaced(), home.Replaced), timeouts.NAMES())).names)
         except TimeoutError:
-            log.warning("home is silent: if it has just given the name of an open file to another one, the guest has that now")
+            log.warning("home does not reply: if an open file was just replaced there, the guest now has the new file")
             return set()
 
     async def undo(self, step: Step) -> None:
@@ -230,7 +233,7 @@ class HostSource(SourceBase):
                 await self.stop_dumper()
                 await self.dest.abort()
             case Step.SHIP:
-                await self.dest.abort()  # the copy has what only one can have: names and locks
+                await self.dest.abort()  # first, because the copy holds exclusive resources: socket names and locks
                 if self.kept:
                     await self.keeper.ask_agent(home.NamesBack(), home.NamesAreBack)
             case Step.HOLD:
@@ -239,10 +242,10 @@ class HostSource(SourceBase):
                 await self.undo_dump()
             case Step.FREEZE:
                 self.keeper.held = False
-                self.house.tell_start_times(self.started)
+                self.prepared.restore_start_times(self.started)
                 self.keeper.network.deafen(False)
                 self.thaw()
-                self.keeper.let_go_on()
+                self.keeper.refreeze_if_needed()
             case Step.DRAIN:
                 self.proxies.resume()
             case Step.LOCKS:
@@ -255,7 +258,7 @@ class HostSource(SourceBase):
                 pass
 
     async def _hold_network(self) -> None:
-        """What is for its sockets waits at home, and nothing reaches them any more: what CRIU sees of them is how they go on."""
+        """Have home queue the guest's incoming packets, so that its sockets do not change after CRIU has dumped them."""
         if self.at_home:
             await self.keeper.ask_agent(home.HoldNetwork(pids=self.group.procs()), home.NetworkHeld)
             return
@@ -264,7 +267,7 @@ class HostSource(SourceBase):
         self.keeper.network.deafen(True)  # not before: datagrams that were on their way would be lost
 
     async def _let_finish(self) -> None:
-        """What it has closed is still being sent from here, and goes on so when it has left."""
+        """Tell home which closed connections are still sending, so that they can finish from this node after the guest has left."""
         if self.keeper.network.used and (last := await asyncio.to_thread(inet.closing, self.pid)):
             self.finishes = True
             told = [(c.protocol, c.local, c.remote) for c in last]
@@ -273,7 +276,7 @@ class HostSource(SourceBase):
     # -- steps -----------------------------------------------------------------------------------------------------------------
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
-        """As :meth:`SourceBase._not_now`."""
+        """Return why the guest cannot be dumped at this moment, or "". Adds service connections to :meth:`SourceBase._not_now`."""
         known = {e.id for e in self.facts.externals}
         new = self.keeper.services.making or any(e.kind == "socket" and e.id not in known for e in self.proxies.externals)
         why = super()._not_now(waiting, diag) or ("it has been connecting to services at home" if new else "")
@@ -281,18 +284,18 @@ class HostSource(SourceBase):
             return f"it has had {min(found)}"
         return why
 
-    async def against_storing(self, now: ProcessFacts) -> list[str]:
-        """The network sockets with which it cannot be kept on a disk, as sentences."""
+    async def storage_obstacles(self, now: ProcessFacts) -> list[str]:
+        """Return the reasons why the guest's network sockets prevent storing it on disk."""
         if now.connected and (self.at_home or not HomesPart.from_map(self.request).keeps_sockets):
             return ["it has network sockets, which " + ("are home's own" if self.at_home else "the older version at its home cannot keep")]
-        found = self._external() if now.connected else set()
-        for _ in range(_LOOKS):  # it runs, so one end of a connection may be seen before the other
+        found = self._external_sockets() if now.connected else set()
+        for _ in range(_MAX_INSPECTIONS):  # it runs, so one end of a connection may be seen before the other
             if found:
                 await asyncio.sleep(random.uniform(0.01, 0.03))
-                found &= self._external()
+                found &= self._external_sockets()
         return [f"it has {what}, whose other end cannot be saved with it" for what in sorted(found)]
 
-    def _external(self) -> set[str]:
+    def _external_sockets(self) -> set[str]:
         its = inet.of_tree(self.group.procs()).values()
         try:
             transient_states.pull(its)
@@ -309,7 +312,7 @@ class HostSource(SourceBase):
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=["it holds file locks, which nobody could keep meanwhile"])
         if now.connected:
             await self.keeper.network.join()
-        if self.store and (reasons := await self.against_storing(now)):
+        if self.store and (reasons := await self.storage_obstacles(now)):
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=reasons)
         if self.keeper.mode != "remote":  # at home set-id programs are what they are: it may be somebody else by now
             await self.keeper.ask_agent(home.Leaves(pids=[self.pid, *self.group.procs()]), home.Leave)
@@ -317,21 +320,23 @@ class HostSource(SourceBase):
         me = pidfd.identity(os.getpid())
         self.journal.write(BEGIN, pid=self.pid, keeper=me.pid, keeper_start=me.start, to=dataclasses.asdict(self.dest.node))
         used = await asyncio.to_thread(prefetch.used, self.guest.pids())  # see look()
-        await self.prepare(self.request, used, self.house.cell.init_pid)
+        await self.prepare(self.request, used, self.prepared.cell.init_pid)
 
     def uses(self) -> dict[int, Abilities]:
-        """As :meth:`SourceBase.uses`."""
+        """Return the CPU features that each guest process may be using, by in-cell PID."""
         numbers = self.guest.numbers()
         return {numbers[p]: a for p, a in self.keeper.uses().items() if p in numbers}
 
     async def _record_locks(self) -> bool:
-        """Whether it holds locks of fcntl(2): on another node its file server at home knows, at home the kernel."""
+        """Return whether the guest holds fcntl(2) locks, according to home's file server or, at home, the kernel."""
         if self.keeper.mode != "remote":
             return filelocks.has_records(self.group.procs())
         return any(lock["kind"] != "flock" for lock in await self._held())
 
     def _refuse_copies(self, originals: list[Original]) -> None:
-        """See :mod:`mig.homefs.special.unlinked`."""
+        """Refuse a move that would copy a deleted file which the guest shares with a process at home. See
+        :mod:`mig.homefs.special.unlinked`.
+        """
         if originals and (self.store or self.request.get("saves") or self.dest.node.id != self.keeper.home.id):
             remedy = "bring it home, or wait until the other has let go of it"
             reasons = [f"it shares the deleted file {o.path} with {o.holder} at home: {remedy}" for o in originals]
@@ -340,29 +345,32 @@ class HostSource(SourceBase):
     async def _dump(self) -> None:
         if self.keeper.mode == "remote":  # first: CRIU asks home where an unlinked file has holes
             await asyncio.to_thread(write_back, list(self.targets))
-        with self.keeper.harm.risked():
-            await self.dump(self.facts.pid, self.house.cell.freezer)
+        with self.keeper.criu_crash.risked():
+            await self.dump(self.facts.pid, self.prepared.cell.freezer)
         if self.keeper.positions is not None and self.facts.shared_files:
             await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets)
         self.keeper.withheld.give_back(self.img)
         images.mend_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 
     def _look_up(self, misnamed: Iterable[str]) -> None:
-        """Home has renamed or replaced these open files of the guest: this kernel shall know before CRIU asks it for their names."""
+        """Revalidate the dentries of open files that were renamed or replaced at home, before CRIU reads their paths."""
         self.misnamed = set(misnamed)
         for path in self.misnamed:
             with contextlib.suppress(OSError):
                 os.lstat(f"/proc/{self.pid}/root{path}")
 
     def _expire(self) -> home.Expire:
-        """At home the guest's named pipes are home's own: the agent takes care of them.  Elsewhere a file system of this cell has them."""
+        """Build the request that makes home invalidate this cell's caches. At home it also hands the guest's named pipes to the agent."""
         heard = not self.dest.looks_up
         if self.keeper.mode == "remote":
             return home.Expire(heard=heard)
         return home.Expire(leaves=self.group.procs(), unread=pipe_data.unread(self.img), heard=heard)
 
     async def _locks(self) -> None:
-        """In a cell on another node locks are held by home's file server, so CRIU saw none.  There they wait for the copy."""
+        """Hand the guest's file locks over to the restored copy.
+
+        On a host, home's file server holds the locks, so CRIU saw none and they are added to the images here.
+        """
         if self.keeper.mode == "remote":
             await locks.into_images(self.img, self._held, self.group.procs())
             await self.keeper.ask_agent(home.Unlock(), home.Unlocked)
@@ -373,16 +381,16 @@ class HostSource(SourceBase):
             self.flocks = home_locks.release(self.group.procs())
 
     async def _held(self) -> list[HeldLock]:
-        """Its locks, as home's file server tells them."""
+        """Return the guest's locks as listed by home's file server."""
         return (await self.keeper.ask_agent(home.AskLocks(), home.Locks)).locks
 
     async def settled(self, outcome: Outcome) -> None:
-        """As :meth:`SourceBase.settled`.  Here at home the frozen originals have record locks, which the copy was promised."""
+        """Conclude the move. If the guest has arrived, keep the frozen original from affecting its locks and connections."""
         if outcome is Outcome.ARRIVED:
             await robust_locks.disown(self.group.procs(), self.carrier)
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
             await release_locks.let_go(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:
             for s in self.inet.values():
-                s.silence()  # the end of the frozen copy must not be heard by those with whom the guest goes on talking
+                s.silence()  # peers must not see the frozen original close its sockets
         await super().settled(outcome)

@@ -20,12 +20,12 @@ import time
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
 from mig.cell import checkpoint, lease
-from mig.cell.criu_crash import Harm
-from mig.cell.destination import TakingIn
+from mig.cell.criu_crash import CriuCrash
+from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
-from mig.cell.stored import Stored
+from mig.cell.stored import StoredKeeper
 from mig.checkpoints import CUT_OFF
 from mig.checkpoints.lease import SILENT_S
 from mig.control_socket import Reply
@@ -52,7 +52,7 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 
-class Keeper(TakingIn):
+class Keeper(DestinationKeeper):
     """The process that owns one cell and supervises its guest until the guest exits or moves on."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
@@ -64,20 +64,20 @@ class Keeper(TakingIn):
         self._kept = threading.Event()
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = False
-        self.harm = Harm(lambda: self._lease.given, lambda: self.house.cell.doom())
+        self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
-    async def _take_in(self) -> None:
-        if self.house.files is not None:  # now, when a node that can start no thread may still refuse the guest
-            threading.Thread(target=self._watch_files, args=(self.house.files, asyncio.get_running_loop()), daemon=True).start()
-        await super()._take_in()
+    async def _receive_guest(self) -> None:
+        if self.prepared.files is not None:  # now, when a node that can start no thread may still refuse the guest
+            threading.Thread(target=self._watch_files, args=(self.prepared.files, asyncio.get_running_loop()), daemon=True).start()
+        await super()._receive_guest()
 
     # -- the running guest -----------------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         self.row.hold_until = self.row.since + self.request.hold_s
         if self.positions is not None:
-            self._tasks.spawn(asyncio.to_thread(self.positions.put_away))
+            self._tasks.spawn(asyncio.to_thread(self.positions.park))
         away = self.mode == "remote"  # home's questions about mapped memory, and its orders about its sockets
         proxied = sorted(self.proxies.proxied)
         await self._ping()
@@ -92,14 +92,14 @@ class Keeper(TakingIn):
         self.watchers.start()
         self._tasks.spawn(self._guest_events())
         self._kept.set()
-        self._tasks.spawn(self._source_knows())
+        self._tasks.spawn(self._await_source_ack())
         self._tasks.spawn(lasting(self._report, 1.0))
-        self._tasks.spawn(self._in_unit.sentinel.watch())
+        self._tasks.spawn(self._home_cgroups.sentinel.watch())
         self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
         await self.over.wait()
         self.services.close()
-        self.house.end()
+        self.prepared.end()
 
     async def _guest_events(self) -> None:
         try:
@@ -108,14 +108,14 @@ class Keeper(TakingIn):
             log.exception("the guest cannot be followed any more")
             error = failure(f"{self.node.name} cannot report its output or its end", e)
             if not (self.over.is_set() or self.holding):
-                await self._end_lost("; ".join([error.message, *error.reasons]))
+                await self._report_lost("; ".join([error.message, *error.reasons]))
 
     async def _follow_guest(self) -> None:
-        async for e in self.house.cell.events():
+        async for e in self.prepared.cell.events():
             match e:
                 case Exited() if self.over.is_set() or self.holding:
                     return  # the guest has moved on; only the frozen original has exited
-                case Exited(status=status) if await self.harm.explains(status):
+                case Exited(status=status) if await self.criu_crash.explains(status):
                     break
                 case Exited(status=status):
                     await self.proxies.finish()
@@ -130,8 +130,8 @@ class Keeper(TakingIn):
                     self.row.state = "running"
                     await self.tell_agent(home.Continued())
         if not (self.over.is_set() or self.holding or self._without_files):
-            name = self.node.name
-            await self._end_lost(f"CRIU died on {name} while it worked in it" if self.harm.possible else f"its cell on {name} was killed")
+            name, crashed = self.node.name, self.criu_crash.possible
+            await self._report_lost(f"CRIU died on {name} while it worked in it" if crashed else f"its cell on {name} was killed")
 
     async def _report(self) -> None:
         while True:
@@ -147,9 +147,9 @@ class Keeper(TakingIn):
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
 
     def _stall_reason(self) -> str:
-        if self._lease.stands and self._lease.paused:
+        if self._lease.is_frozen and self._lease.paused:
             return FROZEN
-        if self._lease.stands:
+        if self._lease.is_frozen:
             return f"its home {self.home.name} is silent, or may not let it run: see mosps there"
         if self._pong is None or self.holding:
             return ""
@@ -162,8 +162,8 @@ class Keeper(TakingIn):
 
     async def _enforce_limits(self) -> None:
         reported: list[str] = []
-        while self.on_host is not None and not self.holding:
-            if self._moving is None and (failures := self.on_host.enforce()) != reported:
+        while self.host_cgroups is not None and not self.holding:
+            if self._moving is None and (failures := self.host_cgroups.enforce()) != reported:
                 reported = failures
                 if failures:
                     why = f"limits of its cgroup at home do not hold on {self.node.name}: {'; '.join(failures)}"
@@ -181,7 +181,7 @@ class Keeper(TakingIn):
             time.sleep(0.05)  # the move may still succeed
         if not (self.over.is_set() or self.holding):
             self._without_files = True
-            self.house.cell.doom()
+            self.prepared.cell.begin_kill()
             files.release()
             loop.call_soon_threadsafe(lambda: self._tasks.spawn(self._end_without_files()))
 
@@ -189,7 +189,7 @@ class Keeper(TakingIn):
         if self._moving is not None:
             self._moving.cancel("home's files cannot be reached any more")
         log.error("home's files cannot be reached any more; the guest is ended")
-        await self._end_lost(f"the connection of {self.node.name} to the files of {self.home.name} has ended")
+        await self._report_lost(f"the connection of {self.node.name} to the files of {self.home.name} has ended")
 
     # -- the home agent --------------------------------------------------------------------------------------------------------
 
@@ -218,7 +218,7 @@ class Keeper(TakingIn):
         match read(m, *home.FROM_AGENT):
             case home.Signal(sig=sig, group=group, sender=sender):
                 sender = sender if self._moving is None else 0  # it may be gone before a signal that is held back is due
-                self._in_unit.sentinel.forward(sig, sender, lambda: self.guest.signal(sig, group=group))
+                self._home_cgroups.sentinel.forward(sig, sender, lambda: self.guest.signal(sig, group=group))
             case home.Kill():
                 self.over.set()
             case home.Elsewhere():
@@ -228,12 +228,12 @@ class Keeper(TakingIn):
                 self._lease.renew(permission)
             case Unit(limits=limits, frozen=frozen):
                 self._lease.paused = frozen
-                if self.on_host is not None:
-                    self.on_host.limits = limits
+                if self.host_cgroups is not None:
+                    self.host_cgroups.limits = limits
             case home.Pong() as pong:
                 self._pong = time.monotonic(), pong
             case home.Foreground(on=on):
-                await self.house.cell.set_foreground(on)
+                await self.prepared.cell.set_foreground(on)
             case home.Move() as order:
                 self._tasks.spawn(self._answered(order, self._move(order)))
             case home.Save() as order:
@@ -247,7 +247,7 @@ class Keeper(TakingIn):
             case home.Caller() as caller:
                 self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent))
             case home.Dying(id=number):
-                self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.house.cell.is_dying())))
+                self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):
                 self.network.change(lent)
             case home.Datagram(packet=packet):
@@ -265,9 +265,9 @@ class Keeper(TakingIn):
         match read(m, *keeper_orders.ORDERS):
             case Shelve() | Unshelve() as order:
                 await self._set_frozen(isinstance(order, Shelve))
-                await reply(Shelved(on=self._shelved))
+                await reply(Shelved(on=self._frozen))
             case End(why=str(why)):
-                await self._end_lost(why)
+                await self._report_lost(why)
             case End():
                 log.warning("the guard of %s goes on with the guest: this copy is ended", self.home.name)
                 self.over.set()
@@ -276,33 +276,33 @@ class Keeper(TakingIn):
             case _:
                 await super()._order(m, reply)
 
-    def let_go_on(self) -> None:
+    def refreeze_if_needed(self) -> None:
         """Freeze the guest again after a rollback has thawed it, if omdiscd wants it frozen or its lease has expired."""
-        if self._shelved:
-            self.house.cell.guest_cgroup.begin_to_freeze()
-        self._lease.look()
+        if self._frozen:
+            self.prepared.cell.guest_cgroup.begin_to_freeze()
+        self._lease.enforce()
 
     async def _set_frozen(self, on: bool) -> None:
         """Freeze the guest in place, or resume it. Waits for a checkpoint to finish, and does nothing during a move."""
         while self.held and self._moving is None and not (self.holding or self.over.is_set()):
             await asyncio.sleep(0.01)
-        if self._moving is not None or self.holding or self.over.is_set() or on == self._shelved:
+        if self._moving is not None or self.holding or self.over.is_set() or on == self._frozen:
             return
-        group = self.house.cell.guest_cgroup
+        group = self.prepared.cell.guest_cgroup
         if on:
             await short_writes.freeze(group)
             self._before = self.row.state
         else:
             group.thaw()
-        self._shelved = on
+        self._frozen = on
         await self._report_frozen()
         if on and self.memory.done:
             await asyncio.to_thread(self.guest.page_out)
 
     async def _report_frozen(self) -> None:
-        self.row.state = "frozen" if self._shelved else self._before
+        self.row.state = "frozen" if self._frozen else self._before
         await self.watchers.changed()
-        await self.tell_agent(home.Shelved(on=self._shelved, state=self.row.state))
+        await self.tell_agent(home.Shelved(on=self._frozen, state=self.row.state))
 
     # -- moving on -------------------------------------------------------------------------------------------------------------
 
@@ -336,7 +336,7 @@ class Keeper(TakingIn):
         await self._ping()  # the next cell's clocks must not be behind these
         self.row.state = "moving"
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
-        self._in_unit.sentinel.flush()
+        self._home_cgroups.sentinel.flush()
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
         try:
@@ -348,7 +348,7 @@ class Keeper(TakingIn):
         if result.outcome is not Outcome.ARRIVED:
             await source.close()
             self.row.state = "running"
-            if self._shelved:  # the roll-back may have thawed it
+            if self._frozen:  # the roll-back may have thawed it
                 await short_writes.freeze(source.group)
                 await self._report_frozen()
             await self.watchers.changed()
@@ -404,7 +404,7 @@ def main() -> int:
     links.start()  # before the mount namespace of our own, which it would keep alive
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     if request.store:
-        asyncio.run(Stored(conn, request, node).serve())
+        asyncio.run(StoredKeeper(conn, request, node).serve())
         return 0
     keeper = Keeper(conn, request, node)
     try:

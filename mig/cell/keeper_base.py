@@ -40,11 +40,11 @@ _FOLLOW_S = 2.0
 """Seconds between checks for an address change of home or of this node."""
 
 
-class GivenUp(Exception):
+class MoveAborted(Exception):
     """The move was aborted before GO. The exception's message is the reason."""
 
 
-def made(part: T | None, what: str) -> T:
+def require(part: T | None, what: str) -> T:
     """Return ``part`` of a keeper, or raise :class:`MigError` if the move has not yet reached the step that creates it."""
     if part is None:
         raise MigError(f"the keeper has no {what} yet")
@@ -63,7 +63,7 @@ class KeeperBase:
         self._work: Path | None = None
         self._agent: AgentLink | None = None
         self.over = asyncio.Event()
-        self._told_to_abort = False
+        self._abort_requested = False
         self.committed = False
         """Whether the guest has moved on."""
         self._tasks = Tasks(self._report_error)
@@ -78,12 +78,12 @@ class KeeperBase:
     @property
     def work(self) -> Path:
         """The keeper's working directory, which contains the images."""
-        return made(self._work, "directory")
+        return require(self._work, "directory")
 
     @property
     def agent(self) -> AgentLink:
         """The connection to the guest's home agent."""
-        return made(self._agent, "connection to the home agent")
+        return require(self._agent, "connection to the home agent")
 
     async def serve(self) -> None:
         """Receive the guest until GO or an abort, then supervise it until it exits or moves on."""
@@ -91,23 +91,23 @@ class KeeperBase:
         self._tasks.spawn(lasting(self._follow_addresses))
         reserve.hold_back()
         try:
-            await self._take_in()
+            await self._receive_guest()
         except Exception as e:  # whatever it is: what was not accepted must never run
             reserve.release()
             await self._abort(e)
             return
-        await self._keep()
+        await self._supervise()
         self.close()
 
-    async def _take_in(self) -> None:
+    async def _receive_guest(self) -> None:
         """Receive the guest from the source, up to writing RUNNING to the journal and replying to GO. An exception aborts the move."""
         raise NotImplementedError
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         """Supervise the accepted guest until it exits or moves on."""
         raise NotImplementedError
 
-    def _end_copy(self) -> None:
+    def _kill_copy(self) -> None:
         """Kill the restored copy, if there is one, because the move is aborted."""
 
     # -- the source ------------------------------------------------------------------------------------------------------------
@@ -117,15 +117,15 @@ class KeeperBase:
         me = pidfd.identity(os.getpid())
         self.journal.write(PREPARED, keeper=me.pid, start=me.start, boot=me.boot, source=self.request.source)
 
-    async def _say(self, m: Message) -> None:
+    async def _send(self, m: Message) -> None:
         """Send a message to the move's source."""
         await wire.asend(self.conn, **m.to_map())
 
-    def _due(self, m: wire.Map, due: type[M]) -> M:
-        """Parse the source's message ``m`` as the expected type ``due``. Raises :class:`GivenUp` for any other message."""
+    def _expect(self, m: wire.Map, due: type[M]) -> M:
+        """Parse the source's message ``m`` as the expected type ``due``. Raises :class:`MoveAborted` for any other message."""
         if m.get("op") != due.op:
-            self._told_to_abort = m.get("op") == Abort.op
-            raise GivenUp(f"the source said {m.get('op')!r}")
+            self._abort_requested = m.get("op") == Abort.op
+            raise MoveAborted(f"the source said {m.get('op')!r}")
         if due is Go:
             reserve.release()
         return due.from_map(m)
@@ -135,12 +135,12 @@ class KeeperBase:
         try:
             await reach(Fault.AFTER_GO)
             cpu = procfs.cpu_s_of({os.getpid(), *helpers})
-            await self._say(Running(host_pid=host_pid, cpu_ms=round(cpu * 1e3)))
+            await self._send(Running(host_pid=host_pid, cpu_ms=round(cpu * 1e3)))
         except Exception as e:  # whatever it is, we have accepted: the source asks our omdiscd for the answer that it did not get
             log.warning("the answer to GO is lost: %s", e)
             self.conn.close()
 
-    async def _source_knows(self) -> None:
+    async def _await_source_ack(self) -> None:
         """Delete the journal once the source confirms that it knows the outcome of the move."""
         with contextlib.suppress(OSError, EOFError):
             if (await wire.arecv(self.conn)).get("op") == Known.op:
@@ -150,16 +150,16 @@ class KeeperBase:
         """Kill the copy, then write the tombstone. This order ensures that ``aborted`` is only reported for a copy that no longer
         exists.
         """
-        log.info("aborted: %s", why, exc_info=None if isinstance(why, (GivenUp, MigError, EOFError)) else why)
-        self._end_copy()
-        if self._told_to_abort:
+        log.info("aborted: %s", why, exc_info=None if isinstance(why, (MoveAborted, MigError, EOFError)) else why)
+        self._kill_copy()
+        if self._abort_requested:
             self.journal.forget()  # its source knows, and has not committed: nobody will ask
         else:
             self.journal.conclude(ABORTED)
         with contextlib.suppress(OSError):
-            if not isinstance(why, (GivenUp, EOFError, OSError)) or shortage(why):
-                await self._say(Failed(error=explain_exception(why).to_wire()))
-            await self._say(Aborted())
+            if not isinstance(why, (MoveAborted, EOFError, OSError)) or shortage(why):
+                await self._send(Failed(error=explain_exception(why).to_wire()))
+            await self._send(Aborted())
         self.close()
 
     async def _follow_addresses(self) -> None:

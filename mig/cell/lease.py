@@ -41,7 +41,7 @@ class Lease:
         self._group, self._held = group, held
         self._ahead = time.monotonic_ns() + ahead - clock()
         self._until: int | None = None
-        self.stands = False
+        self.is_frozen = False
         """Whether the guest is frozen because it has no valid lease."""
         self.paused = False
         """Whether the deputy's cgroup at home is frozen, which suspends the lease."""
@@ -69,22 +69,22 @@ class Lease:
         """Enforce the lease periodically until cancelled."""
         while True:
             try:
-                self.look()
+                self.enforce()
             except OSError as e:
                 log.warning("the guest can be neither frozen nor thawed: %s", e)
             await asyncio.sleep(_CHECK_S)
 
-    def look(self) -> None:
+    def enforce(self) -> None:
         """Freeze or thaw the guest according to its lease. Also called right after a checkpoint, which thaws the guest."""
         allowed = self._allowed() and not self.paused
         if self._held():
             return  # CRIU may be freezing and thawing the guest itself
-        if self.stands and allowed:
+        if self.is_frozen and allowed:
             log.info("the lease is renewed: resuming the guest")
             self._group.thaw()
-            self.stands = False
+            self.is_frozen = False
         elif not allowed:
-            if not self.stands and not self.paused:
+            if not self.is_frozen and not self.paused:
                 log.warning("home is silent and may restart the guest elsewhere: freezing it here")
             self._group.begin_to_freeze()
-            self.stands = True
+            self.is_frozen = True

@@ -36,7 +36,7 @@ def cell_cgroup(mid: str) -> Path:
     return cgroup.root() / f"{paths.CELL_GROUP}{mid}"
 
 
-class House:
+class PreparedCell:
     """A cell that is ready for a restore. In mode ``remote`` home's files are mounted privately at ``work/root``.
 
     ``took_ms`` is the time that the preparation took.
@@ -102,14 +102,14 @@ class House:
         if self._ahead.is_alive():
             self._ahead.join(PREFETCH_WAIT_S)
 
-    def know(self, names: Sequence[str]) -> None:
+    def look_up_now(self, names: Sequence[str]) -> None:
         """Look up these paths to fill the dentry cache just before the guest is frozen. Blocking."""
         if self.root:
             self._looked_up_at = time.monotonic()
             prefetch.look_up(self.root, names)
 
     @property
-    def must_ask(self) -> bool:
+    def needs_lookup(self) -> bool:
         """Whether the dentries of the guest's files are missing or expired, so that opening them needs a round trip to home."""
         return bool(self.root) and time.monotonic() - self._looked_up_at >= DENTRY_VALID_S
 
@@ -123,13 +123,13 @@ class House:
         """Return the frozen guest's start times, and unmount the overrides unless one is open in ``targets``."""
         if self.start_times is None:
             return {}
-        times = self.start_times.told()
+        times = self.start_times.current()
         if not self.start_times.is_open(targets):
             self.start_times.withdraw()
             self.start_times = None
         return times
 
-    def tell_start_times(self, times: dict[int, int]) -> None:
+    def restore_start_times(self, times: dict[int, int]) -> None:
         """Reinstall the start time overrides after an aborted move. A failure is only logged."""
         if not times or self.start_times is not None:
             return
@@ -155,7 +155,7 @@ class House:
         The abort keeps dying processes from waiting for an unreachable home. It follows SIGKILL, so no running process sees an I/O
         error.
         """
-        self.cell.doom()
+        self.cell.begin_kill()
         if self.files is not None:
             self.files.abort()
         self.cell.kill()

@@ -42,7 +42,7 @@ PLAN = (Step.ASK, Step.SHIP, Step.RESTORE, Step.VERIFY)
 """The steps for moving a stored guest, which is already dumped and needs no freeze."""
 
 
-class Stored(KeeperBase):
+class StoredKeeper(KeeperBase):
     """A keeper that receives one guest's images, keeps them on disk, and sends them to the guest's next host."""
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
@@ -66,15 +66,15 @@ class Stored(KeeperBase):
 
     # -- receiving -------------------------------------------------------------------------------------------------------------
 
-    async def _take_in(self) -> None:
+    async def _receive_guest(self) -> None:
         self._begin()
         self._work = workdir.make_on_disk(self.mid, self.facts.rss)
         try:
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper"))
         except (OSError, EOFError, TimeoutError) as e:
             raise MigError(f"{self.node.name} cannot reach the home agent: {describe(e)}") from e
-        await self._say(Prepared(no_pager="it is stored", restores=RESTORES, network="", pins=True, rings=io_uring.STORES))
-        head = self._due(await wire.arecv(self.conn), Images)
+        await self._send(Prepared(no_pager="it is stored", restores=RESTORES, network="", pins=True, rings=io_uring.STORES))
+        head = self._expect(await wire.arecv(self.conn), Images)
         await receive_images(self.conn, head.files, self.img)
         if reasons := await self.agent.refused(self.img, stores=True):
             raise MigError(f"{self.node.name} does not store what it was sent: it is not what was agreed", reasons=reasons)
@@ -82,15 +82,15 @@ class Stored(KeeperBase):
         self.settings, self.uses, self.sockets = head.settings, head.uses, head.sockets
         images.forget_sizes(self.img)
         self.held = await asyncio.to_thread(HeldFiles, self.img, self.facts)
-        await self._say(Ready())
-        self._due(await wire.arecv(self.conn), Go)
+        await self._send(Ready())
+        self._expect(await wire.arecv(self.conn), Go)
         await reach(Fault.BEFORE_RUNNING)
         self.journal.write(RUNNING)  # accepted: from here on the images are the guest
         await self._answer_go()
 
     # -- waiting on disk -------------------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         self.row.state, self.row.since = "stored", time.time()
         each = {p: a for p, text in self.uses.items() if (a := Abilities.from_text(text)) is not None}
         uses, addresses = together(each).text if each else self.facts.uses, {local[0] for _, local, _ in opened_paths.sockets(self.img)}
@@ -98,7 +98,7 @@ class Stored(KeeperBase):
         await self.tell_agent(stored)
         self.watchers.start()
         self._tasks.spawn(self._read_agent())
-        self._tasks.spawn(self._source_knows())
+        self._tasks.spawn(self._await_source_ack())
         await self.over.wait()
 
     async def _read_agent(self) -> None:
@@ -147,7 +147,7 @@ class Stored(KeeperBase):
 class StoredSource:
     """The actions (:class:`mig.migration.runner.Actions`) of one move of a stored guest to ``dest``."""
 
-    def __init__(self, stored: Stored, dest: Destination, request: dict[str, Any]) -> None:
+    def __init__(self, stored: StoredKeeper, dest: Destination, request: dict[str, Any]) -> None:
         self.stored, self.dest, self.request = stored, dest, request
         self.mid = HomesPart.from_map(request).mid
         self.journal = Journal(self.mid, "source")

@@ -1,10 +1,10 @@
-"""A process whose guest runs elsewhere becomes its own deputy, in place: same pid, parent, session, terminal and descriptors.
+"""Convert a migrated process into its deputy in place, keeping its PID, parent, session, terminal and descriptors.
 
-All of its threads are caught by ptrace while it is frozen; the leader then makes a few system calls in our name and ends in an
-``execveat`` of the static deputy.  Until that exec everything can be undone, and the process goes on as if nothing had been.
+All threads are seized with ptrace while the process is frozen. The leader then executes a few injected system calls, the last of which
+is an ``execveat`` of the static deputy binary. Everything before that exec can be rolled back without a trace.
 
-Should the converter die half-way, nothing of the old program may run (its guest does, elsewhere): every thread is parked beforehand,
-which means that it falls into ``pause`` with all signals blocked when its tracer is gone.  :mod:`mig.deputy.repair` takes it from there.
+If the converter dies halfway, the old program must not resume, because the guest already runs elsewhere. So every thread is parked
+first: without its tracer it falls into ``pause`` with all signals blocked. :mod:`mig.deputy.repair` recovers from there.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ PR_GET_TID_ADDRESS = 40
 ROBUST_LIST_HEAD = 24  # bytes of struct robust_list_head, the only size that the kernel takes
 
 MARK = b"DEPUTY="
-"""How the environment of a deputy begins, and no other program's of ours."""
+"""The prefix of a deputy's environment, which distinguishes it from every other program of this project."""
 
 NOT_WRITABLE = (errno.EACCES, errno.EPERM, errno.EIO, errno.EFAULT)
-"""How the kernel refuses executable memory, or the writing of code."""
+"""The errnos with which the kernel refuses executable memory or a write to code."""
 
 SYSCALL_THEN_PAUSE = bytes.fromhex("0f05 b822000000 0f05 ebf7")
-"""``syscall; 1: mov $34, %eax (pause); syscall; jmp 1b``: a call made here ends in pause() for ever unless a tracer steps in."""
+"""Machine code for ``syscall; 1: mov $34, %eax (pause); syscall; jmp 1b``: make one call, then pause until a tracer intervenes."""
 
 
 class DeputyError(MigError):
-    """No deputy could be made.  ``rolled_back``: the process is as it was before; else it is lost (it died, or the deputy did)."""
+    """A conversion failed. If ``rolled_back``, the process is unchanged; otherwise it is lost, because it or the deputy died."""
 
     def __init__(self, message: str, *, rolled_back: bool = True, hint: str = "") -> None:
         super().__init__(message, hint=hint)
@@ -69,10 +69,10 @@ class DeputyError(MigError):
 
 @dataclass
 class Deputy:
-    """A deputy and our end of its link.
+    """A running deputy and the agent's end of its link.
 
-    ``peer_fd``: the number, in the deputy, of its copy of our end (see :func:`retake_link`).  ``holder``: the process that keeps the
-    old memory.
+    ``peer_fd`` is the deputy's own copy of the agent's end (see :func:`retake_link`). ``holder`` is the PID of the process that keeps
+    the old address space.
     """
 
     pid: int
@@ -82,9 +82,9 @@ class Deputy:
 
 
 def retake_link(pid: int, peer_fd: int) -> socket.socket:
-    """The agent's end once more, after the agent was restarted: what the deputy reported meanwhile is still queued in it.
+    """Recover the agent's end of a deputy's link after an agent restart. The deputy's unread reports are still queued in it.
 
-    Raises ``OSError`` when there is no such process or descriptor, or it is no socket.
+    Raises ``OSError`` if the process or descriptor does not exist, or is not a socket.
     """
     fd = libc.pidfd_getfd(pid, peer_fd)
     try:
@@ -95,7 +95,7 @@ def retake_link(pid: int, peer_fd: int) -> socket.socket:
 
 
 def nothing(*_: object) -> None:
-    """A callback that is not wanted."""
+    """Do nothing; the default for optional callbacks."""
 
 
 def convert(
@@ -109,23 +109,23 @@ def convert(
     on_step: Callable[[str], None] = nothing,
     journal: Callable[[Conversion], None] = nothing,
 ) -> Deputy:
-    """Turn ``pid`` into its deputy; blocking, a few milliseconds (longer by the time that freeing its memory takes, unless held).
+    """Turn ``pid`` into its deputy. Blocks for a few milliseconds, plus the time to free its memory unless ``hold`` is set.
 
-    The process may run, be stopped by a signal, or (as in a move) stand frozen in its cgroup; ``thaw`` is called once all of its
-    threads are caught, ``freeze`` before they are let go after a failure.  Its descendants were killed before.
+    The process may be running, stopped by a signal, or frozen in its cgroup (as in a move). ``thaw`` is called once all threads are
+    seized, and ``freeze`` before they are detached after a failure. The caller has already killed its descendants.
 
     Args:
-        drop_signals: mask of the signals that the guest's image holds as pending; the deputy forgets them.
-        hold: keep the old address space in a child, reported to ``on_hold(pid)`` right before the exec; it ends with the deputy.
-        on_step: called with the name of each step that is done; what it raises makes the conversion roll back.
+        drop_signals: mask of the signals that are pending in the guest's image; the deputy discards them.
+        hold: keep the old address space in a child, reported to ``on_hold(pid)`` right before the exec; it exits with the deputy.
+        on_step: called with the name of each completed step; an exception from it rolls the conversion back.
         journal: called with the conversion before the first change and whenever there is more to undo.
 
     Raises:
-        DeputyError: and the process is as it was before, running, stopped or (with ``freeze``) frozen, unless ``rolled_back`` is false.
+        DeputyError: the process is as before (running, stopped or, with ``freeze``, frozen), unless ``rolled_back`` is false.
     """
     job = Conversion(pid, journal)
     try:
-        job.catch()
+        job.seize()
         on_step("caught")
         thaw()
         job.prepare(drop_signals, hold, on_hold, on_step)
@@ -134,16 +134,16 @@ def convert(
         try:
             job.roll_back(freeze)
         except (ProcessLookupError, TraceeDied):
-            job.bury()
+            job.reap_threads()
             raise DeputyError(f"process {pid} ended while it was made a deputy: {e}", rolled_back=False) from e
         if isinstance(e, (OSError, MigError)):
             raise DeputyError(f"process {pid} could not be made a deputy: {e}; it is as before") from e
         raise
-    return job.hello()
+    return job.start_deputy()
 
 
 class Conversion:
-    """One conversion: the threads caught, and what has been changed so far in the process."""
+    """The state of one conversion: the seized threads, and the changes made to the process so far."""
 
     def __init__(self, pid: int, journal: Callable[[Conversion], None] = nothing) -> None:
         self.pid = pid
@@ -158,14 +158,14 @@ class Conversion:
         self.holder: int | None = None
         self.sock: socket.socket | None = None
         self.insn = 0  # a syscall instruction of the process's own
-        self.covered: bytes | None = None  # what stood at it, while our code stands there
+        self.covered: bytes | None = None  # the original bytes at insn, while they are patched
         self._cleared: list[int] = []
         self._scratch = 0
         self._exec: tuple[int, int, int, int] | None = None
 
     @property
     def leader(self) -> Tracee:
-        """The thread that makes our calls."""
+        """The main thread, which executes the injected system calls."""
         return self.threads[self.pid]
 
     @property
@@ -175,8 +175,8 @@ class Conversion:
 
     # -- steps ------------------------------------------------------------------------------------------------------------------
 
-    def catch(self) -> None:
-        """Seize every thread and park it.  A frozen process stays frozen; in a running one threads may be born until all are caught."""
+    def seize(self) -> None:
+        """Seize and park every thread, repeating until no new one appears. A frozen process stays frozen."""
         self.stopped = procfs.state(self.pid) == "T"
         while new := [t for t in procfs.threads(self.pid) if t not in self.threads]:
             for tid in new:
@@ -205,14 +205,14 @@ class Conversion:
             t.park()
 
     def prepare(self, drop: int, hold: bool, on_hold: Callable[[int], None], on_step: Callable[[str], None]) -> None:
-        """All that can be undone: the link, the binary, the descriptors, the holder, the arguments."""
+        """Do the reversible steps: create the link, pass the binary, clear FD_CLOEXEC, start the memory holder, write the arguments."""
         argv = procfs.cmdline(self.pid) or [os.fsencode(procfs.comm(self.pid))]
         comm = os.fsencode(procfs.comm(self.pid))
         # strings, their pointers, and a page for the results of calls
         size = PAGE + (sum(map(len, argv)) + 9 * len(argv) + len(comm) + 256 + PAGE - 1) // PAGE * PAGE
-        room = free_range(self.pid, PAGE + size)
-        self._map_code(room)
-        self._scratch = self._mmap(room + PAGE, size, PROT_READ | PROT_WRITE)
+        address = free_range(self.pid, PAGE + size)
+        self._map_code(address)
+        self._scratch = self._mmap(address + PAGE, size, PROT_READ | PROT_WRITE)
         on_step("mapped")
         link_fd, peer = self._make_link()
         on_step("link")
@@ -232,17 +232,17 @@ class Conversion:
         on_step("ready")
 
     def exec(self) -> None:
-        """The point of no return: the old program is gone once this call does not raise."""
+        """Exec the deputy binary. This is the point of no return: unless it raises, the old program is gone."""
         assert self._exec is not None
         siblings = [t for t in self.threads if t != self.pid]
         # a group-stopped or running sibling is killed by the exec; as its tracer we must reap it
         self.leader.syscall("execveat", *self._exec, AT_EMPTY_PATH, event=PTRACE_EVENT_EXEC, reap=siblings)
 
-    def hello(self) -> Deputy:
-        """Let the new program go, and wait until it catches signals."""
+    def start_deputy(self) -> Deputy:
+        """Resume the new deputy and wait for its hello, after which it catches signals."""
         assert self.sock is not None
         p = self.leader
-        # under a tracer a group stop holds nobody: so a stopped process's deputy gets ready first, and stands still again when we let go
+        # A group stop does not hold a tracee, so the deputy of a stopped process initializes first, and stops again when we detach.
         (p.cont if self.stopped else p.detach)()
         self.sock.settimeout(timeouts.DEPUTY())
         try:
@@ -259,22 +259,24 @@ class Conversion:
         return Deputy(self.pid, self.sock, self.opened[1], self.holder)
 
     def adopt(self, descriptors: set[int], children: set[int]) -> None:
-        """Take over from a converter that died, and may have done one thing more than it noted: the process had these descriptors and
-        children before, and any FD_CLOEXEC may have been cleared."""
+        """Take over from a dead converter, which may have made one more change than it journalled.
+
+        ``descriptors`` and ``children`` are what the process had originally. Any FD_CLOEXEC flag may have been cleared.
+        """
         self.opened = sorted(set(map(int, os.listdir(f"/proc/{self.pid}/fd"))) - descriptors)
         self._cleared = sorted(self.cloexec)
         for child in set(procfs.children(self.pid)) - children:
             self.holder = child
 
     def roll_back(self, freeze: Callable[[], None] = nothing) -> None:
-        """Undo everything; afterwards the process goes on, or stands frozen or stopped, as before.
+        """Undo all changes, and leave the process running, frozen or stopped as it was before.
 
-        Raises ``ProcessLookupError`` or :class:`TraceeDied` when there is nothing to undo any more, because it ended.
+        Raises ``ProcessLookupError`` or :class:`TraceeDied` if the process has exited.
         """
         if self.sock is not None:
             self.sock.close()
         started = [t for t in self.threads.values() if t.insn]
-        self._uncover()
+        self._remove_patch()
         if self.threads and self.leader in started:
             self._undo_calls()
         for t in started:
@@ -283,18 +285,18 @@ class Conversion:
         if not self.threads:
             raise ProcessLookupError(errno.ESRCH, f"no process {self.pid}")
         try:
-            freeze()  # traced threads count as frozen; they stay so when we let go
+            freeze()  # traced threads count as frozen, and stay frozen after the detach
         finally:
             for t in self.threads.values():
                 t.detach()
 
-    def bury(self) -> None:
-        """When the process ended in our hands: its parent cannot wait for it before we, as the tracer, have waited for every thread."""
+    def reap_threads(self) -> None:
+        """Reap all threads of a process that died while traced. Its parent cannot wait for it until the tracer has done so."""
         for tid in self.threads:
             if tid == self.pid and procfs.state(tid) is not None and procfs.stat(tid).ppid == os.getpid():
                 continue  # our own child: its status is for whoever started it
             while not reaped(tid):
-                time.sleep(0.0005)  # it is on its way: only SIGKILL ends a thread in a ptrace stop
+                time.sleep(0.0005)  # the thread is dying: only SIGKILL ends a ptrace stop
 
     def _undo_calls(self) -> None:
         p = self.leader
@@ -315,8 +317,8 @@ class Conversion:
         if not called:
             p.restore()
             return
-        p.insn = self.insn  # not in the page that goes now
-        with self._landing():
+        p.insn = self.insn  # not in the page that is about to be unmapped
+        with self._parking_patch():
             for address, size in self.areas:
                 p.syscall("munmap", address, size)
             p.leave_call()
@@ -326,16 +328,16 @@ class Conversion:
 
     def _mmap(self, address: int, size: int, prot: int) -> int:
         self.areas.append((address, size))
-        self.journal(self)  # before it is there: to unmap what is not is no error
+        self.journal(self)  # journal first: unmapping a missing area is harmless
         return self.leader.syscall("mmap", address, size, prot, MAP_PRIVATE_ANONYMOUS | MAP_FIXED_NOREPLACE, -1, 0)
 
     def _map_code(self, address: int) -> None:
-        """From here on the leader makes its calls in a page of ours, where it parks itself should we die.
+        """Map a code page in which the leader makes its remaining calls, and parks itself if the converter dies.
 
-        Where executable memory is refused (SELinux, memory-deny-write-execute) or cannot be written, the vdso has to do: then a death of
-        ours in the middle of a later call loses the process.
+        If executable memory is refused (SELinux, memory-deny-write-execute) or cannot be written, the vDSO is used instead. The
+        converter's death in the middle of a later call then loses the process.
         """
-        with self._landing():
+        with self._parking_patch():
             try:
                 self._mmap(address, PAGE, PROT_READ | PROT_EXEC)
                 write_code(self.pid, address, SYSCALL_THEN_PAUSE)
@@ -347,9 +349,11 @@ class Conversion:
                 self.leader.park()  # from the call's end, in that page
 
     @contextlib.contextmanager
-    def _landing(self) -> Iterator[None]:
-        """For a call in the process's own code: should we die, the leader would run on behind the call, into the old program.  So for
-        this while our code stands there, in a private copy of that page, and the leader parks itself."""
+    def _parking_patch(self) -> Iterator[None]:
+        """Temporarily patch the parking loop over the process's own ``syscall`` instruction, in a private copy of that page.
+
+        Otherwise the leader would run on into the old program if the converter died during the call.
+        """
         try:
             original = read_code(self.pid, self.insn, len(SYSCALL_THEN_PAUSE))
             if len(original) == len(SYSCALL_THEN_PAUSE):
@@ -361,15 +365,15 @@ class Conversion:
                 raise
             self.covered = None
         yield
-        self._uncover()
+        self._remove_patch()
 
-    def _uncover(self) -> None:
+    def _remove_patch(self) -> None:
         if self.covered is not None:
             write_code(self.pid, self.insn, self.covered)
             self.covered = None
 
     def _make_link(self) -> tuple[int, int]:
-        """A socketpair made inside of the process; our end is taken out of it: no path, no permission, no common namespace needed."""
+        """Create a socketpair inside the process and duplicate one end, which needs no path, permission or shared namespace."""
         kind = socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC
         self.leader.syscall("socketpair", socket.AF_UNIX, kind, 0, self._scratch)
         link_fd, peer = struct.unpack("ii", libc.process_vm_readv(self.pid, self._scratch, 8))
@@ -378,7 +382,7 @@ class Conversion:
         return link_fd, peer
 
     def _pass_binary(self, link_fd: int) -> int:
-        """The open binary travels as a descriptor: it need not be visible in the process's own root."""
+        """Send the deputy binary to the process as a descriptor, because its root may not contain the file. Return the descriptor there."""
         assert self.sock is not None
         fd = os.open(paths.libexec() / "deputy", os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -397,7 +401,7 @@ class Conversion:
         return int(binary)
 
     def _hold(self) -> None:
-        """Park the old address space in a child that shares it: no copy, no descriptor, no signal reaches it, it ends with the deputy."""
+        """Keep the old address space alive in a CLONE_VM child, which has no descriptors, gets no signals and exits with the deputy."""
         p, at = self.leader, self._scratch
         # execve() clears *clear_child_tid and walks the robust futex list, in the very memory that we hold
         p.syscall("prctl", PR_GET_TID_ADDRESS, at)
@@ -436,16 +440,16 @@ class Conversion:
 
 
 def free_range(pid: int, size: int) -> int:
-    """An address in the middle of the largest gap between the process's mappings; raises ``OSError`` (``ENOMEM``) if it is too small."""
+    """Return an address in the middle of the largest gap between the process's mappings. Raises ``ENOMEM`` if ``size`` does not fit."""
     maps = [m for m in procfs.maps(pid) if m.path != "[vsyscall]"]
-    room, start = max(((b.start - a.end, a.end) for a, b in pairwise(maps)), default=(0, 0))
-    if room < size:
+    gap, start = max(((b.start - a.end, a.end) for a, b in pairwise(maps)), default=(0, 0))
+    if gap < size:
         raise OSError(errno.ENOMEM, f"process {pid} has no room for {size} bytes")
-    return start + (room - size) // 2 // PAGE * PAGE
+    return start + (gap - size) // 2 // PAGE * PAGE
 
 
 def read_code(pid: int, address: int, size: int) -> bytes:
-    """That many bytes, or fewer at the end of a mapping; raises ``OSError``."""
+    """Read ``size`` bytes of the process's memory, or fewer at the end of a mapping. Raises ``OSError``."""
     fd = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.pread(fd, size, address)
@@ -454,7 +458,7 @@ def read_code(pid: int, address: int, size: int) -> bytes:
 
 
 def write_code(pid: int, address: int, code: bytes) -> None:
-    """Write into memory that the process itself cannot write; raises ``OSError`` where the kernel forbids it even to its tracer."""
+    """Write into the process's read-only memory. Raises ``OSError`` if the kernel forbids that even to its tracer."""
     fd = os.open(f"/proc/{pid}/mem", os.O_RDWR | os.O_CLOEXEC)
     try:
         pwrite_all(fd, code, address)

@@ -1,9 +1,10 @@
-"""``python -m mig.deputy.convert_main FD``: one conversion, or one repair, in a process of its own.
+"""``python -m mig.deputy.convert_main FD``: run one conversion or one repair in a separate process.
 
-ptrace blocks and belongs to one thread, and a converter that dies must not take the agent along.  The request
-(:mod:`mig.messages.converter`) comes over the SEQPACKET socket FD, and so goes the answer, with the deputy's link as SCM_RIGHTS.  EOF
-instead of a request: nothing to do.
-The journal stays for whoever asked to remove it.
+ptrace blocks and is tied to one thread, and a converter's death must not kill the agent. The request (:mod:`mig.messages.converter`) and
+the reply use the SEQPACKET socket FD; the reply carries the deputy's link as SCM_RIGHTS. EOF instead of a request means that there is
+nothing to do.
+
+The requester removes the journal.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ def main() -> None:
 
 
 def answer(control: socket.socket, request: Convert | Repair) -> None:
-    """Do it, and say how it went."""
+    """Execute ``request`` and send the result or the error over ``control``."""
     try:
         deputy = serve(request)
     except DeputyError as e:
-        _say(control, Failed(message=e.message, rolled_back=e.rolled_back, hint=e.hint))
+        _reply(control, Failed(message=e.message, rolled_back=e.rolled_back, hint=e.hint))
     except (OSError, ValueError) as e:
-        _say(control, Failed(message=f"process {request.pid}: {e}", rolled_back=True))
+        _reply(control, Failed(message=f"process {request.pid}: {e}", rolled_back=True))
     else:
-        _say(control, Converted(pid=deputy.pid, peer_fd=deputy.peer_fd, holder=deputy.holder), deputy.sock.fileno())
+        _reply(control, Converted(pid=deputy.pid, peer_fd=deputy.peer_fd, holder=deputy.holder), deputy.sock.fileno())
 
 
 def serve(request: Convert | Repair) -> Deputy:
@@ -51,7 +52,7 @@ def serve(request: Convert | Repair) -> Deputy:
     return convert(pid, thaw=group.thaw, freeze=group.freeze, drop_signals=request.drop, hold=request.hold, journal=Journal(pid))
 
 
-def _say(control: socket.socket, m: Converted | Failed, *fds: int) -> None:
+def _reply(control: socket.socket, m: Converted | Failed, *fds: int) -> None:
     socket.send_fds(control, [json.dumps(m.to_map()).encode()], fds)
 
 

@@ -1,4 +1,4 @@
-/* The deputy: what a migrated process is at home, under its own pid.
+/* The deputy: the program that a migrated process runs at home, under its original pid.
  *
  * It is started by execveat() inside of the process itself, so it has that process's pid, parent, process group, session, terminal,
  * descriptors, and a signal mask of "all blocked".  It has no libc, no heap, no threads and no policy: one poll loop over a signalfd
@@ -43,8 +43,8 @@ static L sc6(L n, L a, L b, L c, L d, L e, L f)
 }
 static L sc(L n, L a, L b, L c, L d) { return sc6(n, a, b, c, d, 0, 0); }
 
-/* Blocks while the agent is away and the link is full; signals meanwhile wait in the kernel, as for any busy process. */
-static void say(int op, int a, L b, const struct siginfo *si)
+/* Send a packet to the agent.  Blocks while the link is full; signals stay pending meanwhile, as for any busy process. */
+static void report(int op, int a, L b, const struct siginfo *si)
 {
 	static struct packet p;
 	int n = 16;
@@ -57,7 +57,7 @@ static void say(int op, int a, L b, const struct siginfo *si)
 	sc6(SENDTO, link_fd, (L)&p, n, MSG_NOSIGNAL, 0, 0);
 }
 
-/* The default action of a signal, for real: the parent sees what it would have seen of the process itself. */
+/* Take a signal's default action, so that the parent sees the same status as for the original process. */
 static void act(int sig)
 {
 	L dfl[4] = { 0, 0, 0, 0 };
@@ -93,14 +93,14 @@ static void finish(int status)
 	sc(EXIT_GROUP, status >> 8 & 255, 0, 0, 0);
 }
 
-/* Children of the process that we were, killed when it moved: nobody else waits for them. */
+/* Reap the original process's children, which were killed when it moved. */
 static void reap(void)
 {
 	while (sc(WAIT4, -1, 0, WALL | WNOHANG, 0) > 0)
 		;
 }
 
-/* A unix socket, connected by us, so that who answers there sees this process: its number, user and groups. */
+/* Connect a unix socket and pass it to the agent, so that the server sees this process's pid, user and groups. */
 static void connect(int type, L which, const void *address, L size)
 {
 	static struct packet p;
@@ -174,19 +174,19 @@ __attribute__((used)) void deputy(L *sp)
 	reap(); /* their SIGCHLD may be long gone */
 
 	struct pollfd fds[2] = { { sc(SIGNALFD4, -1, (L)&ALL, SIGSET_BYTES, SFD_CLOEXEC), POLLIN, 0 }, { link_fd, POLLIN, 0 } };
-	say('H', sc(GETPID, 0, 0, 0, 0), 0, 0);
+	report('H', sc(GETPID, 0, 0, 0, 0), 0, 0);
 	for (;;) {
 		sc(POLL, (L)fds, 2, -1, 0);
 		if (fds[0].revents && sc(READ, fds[0].fd, (L)&si, sizeof si, 0) == sizeof si) {
 			if (si.signo == SIGCHLD && si.code > 0)
 				reap();
 			else
-				say('S', si.signo, si.code, &si);
+				report('S', si.signo, si.code, &si);
 		}
 		if (fds[1].revents) {
 			L size = sc(READ, link_fd, (L)&order, sizeof order, 0);
 			if (size <= 0)
-				fds[1].fd = -1; /* cannot be while we hold a copy of the agent's end; then: wait for signals */
+				fds[1].fd = -1; /* impossible while we hold a copy of the agent's end; just wait for signals */
 			else if (order.op == 'Z')
 				stop(order.a);
 			else if (order.op == 'C') {

@@ -1,4 +1,4 @@
-"""The agent's side of a conversion in a helper process: start it early, ask when the time has come, repair when it dies."""
+"""The agent's side of a conversion: start the converter process early, send it the request, and repair if it dies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ANSWER = 65536
 
 
 class Helper:
-    """A ``convert_main`` process; it waits, imported and ready, until :meth:`convert` is called.  Use it as a context manager."""
+    """A pre-started ``convert_main`` process that waits for :meth:`convert`. Use it as a context manager."""
 
     def __init__(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
@@ -38,13 +38,13 @@ class Helper:
 
     @property
     def pid(self) -> int:
-        """Of the helper."""
+        """The PID of the converter process."""
         return self._process.pid
 
     async def convert(self, pid: int, cgroup_path: str, drop_signals: int = 0, *, hold: bool = False) -> Deputy:
-        """Convert ``pid``, which stands frozen in the cgroup: it is thawed on the way, and frozen again where that fails.
+        """Turn ``pid``, which is frozen in the cgroup, into its deputy. The cgroup is thawed, and frozen again on failure.
 
-        Raises :class:`DeputyError`.  A helper that dies or hangs is replaced by another, which repairs.
+        If the converter dies or hangs, a second one repairs the process. Raises :class:`DeputyError`.
         """
         try:
             return await self._ask(Convert(pid=pid, cgroup=cgroup_path, drop=drop_signals, hold=hold))
@@ -70,7 +70,7 @@ class Helper:
         packet, fds, _, _ = socket.recv_fds(self._sock, ANSWER, 1)
         if not packet:
             raise EOFError("the helper ended without an answer")
-        journal_path(request.pid).unlink(missing_ok=True)  # not before we know: until then there may be something to repair
+        journal_path(request.pid).unlink(missing_ok=True)  # only now: until the reply, a repair may need it
         if not fds:
             failed = Failed.from_map(json.loads(packet))
             raise DeputyError(failed.message, rolled_back=failed.rolled_back, hint=failed.hint)

@@ -23,15 +23,15 @@ JOB_CONTROL_STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGT
 
 
 def hold_at_exec(pid: int, cgroup: Cgroup, ready: Callable[[], None]) -> None:
-    """Wait, blocking, until ``pid`` (of a single thread) execs; then it stands frozen in ``cgroup``, traced by nobody.
+    """Block until the single-threaded process ``pid`` execs, then leave it frozen in ``cgroup`` and untraced.
 
-    The group is created and entered here.  ``ready`` is called once nothing can be missed any more: the process may be told to exec from
-    then on.  Signals and job control work as without us.  The calling thread is the tracer: should it end before, the process runs on.
+    The cgroup is created and the process is added to it. ``ready`` is called once the exec can no longer be missed. Signals and job
+    control work as usual meanwhile. The calling thread is the tracer: if it exits early, the process keeps running.
 
     Raises:
-        ProcessLookupError: the process ended without an exec.
-        OSError: it is traced by somebody else (``EPERM``), or could not be moved into the group.
-        TimeoutError: it could not be frozen; it runs on, untraced.
+        ProcessLookupError: the process exited without an exec.
+        OSError: it has another tracer (``EPERM``), or could not be moved into the cgroup.
+        TimeoutError: it could not be frozen; it keeps running, untraced.
     """
     cgroup.create()
     if pid not in cgroup.procs():
@@ -41,7 +41,7 @@ def hold_at_exec(pid: int, cgroup: Cgroup, ready: Callable[[], None]) -> None:
         try:
             ready()
         except BaseException:
-            tracee.stop()  # only a stopped tracee can be let go
+            tracee.stop()  # only a stopped tracee can be detached
             raise
         _wait_for_exec(tracee)
         cgroup.freeze()  # a thread in a ptrace stop counts as frozen, and stays so after the detach

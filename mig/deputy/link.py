@@ -1,6 +1,6 @@
-"""The packets between the home agent and a deputy, as ``deputy.c`` lays them out, and which of its signals are the guest's.
+"""The packets between the home agent and a deputy, as ``deputy.c`` lays them out, and the rule for which signals are forwarded.
 
-One packet is one message of a SOCK_SEQPACKET pair: ``u8 op, 3 bytes, i32 a, i64 b``, then data.
+Each packet is one message on a SOCK_SEQPACKET pair: ``u8 op, 3 bytes, i32 a, i64 b``, then data.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes
 MAX_PACKET = HEAD.size + 128
 
-ABOUT_ITS_OWN_DOING = frozenset(
+SELF_INDUCED = frozenset(
     {
         signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF,  # timers: the guest carries its own
         signal.SIGCHLD, signal.SIGPIPE, signal.SIGIO, signal.SIGURG,  # children and descriptors: the guest has its own
@@ -27,9 +27,9 @@ ABOUT_ITS_OWN_DOING = frozenset(
         signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGSYS,
     }
 )  # fmt: skip
-"""Signals that, when they come from the kernel, answer what the process itself did or set up: at home that is the deputy or the past."""
+"""Signals that the kernel sends as a result of a process's own actions. At home they concern the deputy, not the guest."""
 
-OF_A_TERMINAL = frozenset(
+TERMINAL_SIGNALS = frozenset(
     {
         signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGHUP, signal.SIGCONT, signal.SIGTTIN, signal.SIGTTOU, signal.SIGWINCH
     }
@@ -39,16 +39,16 @@ OF_A_TERMINAL = frozenset(
 
 @dataclass(frozen=True)
 class Hello:
-    """The deputy runs and catches signals; ``pid`` as in its own pid namespace."""
+    """The deputy's report that it runs and catches signals. ``pid`` is its PID in its own namespace."""
 
     pid: int
 
 
 @dataclass(frozen=True)
 class Signal:
-    """A signal that reached the process at home, with what ``sigaction(2)`` says of its sender.
+    """The deputy's report of a signal, with the sender's details from siginfo.
 
-    ``code``: si_code; ``value``: si_value as an unsigned number, for SI_QUEUE.
+    ``code`` is si_code. ``value`` is si_value as an unsigned number, for SI_QUEUE.
     """
 
     sig: int
@@ -60,44 +60,44 @@ class Signal:
 
 @dataclass(frozen=True)
 class Reached:
-    """What came of :func:`connect_packet` number ``which``: 0, with the socket, or an errno."""
+    """The result of connect request ``which`` (:func:`connect_packet`): ``error`` is 0, with the socket attached, or an errno."""
 
     error: int
     which: int
 
 
 def exit_packet(status: int) -> bytes:
-    """End as a process with this wait status ended: exit code, or death by the very signal (the core-dump bit cannot be had)."""
+    """Build the request to exit with this wait status: the same exit code or fatal signal. The core dump bit cannot be reproduced."""
     return HEAD.pack(b"X", status, 0)
 
 
 def stop_packet(sig: int) -> bytes:
-    """Stop by the default action of ``sig``; when continued, the deputy reports SIGCONT."""
+    """Build the request to stop by the default action of ``sig``. The deputy reports SIGCONT when it is continued."""
     return HEAD.pack(b"Z", int(sig), 0)
 
 
 def close_packet(fd: int) -> bytes:
-    """Close a descriptor, so that readers see the end of the pipe once the guest has closed its own end."""
+    """Build the request to close a descriptor, so that a pipe's readers see EOF once the guest has closed its end."""
     return HEAD.pack(b"C", fd, 0)
 
 
 def reap_packet() -> bytes:
-    """Wait for children that have ended without a signal: the memory holder."""
+    """Build the request to reap children that exit without SIGCHLD, namely the memory holder."""
     return HEAD.pack(b"R", 0, 0)
 
 
 def connect_packet(kind: int, which: int) -> bytes:
-    """Connect a unix socket of this type (SOCK_STREAM, …), without waiting; the next packet brings the file that names the other one."""
+    """Build the request for a non-blocking connect of a Unix socket of type ``kind``. The next packet must carry the socket file."""
     return HEAD.pack(b"U", kind, which)
 
 
 def abstract_packet(kind: int, which: int, name: bytes) -> bytes:
-    """As :func:`connect_packet`, to an abstract name, which begins with a zero."""
+    """Build the request to connect a Unix socket to the abstract ``name``, which starts with a NUL byte."""
     return HEAD.pack(b"A", kind, which) + struct.pack("=H", socket.AF_UNIX) + name
 
 
 def unpack(packet: bytes) -> Hello | Signal | Reached:
-    """A packet from the deputy; raises ``ValueError`` for anything else."""
+    """Parse a packet from the deputy. Raises ``ValueError`` if it is malformed."""
     if len(packet) < HEAD.size:
         raise ValueError(f"a packet of {len(packet)} bytes is not the deputy's")
     op, a, b = HEAD.unpack_from(packet)
@@ -112,10 +112,10 @@ def unpack(packet: bytes) -> Hello | Signal | Reached:
 
 
 def should_forward(s: Signal, *, leads: bool = False) -> bool:
-    """Whether a signal was meant for the guest: all that others sent, and the kernel's unless it answers the process's own doing.
+    """Return whether a signal to the deputy is meant for the guest. All are, except those the kernel sends for the deputy's own actions.
 
-    ``leads``: it leads its session.  Then its terminal is served by its own tree, and went along: what is left of it at home hangs up when
-    the other processes of the tree end there.
+    ``leads`` means that the guest leads its session. Its terminal then moved with its tree, and the signals from the hangup of the
+    original at home are dropped too.
     """
     from_a_process = s.code in (SI_USER, SI_QUEUE, SI_TKILL)
-    return from_a_process or s.sig not in (ABOUT_ITS_OWN_DOING | OF_A_TERMINAL if leads else ABOUT_ITS_OWN_DOING)
+    return from_a_process or s.sig not in (SELF_INDUCED | TERMINAL_SIGNALS if leads else SELF_INDUCED)

@@ -1,4 +1,4 @@
-"""Deputies that nobody serves: their home agent was killed, and its guest has ended with it."""
+"""Kill orphaned deputies: those whose home agent was killed, which also ends their guest."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mig.model import ProcessId
 
 
 def is_deputy(pid: int) -> bool:
-    """Whether the process runs the deputy's program, or what was in its place before an upgrade."""
+    """Return whether the process runs the deputy binary, including one that an upgrade has since replaced."""
     try:
         program = os.readlink(f"/proc/{pid}/exe").removesuffix(" (deleted)")
     except OSError:
@@ -20,9 +20,9 @@ def is_deputy(pid: int) -> bool:
 
 
 def end(pid: int, start: int) -> bool:
-    """End the deputy ``pid``, started at ``start`` ticks, as a killed process ends; False when there is no such deputy (any more).
+    """Send SIGKILL to the deputy ``pid`` with start time ``start`` (in ticks). Return False if there is no such deputy.
 
-    It would wait for ever: it holds a copy of its agent's end of the link, so that another agent could take over.
+    An orphaned deputy never sees EOF, because it holds a copy of the agent's end of the link for a successor agent.
     """
     who = ProcessId(pid, start, pidfd.boot_id())
     try:

@@ -23,7 +23,7 @@ _POLL_S = 0.0001
 
 
 def shared(thread: Tracee, fd: int, spare: int) -> None:
-    """``fd``: the process's descriptor.  ``spare``: ours, of another description of the file, which holds the lock meanwhile."""
+    """Retake the shared lock on the tracee's ``fd``, while ``spare``, our own description of the file, holds the lock in between."""
     fcntl.flock(spare, fcntl.LOCK_SH | fcntl.LOCK_NB)
     thread.syscall("flock", fd, fcntl.LOCK_UN)
     thread.syscall("flock", fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -31,10 +31,10 @@ def shared(thread: Tracee, fd: int, spare: int) -> None:
 
 
 def exclusive(thread: Tracee, fd: int, ours: int) -> None:
-    """Downgrade the lock and upgrade it again.  ``ours``: a duplicate of ``fd``.  Raises ``OSError``.
+    """Retake the exclusive lock on the tracee's ``fd`` by a downgrade and an upgrade. ``ours`` duplicates ``fd``. Raises ``OSError``.
 
-    A reader that gets in between leaves the process without the lock, so the caller has to make sure of it.  Waiters are held off, and the
-    thread makes both calls without a stop: the gap is about a microsecond.
+    If a reader gets in between, the process loses the lock, so the caller must verify it. Waiters are held off, and the thread makes
+    both calls without stopping, so the gap is about a microsecond.
     """
     code = _call("flock", fd, fcntl.LOCK_SH | fcntl.LOCK_NB) + _call("flock", fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     code += (wait := _call("pause", 0, 0)) + struct.pack("=Bb", 0xEB, -len(wait) - 2)  # and jump back to it
@@ -59,5 +59,5 @@ def exclusive(thread: Tracee, fd: int, ours: int) -> None:
 
 
 def _call(name: str, first: int, second: int) -> bytes:
-    """mov eax, NR; mov edi, first; mov esi, second; syscall"""
+    """Assemble a two-argument system call: ``mov eax, NR; mov edi, first; mov esi, second; syscall``."""
     return struct.pack("=BIBIBI", 0xB8, NR[name], 0xBF, first, 0xBE, second) + _SYSCALL

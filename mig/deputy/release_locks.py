@@ -1,8 +1,7 @@
-"""``python -m mig.deputy.release_locks FD PID …``: the frozen originals of a guest that runs elsewhere let go of their record locks
-(fcntl).
+"""``python -m mig.deputy.release_locks FD PID …``: make the frozen originals of a migrated guest release their fcntl locks.
 
-Only a process itself can, so one of its threads makes the calls.  Home's file server has promised these locks to the guest and waits for
-them; others at home may have waited for longer, and stay out all the same (:func:`mig.kernel.filelocks.hand_over`).
+Only the owning process can release them, so the calls are injected into one of its threads. Home's file server is waiting to take these
+locks for the guest. Other waiters are kept out even if they have waited longer (:func:`mig.kernel.filelocks.hand_over`).
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from mig import process_names, spawn, timeouts, wire
-from mig.deputy.remote_syscalls import lent
+from mig.deputy.remote_syscalls import injecting
 from mig.kernel.filelocks import F_UNLCK, LAST, Lock, hand_over, may_read, records
 from mig.kernel.libc import process_vm_readv, process_vm_writev
 from mig.kernel.ptrace import Tracee, TraceeDied
@@ -32,8 +31,10 @@ POLL_S = 0.0002
 
 
 async def let_go(pids: Collection[int], table: Callable[[], Awaitable[list[HeldLock]]]) -> None:
-    """Have those of these frozen processes that have record locks hand them over, in a helper of its own.  ``table``: what the file server
-    has for the guest."""
+    """Hand the fcntl locks of these frozen processes to the file server, using a helper process.
+
+    ``table`` fetches the file server's list of the guest's locks.
+    """
     if not (holders := [p for p in pids if records(p)]):
         return
     ours, theirs = socket.socketpair()
@@ -51,17 +52,17 @@ async def let_go(pids: Collection[int], table: Callable[[], Awaitable[list[HeldL
         log.error("record locks of %s may have gone to others: the helper that hands them over ended with %d", holders, status)
 
 
-def give_up(pid: int, table: Callable[[], list[HeldLock]]) -> None:
-    """One process, which stands frozen in its cgroup.  Raises ``OSError``."""
-    with lent(pid) as (thread, room):
+def _hand_over_process(pid: int, table: Callable[[], list[HeldLock]]) -> None:
+    """Hand over all fcntl locks of one frozen process. Raises ``OSError``."""
+    with injecting(pid) as (thread, scratch):
         for fd, locks in records(pid).items():
-            hand = _Hand(OwnLocks(thread, room, fd), table)
+            hand = _Hand(OwnLocks(thread, scratch, fd), table)
             for lock in locks:
                 _wait(hand_over(hand, lock))
 
 
 class OwnLocks:
-    """What a process has locked of one file, by calls that a thread of it makes; ``at``: room for their argument in its memory."""
+    """A traced process's fcntl locks on one file, changed by injected calls. ``at`` is scratch memory in that process."""
 
     def __init__(self, thread: Tracee, at: int, fd: int) -> None:
         self._thread, self._at, self._fd = thread, at, fd
@@ -69,11 +70,11 @@ class OwnLocks:
         self.reads = may_read(thread.tid, fd)
 
     def set(self, lock: Lock) -> None:
-        """Take, change, or let go (F_UNLCK).  Raises ``OSError``: ``EAGAIN`` when somebody else has it."""
+        """Take, change or release (F_UNLCK) a lock. Raises ``OSError``, with ``EAGAIN`` if another process holds it."""
         self._call(F_SETLK, lock)
 
     def free(self, lock: Lock) -> bool:
-        """Whether nobody else is in the way of such a lock."""
+        """Return whether no other process holds a conflicting lock."""
         return self._call(F_GETLK, lock) == F_UNLCK
 
     def _call(self, command: int, lock: Lock) -> int:
@@ -85,7 +86,7 @@ class OwnLocks:
 
 
 class _Hand:
-    """As :class:`mig.kernel.filelocks.Hand`, for the file server."""
+    """The :class:`mig.kernel.filelocks.Hand` through which a traced process hands its locks to the file server."""
 
     def __init__(self, locks: OwnLocks, table: Callable[[], list[HeldLock]]) -> None:
         self.reads, self.set, self._locks, self._table = locks.reads, locks.set, locks, table
@@ -93,7 +94,7 @@ class _Hand:
         self._file = st.st_dev, st.st_ino
 
     def free(self, lock: Lock) -> bool:
-        """As there.  But the guest may have unlocked it by now, and then nobody is waited for."""
+        """Return whether the file server has yet to take this range. False also if the guest has unlocked it meanwhile."""
         return self._locks.free(lock) and self._wanted(*lock[1:])
 
     def _wanted(self, start: int, end: int) -> bool:
@@ -110,7 +111,7 @@ def _wait(heir: Iterator[None]) -> None:
 
 
 def main() -> None:
-    """For each process named."""
+    """Hand over the locks of each process on the command line. Exit with 1 if any of them fails."""
     agent, status = socket.socket(fileno=int(sys.argv[1])), 0
 
     def table() -> list[HeldLock]:
@@ -119,7 +120,7 @@ def main() -> None:
 
     for pid in map(int, sys.argv[2:]):
         try:
-            give_up(pid, table)
+            _hand_over_process(pid, table)
         except (OSError, TraceeDied, EOFError) as e:
             print(f"process {pid}: its record locks are not handed over: {e}", file=sys.stderr)
             status = 1

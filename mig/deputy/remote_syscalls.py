@@ -1,6 +1,6 @@
-"""A process that stands frozen in its cgroup makes system calls for us, and stands there afterwards as if nothing had been.
+"""Inject system calls into a process that is frozen in its cgroup, and leave it frozen and unchanged afterwards.
 
-One that we hold must not run on without us, as its guest may run elsewhere: it ends with us.
+The process is killed if its tracer dies, because it must not resume while its guest may be running elsewhere.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ PAGE, PROT_READ, PROT_WRITE, MAP_PRIVATE_ANONYMOUS = 4096, 1, 2, 0x22
 
 
 @contextlib.contextmanager
-def lent(pid: int) -> Iterator[tuple[Tracee, int]]:
-    """Its first thread, and a page in its memory for the arguments of calls.  Raises ``OSError``."""
+def injecting(pid: int) -> Iterator[tuple[Tracee, int]]:
+    """Yield the frozen process's main thread, ready for injected calls, and the address of a scratch page in it. Raises ``OSError``."""
     threads: dict[int, Tracee] = {}
     try:
         for tid in procfs.threads(pid):
             threads[tid] = Tracee(tid, Tracee.OPTIONS | PTRACE_O_EXITKILL)
             threads[tid].stop()
-        with _thawed(threads[pid]) as room:
-            yield threads[pid], room
+        with _thawed(threads[pid]) as scratch:
+            yield threads[pid], scratch
     finally:
         for t in threads.values():
             t.detach()
@@ -34,7 +34,7 @@ def lent(pid: int) -> Iterator[tuple[Tracee, int]]:
 
 @contextlib.contextmanager
 def _thawed(leader: Tracee) -> Iterator[int]:
-    """It alone; the others of its cgroup stand still meanwhile, and so do its other threads."""
+    """Thaw only this process, by moving it to a temporary cgroup, and yield a scratch page. Its other threads stay in ptrace stops."""
     pid = leader.tid
     leader.begin()
     frozen = Cgroup(cgroup.of(pid))
@@ -43,9 +43,9 @@ def _thawed(leader: Tracee) -> Iterator[int]:
     try:
         thawed.add(pid)
         try:
-            room = leader.syscall("mmap", 0, PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE_ANONYMOUS, -1, 0)
-            yield room
-            leader.syscall("munmap", room, PAGE)
+            scratch = leader.syscall("mmap", 0, PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE_ANONYMOUS, -1, 0)
+            yield scratch
+            leader.syscall("munmap", scratch, PAGE)
         finally:
             leader.undo()
             frozen.add(pid)

@@ -1,7 +1,7 @@
-"""The journal of a conversion, and what becomes of a process whose converter died half-way.
+"""The journal of a conversion, and recovery of a process whose converter died halfway.
 
-The journal holds what the converter alone knew: every thread's registers and signal mask, and what was made inside of the process.
-The process itself is parked meanwhile (see :mod:`mig.deputy.convert`), or it is a deputy already.
+The journal holds what only the converter knew: each thread's registers and signal mask, and what it created inside the process. The
+process itself is either parked (see :mod:`mig.deputy.convert`) or already a deputy.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ JOURNALS = paths.RUN / "conversions"
 
 
 def journal_path(pid: int) -> Path:
-    """Where the conversion of ``pid`` is journalled."""
+    """Return the path of the journal for the conversion of ``pid``."""
     return JOURNALS / f"{pid}.json"
 
 
 class Journal:
-    """Callable for :func:`mig.deputy.convert.convert`: notes the state of the conversion, replacing the file as a whole.
+    """The ``journal`` callback for :func:`mig.deputy.convert.convert`, which atomically writes the conversion's state to a file.
 
-    Where there is no room the conversion goes on without: the guest runs already, and needs its deputy.  The journal is empty then.
+    If the disk is full the journal is left empty and the conversion continues, because the guest already runs and needs its deputy.
     """
 
     def __init__(self, pid: int) -> None:
@@ -60,31 +60,31 @@ class Journal:
 
 
 def repair(pid: int, thaw: Callable[[], None] = nothing, freeze: Callable[[], None] = nothing) -> Deputy:
-    """Finish what a dead converter began: returns the deputy where the exec had happened, else rolls back.
+    """Recover from a dead converter: return the deputy if the exec has happened, and otherwise roll back.
 
-    The process may be frozen or not; ``thaw`` and ``freeze`` are called as in :func:`mig.deputy.convert.convert`.
+    The process may be frozen or not. ``thaw`` and ``freeze`` are called as in :func:`mig.deputy.convert.convert`.
 
     Raises:
-        DeputyError: rolled back: the process is as it was before the conversion (frozen, with ``freeze``); or it is lost.
+        DeputyError: the process was rolled back (and frozen again, with ``freeze``), or it is lost.
     """
     path = journal_path(pid)
     try:
-        note: dict[str, Any] = json.loads(path.read_text())
+        record: dict[str, Any] = json.loads(path.read_text())
     except FileNotFoundError:
         raise DeputyError(f"the converter of process {pid} died before it changed anything") from None
     except json.JSONDecodeError:
         path.unlink()
         raise DeputyError(f"process {pid} is parked: its converter died, and had no room for its journal", rolled_back=False) from None
     try:
-        if procfs.state(pid) in (None, "Z") or procfs.stat(pid).start != note["start"]:
+        if procfs.state(pid) in (None, "Z") or procfs.stat(pid).start != record["start"]:
             raise DeputyError(f"process {pid} ended while it was made a deputy", rolled_back=False)
-        if note["ready"]:
+        if record["ready"]:
             thaw()
-            _end_of_exec(pid)
+            _wait_for_exec(pid)
         if is_deputy(pid):
-            peer = note["opened"][1]
-            return Deputy(pid, retake_link(pid, peer), peer, note["holder"])
-        _roll_back(note, thaw, freeze)
+            peer = record["opened"][1]
+            return Deputy(pid, retake_link(pid, peer), peer, record["holder"])
+        _roll_back(record, thaw, freeze)
     except (ProcessLookupError, TraceeDied) as e:
         raise DeputyError(f"process {pid} ended while it was made a deputy: {e}", rolled_back=False) from e
     finally:
@@ -93,15 +93,15 @@ def repair(pid: int, thaw: Callable[[], None] = nothing, freeze: Callable[[], No
 
 
 def is_deputy(pid: int) -> bool:
-    """Whether its program is a deputy's.  Raises ``ProcessLookupError``."""
+    """Return whether the process has exec'd the deputy, judging by its environment. Raises ``ProcessLookupError``."""
     try:
         return Path(f"/proc/{pid}/environ").read_bytes().startswith(MARK)
     except FileNotFoundError:
         raise ProcessLookupError(errno.ESRCH, f"no process {pid}") from None
 
 
-def _end_of_exec(pid: int) -> None:
-    """Wait until the leader is parked or a deputy: its exec may be under way, and go on without a tracer."""
+def _wait_for_exec(pid: int) -> None:
+    """Wait until the leader is parked or has become a deputy. An exec in progress continues without the tracer."""
     end = time.monotonic() + timeouts.CONVERSION_EXEC()
     while not is_deputy(pid) and ((call := procfs.syscall(pid, pid)) is None or call.nr != NR["pause"]):
         if time.monotonic() > end:
@@ -109,19 +109,19 @@ def _end_of_exec(pid: int) -> None:
         time.sleep(0.0005)
 
 
-def _roll_back(note: dict[str, Any], thaw: Callable[[], None], freeze: Callable[[], None]) -> None:
-    pid = int(note["pid"])
+def _roll_back(record: dict[str, Any], thaw: Callable[[], None], freeze: Callable[[], None]) -> None:
+    pid = int(record["pid"])
     job = Conversion(pid)
-    job.stopped, job.insn = note["stopped"], note["insn"]
-    job.cloexec = set(note["cloexec"])
-    job.areas = [(int(a), int(n)) for a, n in note["areas"]]
-    job.covered = None if note["covered"] is None else bytes.fromhex(note["covered"])
-    job.tid_state, job.holder = tuple(note["tid_state"]) if note["tid_state"] else None, note["holder"]
-    for key, (regs, mask) in note["threads"].items():
+    job.stopped, job.insn = record["stopped"], record["insn"]
+    job.cloexec = set(record["cloexec"])
+    job.areas = [(int(a), int(n)) for a, n in record["areas"]]
+    job.covered = None if record["covered"] is None else bytes.fromhex(record["covered"])
+    job.tid_state, job.holder = tuple(record["tid_state"]) if record["tid_state"] else None, record["holder"]
+    for key, (regs, mask) in record["threads"].items():
         t = job.threads[int(key)] = Tracee(int(key))
         t.stop()
         t.saved, t.mask, t.insn = user_regs_struct.from_buffer_copy(bytes.fromhex(regs)), mask, job.insn
     thaw()
     # whatever the process has now and had not before is ours: no thread of it has run meanwhile
-    job.adopt(set(note["descriptors"]), set(note["children"]))
+    job.adopt(set(record["descriptors"]), set(record["children"]))
     job.roll_back(freeze)

@@ -1,11 +1,11 @@
-"""Calls that a CRIU dump interrupts, and how they go on all the same.
+"""Restart the system calls that a CRIU dump interrupts.
 
-A thread that is stopped in ``nanosleep``, ``poll`` or a timed ``futex`` wait would go on by ``restart_syscall``, whose state lies in the
-kernel.  CRIU cannot keep that state and lets the call return EINTR, at home (where the dump was only a try) and in the image.  So we note
-before the dump which thread waits in which call, and afterwards have it make the call once more.
+A thread stopped in ``nanosleep``, ``poll`` or a timed ``futex`` wait would resume through ``restart_syscall``, whose state is in the
+kernel. CRIU cannot save that state and makes the call return EINTR, both in the image and in the original process. So each thread's call
+is recorded before the dump, and the thread is rewound to repeat it afterwards.
 
-What is exact: sleeps whose remaining time the kernel wrote to the caller's memory (``rem``), waits without a timeout, waits until a point
-in time.  A sleep or poll with a relative timeout and no ``rem`` starts its timeout anew: later than it would have been, but not broken.
+This is exact for sleeps that report their remaining time (``rem``), waits without a timeout, and waits for an absolute time. A sleep or
+poll with a relative timeout and no ``rem`` restarts its full timeout, so it returns late.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EINTR = -errno.EINTR & U64
 
 @dataclass(frozen=True)
 class Call:
-    """A thread in a system call; ``pid`` and ``tid`` as we see them, ``args`` as in its registers rdi … r9."""
+    """A thread that is blocked in a system call. ``pid`` and ``tid`` are in our namespace; ``args`` are the registers rdi … r9."""
 
     pid: int
     tid: int
@@ -38,7 +38,7 @@ class Call:
 
 
 def calls(threads: Iterable[tuple[int, int]]) -> list[Call]:
-    """What these (pid, tid) wait in.  To be asked while they are frozen, before the dump."""
+    """Return the system calls that these (pid, tid) pairs are in. Call this while they are frozen, before the dump."""
     out = []
     for pid, tid in threads:
         with contextlib.suppress(ProcessLookupError):  # ended before the freeze
@@ -48,13 +48,13 @@ def calls(threads: Iterable[tuple[int, int]]) -> list[Call]:
 
 
 def interrupted(waiting: Iterable[Call]) -> list[Call]:
-    """Which of these CRIU would interrupt."""
+    """Return the calls that a CRIU dump would make fail with EINTR."""
     return [c for c in waiting if _is_broken_by_criu(c.nr, c.args)]
 
 
 def in_vfork(waiting: Iterable[Call]) -> int:
-    """The process of a thread that waits for the exec or end of the child that it made by vfork, 0: none."""
-    # a fork that the freeze has broken off begins again by itself, and clone3 keeps its flags in memory
+    """Return the PID of a process that is waiting for its vfork child to exec or exit, or 0 if there is none."""
+    # A fork that the freeze interrupted restarts by itself. clone3 has its flags in memory, so it always counts.
     return next((c.pid for c in waiting if c.nr in (NR_VFORK, NR_CLONE3) or (c.nr == NR_CLONE and c.args[0] & CLONE_VFORK)), 0)
 
 
@@ -68,9 +68,10 @@ def _is_broken_by_criu(nr: int, args: tuple[int, ...]) -> bool:
 
 
 def again(call: Call, ax: int, ip: int) -> dict[str, int] | None:
-    """The registers to change (CRIU's names: ax, orig_ax, ip, di, dx) so that the thread makes its call again, with the remaining time.
+    """Return the register changes (in CRIU's names: ax, orig_ax, ip, di, dx) that make the thread repeat its call with the remaining
+    time.
 
-    None when it does not stand behind this call's EINTR, so that nothing may be changed.
+    Return None if the call did not fail with EINTR, in which case nothing may be changed.
     """
     if ax & U64 != EINTR:
         return None
@@ -83,9 +84,9 @@ def again(call: Call, ax: int, ip: int) -> dict[str, int] | None:
 
 
 def mend_running(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
-    """Thaw processes that were dumped and stay here, so that these calls go on.
+    """Thaw dumped processes that stay on this node, after rewinding their threads to restart these interrupted calls.
 
-    ``thaw`` is called in any case, once all of the threads that need mending are caught; a thread that has ended is left out.
+    ``thaw`` is always called, after the registers are set. Threads that have exited are skipped.
     """
     caught: list[tuple[Call, Tracee]] = []
     try:
@@ -96,7 +97,7 @@ def mend_running(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
                 caught.append((call, tracee))
         for call, tracee in caught:
             with contextlib.suppress(ProcessLookupError):
-                _mend(call, tracee)
+                _rewind(call, tracee)
     finally:
         for _, tracee in caught:
             with contextlib.suppress(ProcessLookupError):
@@ -104,7 +105,7 @@ def mend_running(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
         thaw()
 
 
-def _mend(call: Call, tracee: Tracee) -> None:
+def _rewind(call: Call, tracee: Tracee) -> None:
     regs = tracee.getregs()
     changes = again(call, regs.rax, regs.rip)
     if changes is not None:

@@ -1,8 +1,8 @@
-"""Writes to pipes that end early because we stop their thread, and how they are finished all the same.
+"""Complete the pipe writes that a freeze or a ptrace stop cuts short.
 
-A write to a full pipe waits until all of it is through.  Whatever stops its thread, the freezer or ptrace, wakes it, and the kernel ends
-the call: it returns how much was written by then, as after Ctrl-Z and ``fg``.  A program that does not look at the count loses data.  So
-the rest is written for it before it sees the result: into more room, if the pipe may get it, or else as fast as somebody reads.
+A write to a full pipe blocks until all data is written. The freezer or ptrace wakes the thread, and the kernel returns the partial
+count, as after Ctrl-Z and ``fg``. A program that ignores the count loses data. So the rest is written on its behalf before it sees the
+result: by enlarging the pipe if possible, and otherwise as fast as the reader allows.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from mig.timeouts import WRITTEN
 
 NR_WRITE, NR_WRITEV = 1, 20
 CALLS = (NR_WRITE, NR_WRITEV)
-ROOM = 1 << 20
-"""Bytes that a pipe can get on every node: the kernel's default for ordinary users, who are not the only ones without CAP_SYS_RESOURCE."""
+MAX_PIPE_SIZE = 1 << 20
+"""The pipe capacity, in bytes, that is available on every node: the kernel's default limit without CAP_SYS_RESOURCE."""
 PIECE = 1 << 16
 POLL = 0.002
 
 
 class Write:
-    """That of thread ``thread``, which stands in a ptrace stop behind it.  ``parts``: address and length of what it was to write."""
+    """A short write by ``thread``, which is in a ptrace stop at the call's exit. ``parts`` are the address and length of its buffers."""
 
     def __init__(self, thread: Tracee, regs: user_regs_struct, parts: list[tuple[int, int]]) -> None:
         self.thread, self._regs, self._parts = thread, regs, parts
         self.left = sum(n for _, n in parts) - regs.rax
-        """Bytes that are still to be written; 0 also where they cannot be."""
+        """Number of bytes still to be written. 0 also if the rest cannot be written."""
 
-    def go_on(self) -> None:
+    def write_more(self) -> None:
         """Write as much as the pipe takes now."""
         if self.left:
             try:
@@ -62,7 +62,7 @@ class Write:
                 continue
             self.left -= n
             self._regs.rax += n
-            self.thread.setregs(self._regs)  # at once: should we be killed, the thread shall know what was written
+            self.thread.setregs(self._regs)  # update at once, so that the count is right even if we are killed
 
     def _next(self) -> bytes:
         at = self._regs.rax
@@ -74,20 +74,20 @@ class Write:
 
 
 def _widen(fd: int, more: int) -> bool:
-    """Room for so many bytes more, or as many as there may be; False when there is no more to have."""
+    """Enlarge the pipe by up to ``more`` bytes. Return False if it cannot grow."""
     size = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
-    if size >= ROOM:
+    if size >= MAX_PIPE_SIZE:
         return False
     try:
-        return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, min(ROOM, size + more)) > size
+        return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, min(MAX_PIPE_SIZE, size + more)) > size
     except OSError:
         return False  # the limit is lower here
 
 
 def ended_early(thread: Tracee) -> Write | None:
-    """The write behind which this thread stands, if it has written a part of what it was told and would have waited to write the rest."""
+    """Return the stopped thread's write if it is a blocking write to a pipe that was cut short, otherwise None."""
     regs = thread.getregs()
-    if regs.orig_rax not in CALLS or not 0 < regs.rax < 1 << 63 or not _waits(thread.tid, _fd(regs)):
+    if regs.orig_rax not in CALLS or not 0 < regs.rax < 1 << 63 or not _is_blocking_pipe(thread.tid, _fd(regs)):
         return None
     try:
         parts = [(regs.rsi, regs.rdx)] if regs.orig_rax == NR_WRITE else _vector(thread.tid, regs.rsi, regs.rdx)
@@ -105,21 +105,21 @@ def _vector(tid: int, address: int, n: int) -> list[tuple[int, int]]:
     return [(base, size) for base, size in struct.iter_unpack("QQ", process_vm_readv(tid, address, 16 * n))]
 
 
-def _waits(tid: int, fd: int) -> bool:
-    """Whether a write to this descriptor goes to a pipe and waits for room."""
+def _is_blocking_pipe(tid: int, fd: int) -> bool:
+    """Return whether this descriptor is a pipe in blocking mode."""
     try:
         return stat.S_ISFIFO(os.stat(f"/proc/{tid}/fd/{fd}").st_mode) and not procfs.descriptor(tid, fd).flags & os.O_NONBLOCK
     except (FileNotFoundError, ProcessLookupError):
         return False
 
 
-async def wait_for_large(pids: Iterable[int], patience: float | None = None) -> None:
-    """Wait until the writes have returned that are too large for a pipe to hold.  Nothing is stopped.
+async def wait_for_large(pids: Iterable[int], timeout: float | None = None) -> None:
+    """Wait, without stopping anything, until all writes that exceed the maximum pipe capacity have returned.
 
-    Raises :class:`CannotMove` if one is still blocked after ``patience`` seconds: a stop would cut it short.
+    Raises :class:`CannotMove` if one is still blocked after ``timeout`` seconds, because a freeze would cut it short.
     """
-    deadline = time.monotonic() + (patience or WRITTEN())
-    large = {c: _completed(c) for c in calls((p, t) for p in pids for t in _threads(p)) if _size(c) > ROOM}
+    deadline = time.monotonic() + (timeout or WRITTEN())
+    large = {c: _completed(c) for c in calls((p, t) for p in pids for t in _threads(p)) if _size(c) > MAX_PIPE_SIZE}
     while large := {c: n for c, n in large.items() if n >= 0 and _completed(c) == n}:
         if time.monotonic() > deadline:
             c = next(iter(large))
@@ -138,8 +138,8 @@ def _threads(pid: int) -> list[int]:
 
 
 def _size(c: Call) -> int:
-    """Bytes of a blocking write to a pipe; 0 for any other call."""
-    if c.nr not in CALLS or not _waits(c.tid, c.args[0] & 0xFFFFFFFF):
+    """Return the byte count of a blocking write to a pipe, or 0 for any other call."""
+    if c.nr not in CALLS or not _is_blocking_pipe(c.tid, c.args[0] & 0xFFFFFFFF):
         return 0
     try:
         return c.args[2] if c.nr == NR_WRITE else sum(n for _, n in _vector(c.tid, c.args[1], c.args[2]))
@@ -148,40 +148,40 @@ def _size(c: Call) -> int:
 
 
 def _completed(c: Call) -> int:
-    """How many writes of this thread have returned; -1 if it has ended, or the kernel does not count them."""
+    """Return the number of writes that this thread has completed, or -1 if it has exited or the kernel does not count them."""
     try:
         return int(procfs.read(f"/proc/{c.pid}/task/{c.tid}/io").partition(b"syscw:")[2].split()[0])
     except (FileNotFoundError, ProcessLookupError):
         return -1
 
 
-async def freeze(group: Cgroup, patience: float | None = None) -> list[Call]:
-    """As :meth:`Cgroup.freeze`, but no write to a pipe is ended early; returns what the threads of ``group`` wait in.
+async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
+    """Freeze ``group`` like :meth:`Cgroup.freeze`, but complete short pipe writes. Return the system calls that its threads are in.
 
-    Where somebody has to read first, the group is thawed meanwhile: only who writes stands still, as it would.
+    If a reader has to drain a pipe first, the group is thawed meanwhile and only the writers stay stopped.
     """
-    deadline = time.monotonic() + (patience or WRITTEN())
+    deadline = time.monotonic() + (timeout or WRITTEN())
     held: dict[int, Write] = {}
     try:
         while True:
             group.freeze()
             waiting = calls((p, t) for p in group.procs() for t in procfs.threads(p))
             held |= {c.tid: w for c in waiting if c.nr in CALLS and c.tid not in held and (w := _hold(c.tid)) is not None}
-            if not _left(held) or time.monotonic() > deadline:
+            if not _write_remaining(held) or time.monotonic() > deadline:
                 break
             group.thaw()
-            while _left(held) and time.monotonic() < deadline:
+            while _write_remaining(held) and time.monotonic() < deadline:
                 await asyncio.sleep(POLL)
     finally:
         _detach(w.thread for w in held.values())
     if held:
-        group.freeze()  # they are on their way from our stop to the freezer's
+        group.freeze()  # the detached threads have yet to enter the freezer
     return waiting
 
 
-def let_go(threads: Iterable[Tracee], patience: float | None = None) -> None:
-    """Let go of threads that are stopped or should have been; the others go on before those whose writes have to be finished.  Blocking."""
-    deadline = time.monotonic() + (patience or WRITTEN())
+def let_go(threads: Iterable[Tracee], timeout: float | None = None) -> None:
+    """Detach from these threads, first completing any pipe write that was cut short. The other threads are detached at once. Blocking."""
+    deadline = time.monotonic() + (timeout or WRITTEN())
     held: dict[int, Write] = {}
     for t in threads:
         try:
@@ -191,7 +191,7 @@ def let_go(threads: Iterable[Tracee], patience: float | None = None) -> None:
         except ProcessLookupError:
             pass  # not in a stop yet, or killed
         _detach([t])
-    while _left(held) and time.monotonic() < deadline:
+    while _write_remaining(held) and time.monotonic() < deadline:
         time.sleep(POLL)
     _detach(w.thread for w in held.values())
 
@@ -203,7 +203,7 @@ def _detach(threads: Iterable[Tracee]) -> None:
 
 
 def _hold(tid: int) -> Write | None:
-    """Take a frozen thread that stands behind a write that was ended early."""
+    """Seize a frozen thread and return its short write. If it has none, detach again and return None."""
     try:
         thread = Tracee(tid, suspend_seccomp=False)
         thread.stop()
@@ -215,8 +215,8 @@ def _hold(tid: int) -> Write | None:
         return None  # killed
 
 
-def _left(held: dict[int, Write]) -> bool:
-    """Whether something is left to write after they have gone on."""
+def _write_remaining(held: dict[int, Write]) -> bool:
+    """Continue each of the short writes, and return whether any data is left."""
     for w in held.values():
-        w.go_on()
+        w.write_more()
     return any(w.left for w in held.values())

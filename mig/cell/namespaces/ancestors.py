@@ -25,12 +25,12 @@ COMMON_PID_MAX = 32768
 
 
 @dataclass(frozen=True)
-class Family:
+class Ancestors:
     """The PIDs of the processes around a guest in its cell. Init (PID 1) may itself be the parent or the leader.
 
     * ``leader``: the session leader (0: the guest itself, or none). ``parent``: the guest's parent.
     * ``leads_group``: whether the parent leads a process group. ``joins``: the group that the parent joins (0: none).
-    * ``stand_ins``: other process group leaders. ``group``: the group that CRIU joins (0: its parent's). ``worker``: CRIU.
+    * ``group_leaders``: other process group leaders. ``group``: the group that CRIU joins (0: its parent's). ``worker``: CRIU.
     * ``background``: a group that can own the terminal while the guest is in the background (0: none known).
     """
 
@@ -38,7 +38,7 @@ class Family:
     parent: int
     leads_group: bool
     joins: int
-    stand_ins: tuple[int, ...]
+    group_leaders: tuple[int, ...]
     group: int
     worker: int
     background: int
@@ -49,7 +49,7 @@ class Family:
         return self.parent if self.parent != 1 or self.leader in (0, 1) else self.leader
 
 
-def plan(facts: ProcessFacts, pid_max: int) -> Family:
+def plan(facts: ProcessFacts, pid_max: int) -> Ancestors:
     """Plan the placeholder processes for a guest. Raises :class:`CellError` if a required PID is unavailable."""
     tree = set(facts.tree) | {facts.pid}
     taken = tree | set(facts.tids)
@@ -60,8 +60,8 @@ def plan(facts: ProcessFacts, pid_max: int) -> Family:
     groups = {g for g in (outer_group, outer_foreground) if g and g != leader}
     leads_group = parent in groups
     joins = outer_group if parent != 1 and parent != leader and not leads_group else 0
-    stand_ins = tuple(sorted(groups - {parent, 1}))
-    needed = {p for p in (leader, parent, *stand_ins) if p > 1}
+    group_leaders = tuple(sorted(groups - {parent, 1}))
+    needed = {p for p in (leader, parent, *group_leaders) if p > 1}
     if clash := needed & taken:
         raise CellError("family", f"process {min(clash)} is wanted both for the guest and for a process at home")
     highest = max(needed | taken)
@@ -74,7 +74,7 @@ def plan(facts: ProcessFacts, pid_max: int) -> Family:
     own = facts.pgid
     background = next((g for g in (outer_foreground, leader) if g and g != own), 0)
     worker = free_span(needed | taken, min(pid_max, COMMON_PID_MAX) if highest < COMMON_PID_MAX - SPAN else pid_max)
-    return Family(leader, parent, leads_group, joins, stand_ins, outer_group, worker, background)
+    return Ancestors(leader, parent, leads_group, joins, group_leaders, outer_group, worker, background)
 
 
 def free_span(taken: set[int], limit: int) -> int:

@@ -27,7 +27,7 @@ from typing import Any, Self
 from mig import paths, timeouts, wire
 from mig.cell.namespaces import init
 from mig.cell.namespaces.mounts import TOOLBOX
-from mig.cell.namespaces.parent import MAX_PACKET, hear, say
+from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import connections, mapped_files, pipe_owners
 from mig.criu import layout, ttys, warmup
@@ -167,13 +167,13 @@ class Cell:
         for name in mapped:
             if (space := space - len(os.fsencode(name)) - _OVERHEAD) >= 0:
                 names.append(name)
-        say(self._control, c.Open(names=names))
+        send_packet(self._control, c.Open(names=names))
         await self._reply(c.Opened)
 
     async def connect(self, each: list[Any]) -> None:
         """Recreate these TCP connections in the cell (:mod:`mig.cell.restore.connections`). Raises :class:`CellError`."""
         self._listen()
-        say(self._control, c.Connect(each=each))
+        send_packet(self._control, c.Connect(each=each))
         await self._reply(c.Connected)
         self.connections += len(each)
 
@@ -183,7 +183,7 @@ class Cell:
         indexes = list(descriptions)
         for at in range(0, len(indexes), _FDS):
             some = indexes[at : at + _FDS]
-            say(self._control, c.Share(files=some), *(descriptions[i] for i in some))
+            send_packet(self._control, c.Share(files=some), *(descriptions[i] for i in some))
 
     async def restore(
         self, alternatives: Collection[int] = (), *, lazy: bool = False, shared: Mapping[str, int] | None = None, same_mapped: bool = False
@@ -200,12 +200,12 @@ class Cell:
         self._listen()
         files = shared or {}
         order = c.Restore(alternatives=sorted(alternatives), lazy=lazy, shared=list(files) or None, same_mapped=same_mapped)
-        say(self._control, order, *files.values())
+        send_packet(self._control, order, *files.values())
         await self._reply(c.Barrier)
         facts = self.spec.facts
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)
         self._pidfd = os.pidfd_open(self.guest_pid)
-        pipe_owners.give_pipes(procfs.tree(self.guest_pid), self._pipes_of_home)
+        pipe_owners.chown_pipes(procfs.tree(self.guest_pid), self._pipes_of_home)
         if self.spec.led_terminal is not None and facts.tpgid > 0:
             await self._terminal(c.Foreground(group=facts.tpgid))
 
@@ -217,7 +217,7 @@ class Cell:
     def dismiss(self) -> None:
         """Tell CRIU to detach from the guest and exit. It does so as soon as it is thawed, with no further handshake."""
         self._step = "release"
-        say(self._control, c.Go())
+        send_packet(self._control, c.Go())
 
     async def released(self) -> int:
         """Wait until CRIU has exited after :meth:`dismiss` and the thaw. Return the guest's PID inside the cell.
@@ -259,7 +259,7 @@ class Cell:
 
     # -- the end ---------------------------------------------------------------------------------------------------------------
 
-    def doom(self) -> None:
+    def begin_kill(self) -> None:
         """Start killing the cell without waiting. No process returns to user space afterwards, but some may not exit yet: see
         :meth:`kill`.
         """
@@ -309,7 +309,7 @@ class Cell:
 
     async def _terminal(self, order: c.Foreground) -> None:
         async with self._order:
-            say(self._tty_sock, order)
+            send_packet(self._tty_sock, order)
             m = await self._tty_replies.get()
         if not isinstance(m, c.Done):
             raise _failure(m, "terminal")
@@ -358,7 +358,7 @@ class Cell:
     def _packet(self, sock: socket.socket) -> Message | None:
         """Return the next message on ``sock``, or None if the cell has exited."""
         try:
-            return hear(sock, *c.NEWS)
+            return recv_packet(sock, *c.NEWS)
         except (EOFError, ConnectionError):
             asyncio.get_running_loop().remove_reader(sock)
             return None

@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
-from mig.cell.namespaces.processes import hearing, next_pid
+from mig.cell.namespaces.processes import next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
 from mig.criu import layout
 from mig.criu.session import Worker
@@ -24,7 +24,7 @@ _libc.syscall.argtypes = [ctypes.c_long] * 6
 _libc.syscall.restype = ctypes.c_long
 
 
-class Launch:
+class WorkerLauncher:
     """The socket, descriptors and command line for a CRIU worker that has yet to be forked.
 
     The process that creates this object must keep it until the worker is done: CRIU reads the socket's peer credentials, and resolves
@@ -60,7 +60,7 @@ class Launch:
     def _exec(self, pass_fds: Iterable[int]) -> None:
         if self.group:
             os.setpgid(0, self.group)
-        hearing()
+        reset_signals()
         libc.new_session_keyring(self.uid)  # the guest inherits it, and would read the keys of this node's root
         os.setgroups([])  # CRIU sets no groups for a process that had none, which would keep root's
         for target, fd in enumerate((self.null_fd, self.null_fd, self.stderr_fd)):

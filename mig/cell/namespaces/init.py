@@ -24,9 +24,9 @@ from typing import NoReturn
 
 from mig import paths
 from mig.cell.namespaces import ancestors, mounts, parent, processes, terminal
-from mig.cell.namespaces.ancestors import Family
-from mig.cell.namespaces.criu_worker import Launch
-from mig.cell.namespaces.parent import Desk, report, say
+from mig.cell.namespaces.ancestors import Ancestors
+from mig.cell.namespaces.criu_worker import WorkerLauncher
+from mig.cell.namespaces.parent import TerminalControl, report, send_packet
 from mig.cell.namespaces.processes import fork_as
 from mig.cell.namespaces.spec import CellSpec
 from mig.criu.session import Worker
@@ -67,7 +67,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         if pid:
             os.close(alive)
             libc.set_name("mig-cell-reaper")
-            say(control, messages.Init(pid=pid))
+            send_packet(control, messages.Init(pid=pid))
             for fd in (control.fileno(), tty_control.fileno(), spec.img_fd, *spec.given_fds):
                 os.close(fd)  # our copies would hide that all others are gone
             os.waitpid(pid, 0)
@@ -103,8 +103,8 @@ class Init:
         self.guest_cgroup = guest_cgroup
         self.control = control
         self.tty_sock = tty_control
-        self.tty_control: Desk | None = None
-        self.launch: Launch | None = None
+        self.tty_control: TerminalControl | None = None
+        self.launch: WorkerLauncher | None = None
         self.slave = -1
         self.root = ""
         self.step = "setup"
@@ -118,15 +118,15 @@ class Init:
 
     def _run(self) -> None:
         spec = self.spec
-        processes.deaf()
+        processes.ignore_signals()
         self.step = "mounts"
         if spec.mode == "remote" and spec.facts.hostname:
             socket.sethostname(spec.facts.hostname)
-        self.root = mounts.furnish(spec, self.guest_cgroup)
+        self.root = mounts.mount_all(spec, self.guest_cgroup)
         self.step = "terminal"
         for tty in spec.terminals:
             master = terminal.make(self.root, tty, spec.facts.uid)
-            say(self.control, messages.Terminal(id=tty.id), master)
+            send_packet(self.control, messages.Terminal(id=tty.id), master)
             os.close(master)
             if tty is spec.led_terminal:
                 self.slave = terminal.open_slave(self.root, tty.index)
@@ -139,16 +139,16 @@ class Init:
         self.step = "root"
         if spec.mode == "remote":
             mounts.enter(self.root)
-        say(self.control, messages.Pivoted())
+        send_packet(self.control, messages.Pivoted())
         self.step = "restore"
         if worker is not None:
             parent.restore(spec, worker, self.control, self.tty_control)
         self._close_guest_ends()
-        parent.attend(spec.facts.pid, self.control, self.tty_control, leader=layout.leader if spec.led_terminal is not None else 0)
+        parent.serve_forever(spec.facts.pid, self.control, self.tty_control, leader=layout.leader if spec.led_terminal is not None else 0)
 
     # -- ancestors -------------------------------------------------------------------------------------------------------------
 
-    def _fork_ancestors(self, layout: Family, up: int) -> None:
+    def _fork_ancestors(self, layout: Ancestors, up: int) -> None:
         """Fork the session leader and the parent, unless init has those roles. They fork the remaining processes."""
         if layout.parent == INIT:
             self.launch = self._launch(layout)
@@ -156,7 +156,7 @@ class Init:
             self._lead(layout)
         if layout.host == INIT:
             assert self.launch is not None  # the parent is init, or it would be the host
-            self._fork_group_leaders(layout.stand_ins)
+            self._fork_group_leaders(layout.group_leaders)
             self._start_worker(self.launch, sibling=False)
         elif layout.leader in (0, INIT, layout.parent):
             self._fork(layout.parent, lambda: self._run_parent(layout, up))
@@ -172,29 +172,29 @@ class Init:
             finally:
                 os._exit(1)
 
-    def _lead(self, layout: Family) -> None:
+    def _lead(self, layout: Ancestors) -> None:
         """Become the session leader and acquire the controlling terminal."""
         os.setsid()
         if self.slave >= 0:
             fcntl.ioctl(self.slave, termios.TIOCSCTTY, 0)
-            self.tty_control = Desk(self.tty_sock, terminal.Foreground(self.slave, self.spec.facts.pgid, layout.background))
+            self.tty_control = TerminalControl(self.tty_sock, terminal.Foreground(self.slave, self.spec.facts.pgid, layout.background))
 
-    def _run_leader(self, layout: Family, up: int) -> None:
+    def _run_leader(self, layout: Ancestors, up: int) -> None:
         """Run as a session leader that is not also the guest's parent."""
         self._lead(layout)
         if layout.parent != INIT:
             self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
             assert self.launch is not None  # init's
-            self._fork_group_leaders(layout.stand_ins)
+            self._fork_group_leaders(layout.group_leaders)
             self._start_worker(self.launch, sibling=True)
             self.launch.drop()
             os.write(up, b"1")
         os.close(up)
         self._close_guest_ends()
-        parent.attend(0, self.control, self.tty_control)
+        parent.serve_forever(0, self.control, self.tty_control)
 
-    def _run_parent(self, layout: Family, up: int) -> None:
+    def _run_parent(self, layout: Ancestors, up: int) -> None:
         """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
         libc.set_name("mig-foster")
         if layout.leader == layout.parent:
@@ -203,34 +203,34 @@ class Init:
             self.tty_control = None
         if layout.leads_group and layout.leader != layout.parent:
             os.setpgid(0, 0)
-        self._fork_group_leaders(layout.stand_ins)
+        self._fork_group_leaders(layout.group_leaders)
         if layout.joins:
             os.setpgid(0, layout.joins)
         self.step = "CRIU"
         launch = self._launch(layout)
         self._start_worker(launch, sibling=False)
         worker = launch.worker()
-        say(self.control, messages.Worker(pid=layout.worker))
+        send_packet(self.control, messages.Worker(pid=layout.worker))
         os.write(up, b"1")
         os.close(up)
         self.step = "restore"
         parent.restore(self.spec, worker, self.control, self.tty_control)
         self._close_guest_ends()
-        parent.attend(self.spec.facts.pid, self.control, self.tty_control)
+        parent.serve_forever(self.spec.facts.pid, self.control, self.tty_control)
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
-            processes.stand_in(pid)
+            processes.fork_placeholder(pid)
 
-    def _launch(self, layout: Family) -> Launch:
+    def _launch(self, layout: Ancestors) -> WorkerLauncher:
         facts = self.spec.facts
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
-        return Launch(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups)
+        return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups)
 
-    def _start_worker(self, launch: Launch, *, sibling: bool) -> None:
+    def _start_worker(self, launch: WorkerLauncher, *, sibling: bool) -> None:
         launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)
 
-    def _wait_for_worker(self, layout: Family, ready: int, up: int) -> Worker | None:
+    def _wait_for_worker(self, layout: Ancestors, ready: int, up: int) -> Worker | None:
         """Wait until CRIU is ready. Return the worker if it is init's child, otherwise None."""
         os.close(up)
         if layout.host != INIT and os.read(ready, 1) != b"1":
@@ -239,7 +239,7 @@ class Init:
         if self.launch is None:
             return None
         worker = self.launch.worker()
-        say(self.control, messages.Worker(pid=layout.worker))
+        send_packet(self.control, messages.Worker(pid=layout.worker))
         return worker
 
     def _close_guest_ends(self) -> None:

@@ -36,7 +36,7 @@ _READ_ONLY = ("sys", "irq", "bus", "fs", "driver")
 _DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
 
 
-def furnish(spec: CellSpec, guest_cgroup: Path) -> str:
+def mount_all(spec: CellSpec, guest_cgroup: Path) -> str:
     """Create all mounts of the cell and return its future root (``""`` at home). The caller is PID 1, in a new mount namespace."""
     libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # at home the guest gets what is mounted later
     if spec.mode == "home":

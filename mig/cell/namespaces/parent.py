@@ -20,7 +20,7 @@ from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import shared_memory
 from mig.cell.restore.connections import Connections
-from mig.cell.restore.mapped_files import OpenedOnce
+from mig.cell.restore.mapped_files import MappedFiles
 from mig.criu import file_offsets, options, ttys, unix_ends, unlinked, warmup
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
@@ -50,7 +50,7 @@ _MOST_FDS = 253
 """The kernel's limit on descriptors in one packet."""
 
 
-def say(sock: socket.socket, m: Message, *fds: int) -> None:
+def send_packet(sock: socket.socket, m: Message, *fds: int) -> None:
     """Send a message as one packet, with the descriptors ``fds`` attached."""
     packet = wire.dumps(m.to_map())  # packets have a length of their own
     if fds:
@@ -59,7 +59,7 @@ def say(sock: socket.socket, m: Message, *fds: int) -> None:
         sock.send(packet)
 
 
-def hear(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
+def recv_packet(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> M:
     """Receive one message of a ``known`` type, appending attached descriptors to ``fds``. Raises ``EOFError`` if the peer has closed."""
     if fds is None:
         packet = sock.recv(MAX_PACKET)
@@ -76,25 +76,25 @@ def hear(sock: socket.socket, *known: type[M], fds: list[int] | None = None) -> 
 def report(sock: socket.socket, step: str, e: Exception) -> None:
     """Tell the keeper that ``step`` failed."""
     error = e if isinstance(e, MigError) else CellError(step, f"{type(e).__name__}: {e}" if not isinstance(e, OSError) else str(e))
-    say(sock, Failed(step=getattr(e, "step", step), **error.to_wire()))
+    send_packet(sock, Failed(step=getattr(e, "step", step), **error.to_wire()))
 
 
-def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control: Desk | None) -> None:
+def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control: TerminalControl | None) -> None:
     """Restore the guest on the keeper's request, wait at the barrier for Go, and let CRIU finish. Raises CRIU's errors.
 
     This process has nothing to do while the keeper keeps the cgroup of CRIU and the guest frozen.
     """
     files: list[int] = []
     descriptions: list[int] = []
-    mapped, connections = OpenedOnce(), Connections()
+    mapped, connections = MappedFiles(), Connections()
     while not isinstance(message := wait(control, tty_control, Open, Connect, Share, Restore, fds=files), Restore):
         if isinstance(message, Open):
             mapped.ahead(message.names)
             _warm_up(spec.img_fd, mapped)
-            say(control, Opened())
+            send_packet(control, Opened())
         elif isinstance(message, Connect):
             connections.make(message.each)
-            say(control, Connected())
+            send_packet(control, Connected())
         elif isinstance(message, Share):
             file_offsets.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(message.files, files, strict=True)))
             descriptions += files
@@ -119,7 +119,7 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control:
                 terminals.finish()
                 for fd in (*files, *descriptions):
                     os.close(fd)
-                say(control, Barrier())
+                send_packet(control, Barrier())
                 connections.finish()
                 wait(control, tty_control, Go)
                 dismissed = True
@@ -131,11 +131,11 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control:
             if not dismissed or worker.close() >= 0:  # if CRIU was killed after Go, its death has detached it, which was its last task
                 raise
     worker.close()  # ends it: from now on the guest's cgroup holds the guest alone
-    say(control, Restored(pid=spec.facts.pid))
+    send_packet(control, Restored(pid=spec.facts.pid))
     mapped.close()
 
 
-def _warm_up(img_fd: int, mapped: OpenedOnce) -> None:
+def _warm_up(img_fd: int, mapped: MappedFiles) -> None:
     """Run the image patching on dummy images so that it is fast during the pause. See :mod:`mig.criu.warmup`."""
     options.restore(img_fd).SerializeToString()
     # if the disk is full, receiving the images fails too
@@ -144,7 +144,7 @@ def _warm_up(img_fd: int, mapped: OpenedOnce) -> None:
         ttys.Images(img).look()
 
 
-class Desk:
+class TerminalControl:
     """The session leader's handler for the keeper's requests to change the terminal's foreground group."""
 
     def __init__(self, sock: socket.socket, foreground: terminal.Foreground) -> None:
@@ -153,7 +153,7 @@ class Desk:
 
     def serve_one(self) -> None:
         """Handle one request and send the result. Raises ``EOFError`` if the keeper has closed the socket."""
-        order = hear(self.sock, Foreground)
+        order = recv_packet(self.sock, Foreground)
         try:
             if order.group is not None:
                 self._foreground.give(order.group)
@@ -162,10 +162,10 @@ class Desk:
         except OSError as e:
             report(self.sock, "terminal", e)
         else:
-            say(self.sock, Done())
+            send_packet(self.sock, Done())
 
 
-def wait(control: socket.socket, tty_control: Desk | None, *due: type[M], fds: list[int] | None = None) -> M:
+def wait(control: socket.socket, tty_control: TerminalControl | None, *due: type[M], fds: list[int] | None = None) -> M:
     """Return the keeper's next message on ``control``, serving terminal requests meanwhile. Attached descriptors are appended to
     ``fds``.
     """
@@ -174,10 +174,10 @@ def wait(control: socket.socket, tty_control: Desk | None, *due: type[M], fds: l
         if control in ready:
             break
         tty_control.serve_one()
-    return hear(control, *due, fds=fds)
+    return recv_packet(control, *due, fds=fds)
 
 
-def attend(guest: int, control: socket.socket, tty_control: Desk | None, *, leader: int = 0) -> NoReturn:
+def serve_forever(guest: int, control: socket.socket, tty_control: TerminalControl | None, *, leader: int = 0) -> NoReturn:
     """Reap children and serve terminal requests forever. State changes of the child ``guest`` are reported to the keeper.
 
     ``leader`` is a child of PID 1 that leads the session of the guest's terminal. If someone kills it the guest gets SIGHUP, so the
@@ -208,11 +208,11 @@ def _reap(guest: int, control: socket.socket, leader: int) -> None:
             continue
         try:
             if os.WIFSTOPPED(status):
-                say(control, Stopped(sig=os.WSTOPSIG(status)))
+                send_packet(control, Stopped(sig=os.WSTOPSIG(status)))
             elif os.WIFCONTINUED(status):
-                say(control, Continued())
+                send_packet(control, Continued())
             else:
-                say(control, Exited(status=status, utime=used.ru_utime, stime=used.ru_stime))
+                send_packet(control, Exited(status=status, utime=used.ru_utime, stime=used.ru_stime))
         except ConnectionError:  # the keeper has exited
             return
 

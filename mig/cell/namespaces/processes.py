@@ -28,7 +28,7 @@ def fork_as(pid: int) -> int:
     return child
 
 
-def stand_in(pid: int = 0) -> int:
+def fork_placeholder(pid: int = 0) -> int:
     """Fork an idle process group leader, with ``pid`` if given, and return its PID. It ignores signals and holds no descriptors."""
     child = fork_as(pid) if pid else os.fork()
     if child == 0:
@@ -36,7 +36,7 @@ def stand_in(pid: int = 0) -> int:
             os.setpgid(0, 0)
             libc.set_name("mig-stand-in")
             libc.close_range(0)
-            deaf()
+            ignore_signals()
             while True:
                 signal.pause()
         finally:
@@ -45,13 +45,13 @@ def stand_in(pid: int = 0) -> int:
     return child
 
 
-def deaf() -> None:
+def ignore_signals() -> None:
     """Ignore all catchable signals except SIGCHLD, because the guest may signal its whole group or all processes."""
     for sig in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}:
         signal.signal(sig, signal.SIG_IGN)
 
 
-def hearing() -> None:
+def reset_signals() -> None:
     """Reset all signals to their default action before an exec, which would keep ignored signals ignored."""
     for sig in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(sig, signal.SIG_DFL)

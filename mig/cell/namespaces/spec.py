@@ -26,7 +26,7 @@ class CellError(MigError):
 
 
 @dataclass
-class Given:
+class GuestEnd:
     """The descriptor that the guest gets in place of one external (a pipe, socket or terminal shared with home).
 
     ``fd`` is the guest's end; it is -1 for a terminal, whose slave is created in the cell. ``alt_fd`` is an alternative that
@@ -56,7 +56,7 @@ class CellSpec:
     img_fd: int
     cgroup: Path
     facts: ProcessFacts
-    externals: list[Given] = field(default_factory=list)
+    externals: list[GuestEnd] = field(default_factory=list)
     clocks: tuple[int, int] = (0, 0)
     network: int = -1
     unit: Path | None = None
@@ -76,7 +76,7 @@ class CellSpec:
         return next((e for e in self.terminals if led and e.index == pts_index(f.tty_nr)), None)
 
     @property
-    def ends(self) -> list[Given]:
+    def ends(self) -> list[GuestEnd]:
         """The pipe ends and sockets among the externals."""
         return [g for g in self.externals if g.external.kind != "tty"]
 

@@ -62,7 +62,7 @@ class StartTimes:
         self._orders.put(times)
         self._done.wait(timeouts.FACTS())
 
-    def told(self) -> dict[int, int]:
+    def current(self) -> dict[int, int]:
         """Return the overridden start times of the processes that are still alive."""
         living = {}
         for pid, (fd, time) in self._times.items():

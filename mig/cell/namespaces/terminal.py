@@ -88,7 +88,7 @@ class Foreground:
                 os.tcsetpgrp(self._slave, self._guests)
             return
         if not self._background:
-            self._background = processes.stand_in()
+            self._background = processes.fork_placeholder()
         if now != self._background:
             self._guests = now
             os.tcsetpgrp(self._slave, self._background)

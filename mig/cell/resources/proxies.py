@@ -14,7 +14,7 @@ import socket
 from collections.abc import Collection
 
 from mig.cell.guest import Guest
-from mig.cell.namespaces.spec import Given
+from mig.cell.namespaces.spec import GuestEnd
 from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
@@ -54,27 +54,27 @@ class Proxies:
                     fd = self._real[e.id] = libc.pidfd_getfd(agent_pid, fds[e.id])
                     self._home_keys[e.id] = f"pipe:[{os.fstat(fd).st_ino}]"
 
-    def given(self) -> list[Given]:
+    def given(self) -> list[GuestEnd]:
         """Create and return the guest's end of each external. The caller owns the descriptors."""
         out = []
         for e in self.externals:
             if e.kind == "tty":
-                out.append(Given(e))
+                out.append(GuestEnd(e))
                 self._keys[e.id] = e.key
                 continue
             if e.kind == "socket":
                 near, far = socket.socketpair(type=e.type)
                 self._ours[e.id], theirs = near.detach(), far.detach()
                 self._keys[e.id] = f"socket:[{os.fstat(theirs).st_ino}]"
-                out.append(Given(e, theirs))
+                out.append(GuestEnd(e, theirs))
                 continue
             r, w = os.pipe2(os.O_CLOEXEC)
             self._ours[e.id], theirs = (w, r) if e.dir == "r" else (r, w)
             self._keys[e.id] = f"pipe:[{os.fstat(theirs).st_ino}]"
             if self.mode == "home":
-                out.append(Given(e, self._real.pop(e.id), theirs))
+                out.append(GuestEnd(e, self._real.pop(e.id), theirs))
             else:
-                out.append(Given(e, theirs))
+                out.append(GuestEnd(e, theirs))
         return out
 
     def settle(self, rest: dict[int, bytes], busy: Collection[int]) -> set[int]:

@@ -58,7 +58,7 @@ def _has_others(root: str, m: Mark) -> bool:
     return False
 
 
-class Positions:
+class SharedOffsets:
     """Duplicates of the guest's descriptors with shared offsets, by index in ``shared``. Create it while the restored guest is frozen.
 
     ``marks`` lists the files that use the real offset. With ``bind`` (on a host) they are bound to home's descriptions now.
@@ -118,12 +118,12 @@ class Positions:
         except OSError as e:
             raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e
         finally:
-            self.put_away()
+            self.park()
 
     def _settle(self, fd: int) -> Shared:
         return Shared(fd, *ioctls.settle(fd)) if self._bound else Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
 
-    def put_away(self) -> None:
+    def park(self) -> None:
         """Park the duplicates in a socket's queue. Blocking, because each close is a request to home.
 
         A killed process waits for a FUSE reply for each of home's files that it has open. If the helpers that reply are killed too, the

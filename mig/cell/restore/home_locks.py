@@ -1,7 +1,7 @@
-"""Locks that a guest brings home: home's file server has had them for it, and the processes that were restored here shall have them.
+"""Transfer a guest's locks from home's file server to its restored processes when it returns home.
 
-Others at home may have waited for them, and must not get in between.  So they pass over when the move cannot be given up any more, from the
-file server's open file descriptions, of which we have duplicates, while the guest stands still yet.
+Other processes may be waiting for these locks and must not get them in between. So the locks are transferred directly from duplicates of
+the file server's open file descriptions, after the commit and while the guest is still frozen.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from mig.criu import images, opened_paths
 from mig.criu.images import FL_FLOCK, FL_POSIX
 from mig.deputy import own_flock
 from mig.deputy.release_locks import OwnLocks
-from mig.deputy.remote_syscalls import lent
+from mig.deputy.remote_syscalls import injecting
 from mig.errors import MigError
 from mig.homefs.locks import handover
 from mig.kernel import filelocks, libc, procfs
@@ -36,8 +36,8 @@ POLL_S = 0.0005
 
 
 @dataclass(frozen=True)
-class Passing:
-    """One lock.  ``fd``: our duplicate of the file server's description that has it; ``taker``: pid in the cell, and descriptor."""
+class LockTransfer:
+    """One lock to transfer. ``fd`` duplicates the file server's description that holds it; ``taker`` is the in-cell PID and descriptor."""
 
     fd: int
     lock: Lock
@@ -45,12 +45,12 @@ class Passing:
     taker: tuple[int, int]
 
 
-class BroughtHome:
-    """Those of one guest.  Without arguments: none."""
+class HomeLocks:
+    """The locks that one returning guest takes over from the file server. Empty if created without arguments."""
 
     def __init__(self, img: str = "", rows: Collection[HeldLock] = ()) -> None:
-        """``img``: its images, of which CRIU shall take none of these.  ``rows``: the locks as the file server tells them."""
-        self._passing: list[Passing] = []
+        """Match the file server's locks ``rows`` with those in the images ``img``, and remove them there so that CRIU skips them."""
+        self._transfers: list[LockTransfer] = []
         if rows := [r for r in rows if "at" in r]:  # an older agent has let go of them
             self._match(img, list(rows))
 
@@ -64,9 +64,9 @@ class BroughtHome:
                 continue
             rows.remove(row)
             lock = (e.type, e.start, handover.last(e.start, e.length))
-            self._passing.append(Passing(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
+            self._transfers.append(LockTransfer(libc.pidfd_getfd(*row["at"]), lock, e.flag, (e.pid, e.fd)))
         try:
-            for p in self._passing:
+            for p in self._transfers:
                 if p.flag != FL_FLOCK:
                     check_handover("self", p.fd, p.lock, reads=filelocks.may_read("self", p.fd))
         except MigError:
@@ -81,52 +81,52 @@ class BroughtHome:
 
     @property
     def inner(self) -> bool:
-        """Whether :meth:`take_inside` has anything to do."""
-        return any(p.flag in (FL_POSIX, FL_FLOCK) for p in self._passing)
+        """Whether :meth:`take_inside` has any locks to transfer."""
+        return any(p.flag in (FL_POSIX, FL_FLOCK) for p in self._transfers)
 
     def take(self, pids: Iterable[int]) -> None:
-        """Those of open files.  ``pids``: the processes, which stand still, as this node numbers them."""
+        """Transfer the flock and OFD locks, which belong to open files. ``pids`` are the host PIDs of the frozen guest."""
         for pid, mine in self._by_process(pids):
             for p in mine:
                 if p.flag != FL_POSIX:
-                    _lost_if_it_fails(p, partial(_pass, p, pid))
+                    _log_failure(p, partial(_transfer, p, pid))
 
     def take_inside(self, pids: Iterable[int]) -> None:
-        """Record locks (fcntl) belong to a process, which has to take them itself; so it must to be named as the owner of a flock.
+        """Make each process take its POSIX locks itself, and retake its flocks so that it is listed as their owner.
 
-        They stand frozen, and CRIU has left them.
+        The processes must be frozen, and CRIU must have detached.
         """
         for pid, mine in self._by_process(pids):
             records, flocks = [p for p in mine if p.flag == FL_POSIX], [p for p in mine if p.flag == FL_FLOCK]
             if records or flocks:
                 try:
-                    with lent(pid) as (thread, room):
+                    with injecting(pid) as (thread, scratch):
                         for p in records:
-                            _lost_if_it_fails(p, partial(_pass_record, p, OwnLocks(thread, room, p.taker[1])))
+                            _log_failure(p, partial(_transfer_record, p, OwnLocks(thread, scratch, p.taker[1])))
                         for p in flocks:
-                            _lost_if_it_fails(p, partial(_name_owner, p, thread))
+                            _log_failure(p, partial(_name_owner, p, thread))
                 except (OSError, TraceeDied) as e:
                     log.error("process %d %s: %s", pid, "has lost its record locks" if records else "is not named as owner of its locks", e)
 
-    def _by_process(self, pids: Iterable[int]) -> list[tuple[int, list[Passing]]]:
-        here = [(pid, procfs.status(pid).nspid[-1]) for pid in pids] if self._passing else []
-        return [(pid, [p for p in self._passing if p.taker[0] == inner]) for pid, inner in here]
+    def _by_process(self, pids: Iterable[int]) -> list[tuple[int, list[LockTransfer]]]:
+        here = [(pid, procfs.status(pid).nspid[-1]) for pid in pids] if self._transfers else []
+        return [(pid, [p for p in self._transfers if p.taker[0] == inner]) for pid, inner in here]
 
     def close(self) -> None:
-        """Idempotent."""
-        for p in self._passing:
+        """Close the duplicates of the file server's descriptions. Idempotent."""
+        for p in self._transfers:
             os.close(p.fd)
-        self._passing.clear()
+        self._transfers.clear()
 
 
-def _lost_if_it_fails(p: Passing, work: Callable[[], None]) -> None:
+def _log_failure(p: LockTransfer, work: Callable[[], None]) -> None:
     try:
         work()
     except OSError as e:
         log.error("descriptor %d of %d has lost its lock: %s", p.taker[1], p.taker[0], e)
 
 
-def _pass(p: Passing, pid: int) -> None:
+def _transfer(p: LockTransfer, pid: int) -> None:
     theirs = libc.pidfd_getfd(pid, p.taker[1])
     try:
         if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
@@ -139,7 +139,7 @@ def _pass(p: Passing, pid: int) -> None:
         os.close(theirs)
 
 
-def _name_owner(p: Passing, thread: Tracee) -> None:
+def _name_owner(p: LockTransfer, thread: Tracee) -> None:
     theirs = libc.pidfd_getfd(thread.tid, p.taker[1])
     try:
         if libc.kcmp(os.getpid(), os.getpid(), libc.KCMP_FILE, p.fd, theirs) == 0:
@@ -156,13 +156,13 @@ def _name_owner(p: Passing, thread: Tracee) -> None:
         os.close(theirs)
 
 
-def _pass_record(p: Passing, heir: OwnLocks) -> None:
+def _transfer_record(p: LockTransfer, heir: OwnLocks) -> None:
     both = heir.reads and filelocks.may_read("self", p.fd)
     filelocks.pass_on(p.lock, lambda k: handover.take(p.fd, *k), lambda k: _wait_for(p, lambda: heir.set(k)), reads=both)
 
 
-def _wait_for(p: Passing, take: Callable[[], None]) -> None:
-    """Take it as soon as nobody else has it."""
+def _wait_for(p: LockTransfer, take: Callable[[], None]) -> None:
+    """Retry ``take`` while another process holds the lock, up to a timeout."""
     deadline = 0.0
     while True:
         try:
@@ -171,7 +171,7 @@ def _wait_for(p: Passing, take: Callable[[], None]) -> None:
             if e.errno not in (errno.EAGAIN, errno.EACCES) or 0 < deadline < time.monotonic():
                 raise
         if not deadline:
-            log.warning("somebody else has got the lock of descriptor %d of %d: it stands still until that is over", p.taker[1], p.taker[0])
+            log.warning("another process took the lock of descriptor %d of %d: the guest stays frozen meanwhile", p.taker[1], p.taker[0])
             deadline = time.monotonic() + timeouts.LOCK_LOST()
         time.sleep(POLL_S)
 

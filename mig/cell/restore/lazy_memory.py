@@ -20,7 +20,7 @@ from mig.model import GuestState
 log = logging.getLogger(__name__)
 
 
-class Arriving:
+class LazyMemory:
     """The guest memory that arrives by post-copy. Without a pager all memory is in the images, and every method returns at once.
 
     ``source`` is the page server named in the prepare message. ``row`` is kept up to date until ``over`` is set. ``whole`` is called

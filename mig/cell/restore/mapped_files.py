@@ -32,7 +32,7 @@ def warm_up() -> None:
         layout.image(name)
 
 
-class OpenedOnce:
+class MappedFiles:
     """The mapped files that are opened ahead for one restore. Keep the object until the restore is complete."""
 
     def __init__(self) -> None:

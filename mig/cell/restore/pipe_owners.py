@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 from mig.kernel import procfs
 
 
-def give_pipes(pids: Iterable[int], but: Collection[int]) -> None:
+def chown_pipes(pids: Iterable[int], but: Collection[int]) -> None:
     """Chown each pipe of ``pids`` to the user of the first process that holds it, except for the inodes in ``but``."""
     seen = {f"pipe:[{ino}]" for ino in but}
     for pid, its in procfs.targets(pids).items():

@@ -29,7 +29,7 @@ _OURS, _EMPTY = ".ours", ".lacks"
 """File name suffixes for the shim: a file that contains ``PID FD`` of our descriptor, and CRIU's renamed, empty image."""
 
 
-class Shared:
+class SharedMemory:
     """The files that hold one guest's pre-copied shared memory."""
 
     def __init__(self) -> None:

@@ -22,8 +22,8 @@ import ctypes, os
 libc = ctypes.CDLL(None)
 libc.syscall(250, 1, b"mig-test-session")  # KEYCTL_JOIN_SESSION_KEYRING
 libc.syscall(248, b"user", b"mig-test", b"secret", 6, ctypes.c_long(-3))  # add_key
-from mig.cell.namespaces.criu_worker import Launch
-launch = Launch("/", 0, 0, 0, 1000)
+from mig.cell.namespaces.criu_worker import WorkerLauncher
+launch = WorkerLauncher("/", 0, 0, 0, 1000)
 launch.argv = [{sys.executable!r}, "-c", {PROGRAM!r}]
 if os.fork() == 0:
     launch._exec([])

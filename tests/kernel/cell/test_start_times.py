@@ -15,5 +15,5 @@ def test_a_failure_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start_times.timeouts, "FACTS", lambda: 3600)  # longer than a test may take
     s = StartTimes(os.getpid(), proc_of(os.getpid()))
     s.tell({os.getpid(): 7})
-    assert s.told() == {}
+    assert s.current() == {}
     s.withdraw()

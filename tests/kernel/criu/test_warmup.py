@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.cell.restore.mapped_files import OpenedOnce
+from mig.cell.restore.mapped_files import MappedFiles
 from mig.criu import images, warmup
 from mig.criu.validate import Agreement, objections
 
@@ -17,7 +17,7 @@ def test_all_who_read_images_get_to_their_end(tmp_path: Path) -> None:
     with warmup.images(str(tmp_path)) as img:
         images.for_every_criu(img)
         assert images.carry_files(img) == [] and images.pending_signals(img, warmup.PID) == 0
-        OpenedOnce().lead(img, same=True)
+        MappedFiles().lead(img, same=True)
         assert objections(img, Agreement(frozenset({0}), frozenset({0}), frozenset({warmup.PID}))) == []
     assert not os.listdir(tmp_path)
 

@@ -127,7 +127,7 @@ def test_death_right_after_the_exec_is_no_failure(start: Start) -> None:
     child = os.fork()
     if not child:
         job = Conversion(t.pid, Journal(t.pid))
-        job.catch()
+        job.seize()
         t.group.thaw()
         job.prepare(0, False, lambda pid: None, lambda step: None)
         job.exec()

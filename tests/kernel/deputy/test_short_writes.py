@@ -68,12 +68,12 @@ def test_what_a_pipe_can_have_room_for_is_written_at_once(start: Start, pipe: tu
 
 
 def test_the_freeze_waits_for_a_reader_where_there_is_no_room(start: Start, pipe: tuple[int, int]) -> None:
-    fcntl.fcntl(pipe[1], fcntl.F_SETPIPE_SZ, short_writes.ROOM)
+    fcntl.fcntl(pipe[1], fcntl.F_SETPIPE_SZ, short_writes.MAX_PIPE_SIZE)
     t = writer(start, pipe, "write", 3_000_000)
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(read(pipe[0])))
     reader.start()
-    asyncio.run(short_writes.freeze(t.group, patience=60))
+    asyncio.run(short_writes.freeze(t.group, timeout=60))
     assert t.group.is_frozen()
     t.group.thaw()
     assert t.line() == "3000000"
@@ -93,21 +93,21 @@ def test_the_beginning_of_tracking_ends_no_write_early(start: Start, pipe: tuple
 
 def test_a_write_that_nobody_reads_tells_what_it_has_written(start: Start, pipe: tuple[int, int]) -> None:
     t = writer(start, pipe, "write", 3_000_000)
-    asyncio.run(short_writes.freeze(t.group, patience=0.1))
+    asyncio.run(short_writes.freeze(t.group, timeout=0.1))
     assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
     t.group.thaw()
-    assert t.line() == str(short_writes.ROOM)
-    assert read(pipe[0]) == data(short_writes.ROOM)
+    assert t.line() == str(short_writes.MAX_PIPE_SIZE)
+    assert read(pipe[0]) == data(short_writes.MAX_PIPE_SIZE)
 
 
 def test_a_move_is_refused_rather_than_cut_a_large_write_short(start: Start, pipe: tuple[int, int]) -> None:
     t = writer(start, pipe, "writev", 3_000_000)
     with pytest.raises(CannotMove, match="one write of 3000000 bytes"):
-        asyncio.run(short_writes.wait_for_large([t.pid], patience=0.1))
+        asyncio.run(short_writes.wait_for_large([t.pid], timeout=0.1))
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(read(pipe[0])))
     reader.start()
-    asyncio.run(short_writes.wait_for_large([t.pid], patience=180))
+    asyncio.run(short_writes.wait_for_large([t.pid], timeout=180))
     assert t.line() == "3000000"
     reader.join()
     assert got == [data(3_000_000)]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mig import wire
-from mig.cell.restore.shared_memory import Shared
+from mig.cell.restore.shared_memory import SharedMemory
 from mig.criu import layout
 from mig.kernel import syscalls
 from mig.memory.frames import PAGE
@@ -31,7 +31,7 @@ async def moved(fd: int, change: Callable[[], None], images: Path) -> tuple[byte
     with ours, theirs:
         ours.setblocking(False)
         theirs.setblocking(False)
-        there, ahead = Shared(), SharedAhead()
+        there, ahead = SharedMemory(), SharedAhead()
 
         async def take_in() -> None:
             while (m := read(await wire.arecv(theirs), Ahead)) is not None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from mig import wire
 from mig.cell.namespaces.cell import Cell, Continued, Exited, Stopped
-from mig.cell.namespaces.spec import CellSpec, Given
+from mig.cell.namespaces.spec import CellSpec, GuestEnd
 from mig.errors import MigError
 from mig.kernel import libc
 from mig.model import ProcessFacts
@@ -51,15 +51,15 @@ def start(sock: socket.socket, m: dict[str, Any]) -> Cell:
     work = Path(m["work"])
     root = home_tree(work, m["kdat"])
     facts = ProcessFacts.from_map(m["facts"])
-    given: list[Given] = []
+    given: list[GuestEnd] = []
     far: list[int] = []
     for e in facts.externals:
         if e.kind == "pipe":
             ends = os.pipe()
-            given.append(Given(e, *(ends if e.dir == "r" else ends[::-1])[:1]))
+            given.append(GuestEnd(e, *(ends if e.dir == "r" else ends[::-1])[:1]))
             far.append(ends[1] if e.dir == "r" else ends[0])
         else:
-            given.append(Given(e))
+            given.append(GuestEnd(e))
     img_fd = os.open(m["img"], os.O_RDONLY | os.O_DIRECTORY)
     began = time.perf_counter()
     cell = Cell.start(CellSpec(m["mode"], root if m["mode"] == "remote" else "", work, img_fd, Path(m["cgroup"]), facts, given))

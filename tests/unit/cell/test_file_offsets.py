@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from mig.cell.restore.file_offsets import Positions
+from mig.cell.restore.file_offsets import SharedOffsets
 from mig.kernel import procfs
 from mig.model import SharedFile
 
@@ -15,9 +15,9 @@ def test_they_are_known_though_no_file_is_open(tmp_path: Path) -> None:
     me = procfs.inner(os.getpid())
     files = [os.open(tmp_path / "out", os.O_RDWR) for _ in range(300)]
     st = os.fstat(files[0])
-    positions = Positions([SharedFile(me, fd, st.st_dev, st.st_ino, os.O_RDWR, 0) for fd in files], [os.getpid()])
-    positions.put_away()
-    positions.put_away()
+    positions = SharedOffsets([SharedFile(me, fd, st.st_dev, st.st_ino, os.O_RDWR, 0) for fd in files], [os.getpid()])
+    positions.park()
+    positions.park()
     for n, fd in enumerate(files):
         os.lseek(fd, n, os.SEEK_SET)
         os.close(fd)

@@ -57,21 +57,21 @@ def test_what_a_checkpoint_holds_is_left_to_it() -> None:
     holders: list[str] = []
     it, said = lease(held=lambda: bool(holders))
     it.renew(until(-1))
-    it.look()
+    it.enforce()
     holders.append("a checkpoint")
-    it.look()
+    it.enforce()
     it.renew(until(1000))
-    it.look()
+    it.enforce()
     assert said == ["still"]
     holders.clear()
-    it.look()
+    it.enforce()
     assert said == ["still", "on"]
 
 
 def test_what_a_checkpoint_has_let_go_on_stands_still_at_once() -> None:
     it, said = lease()
-    it.look()  # nobody has limited it yet
+    it.enforce()  # nobody has limited it yet
     it.renew(until(-1))
-    it.look()
-    it.look()
+    it.enforce()
+    it.enforce()
     assert said == ["still", "still"]
