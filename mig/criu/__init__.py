@@ -1,1 +1,7 @@
-"""CRIU as we use it: one-shot workers driven by RPC, a dump helper, the few images that we edit, and what this machine's CRIU can do."""
+"""The interface to CRIU: running dumps and restores, reading and patching images, and saving the state that CRIU omits.
+
+Start with ``dumper.py`` and ``dump_helper.py`` for a dump; restores are driven by :mod:`mig.cell.namespaces.parent`. Both use a one-shot
+RPC worker (``session.py``) with the options in ``options.py``. ``shim.c`` is preloaded into CRIU to change what it sees, for example to
+hide memory (``hide_memory.py``). ``images.py`` reads and patches images, ``validate.py`` checks untrusted images before a restore, and
+``causes.py`` explains CRIU's errors. Most other modules handle one kind of resource.
+"""

@@ -1,7 +1,7 @@
-"""Which build of a program or library a process has mapped, read from its own memory.
+"""Read the build IDs of mapped programs and libraries from a process's own memory.
 
-A restore refuses a file that was replaced by another build meanwhile.  CRIU would open each file for that while the process stands still;
-the shim spares it that, and what is found here beforehand is added to the images.
+A restore refuses a file that was replaced by another build. CRIU would open each file for its build ID during the pause; the shim skips
+that, and the IDs that were read here beforehand are added to the images.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ from mig.kernel import procfs
 from mig.kernel.libc import process_vm_readv
 
 _PAGE = 4096
-"""Bytes at the beginning of a file, in which linkers put headers and notes."""
+"""Number of bytes read from the start of a file, where linkers put the headers and notes."""
 _PT_NOTE, _NT_GNU_BUILD_ID = 4, 3
 _LONGEST = 512
 _CLASSES = {1: ("<28xI10xHH", "<IIIII", 1, 4), 2: ("<32xQ14xHH", "<IIQQQQ", 2, 5)}
-"""32 and 64 bits: where the header tells of the program headers, and what one of these is like, with the places of its offset and size."""
+"""By ELF class (32 or 64 bits): the struct formats of the file header and a program header, and the indexes of p_offset and p_filesz."""
 
 
 def of_processes(pids: Iterable[int]) -> dict[str, list[int]]:
-    """By path, as CRIU writes them: words of four bytes.  A file without one, or whose notes lie farther behind, is left out."""
+    """Return the build IDs of the files that ``pids`` have mapped, by path, as CRIU's 32-bit words.
+
+    Files with no build ID in their first page are omitted.
+    """
     found: dict[str, list[int]] = {}
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
@@ -34,7 +37,7 @@ def of_processes(pids: Iterable[int]) -> dict[str, list[int]]:
 
 
 def parse(head: bytes) -> list[int]:
-    """From the first bytes of an ELF file; nothing for others."""
+    """Return the build ID, as 32-bit words, from the first bytes of an ELF file. Empty if there is none."""
     if head[:4] != b"\x7fELF" or (layout := _CLASSES.get(head[4] if len(head) > 4 else 0)) is None or len(head) < 64:
         return []
     header, program, offset, size = layout

@@ -1,6 +1,7 @@
-"""What CRIU's errors mean: for each that is known, the cause and what to do about it, as sentences for a user.
+"""Translate CRIU's error lines into a cause and a remedy for the user.
 
-What can be seen beforehand is told before the freeze (:mod:`mig.inspect.reasons`); this is for what CRIU alone finds.
+Obstacles that can be detected in advance are reported before the freeze (:mod:`mig.inspect.reasons`). This module covers the errors that
+only CRIU finds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from mig import installation
 
 
 class Cause(NamedTuple):
-    """Both go on after "could not be moved to n2: " and stand alone in parentheses."""
+    """An explanation of a CRIU error. ``says`` completes "could not be moved to n2: ", and ``remedy`` is shown in parentheses."""
 
     says: str
     remedy: str
@@ -41,7 +42,7 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "try again, and let nobody replace the program's files meanwhile")),
     (r"Can't fork for|do not match expected|File exists", Cause("a pid of the process is taken in the cell", _AGAIN)),
     (r"xsave|CPU (capabilities|features|instruction)|cpu: ", Cause(
-        "the CPUs differ", "move between machines of one kind, or start the program under `mosrun`, which chooses such a node")),
+        "the CPUs differ", "move between machines of one kind, or start the program with `mosrun --anywhere`")),
     (r"outside of its pid namespace|dangling tty|shell-job|tty: |Can't find session", Cause(
         "its terminal or session cannot be carried", "start it without that terminal (setsid, output to a file), or run it at home")),
     (r"file locks are hold|file-locks", Cause(
@@ -53,18 +54,18 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
     (r"seccomp", Cause("it has a seccomp filter that CRIU cannot carry", "run it at home")),
     (r"userfaultfd|UFFD|uffd", Cause(
         "userfaultfd is not allowed on that node", "see `mosctl doctor` there, or take `migrate --mode full`")),
-    (r"No space left", Cause("the disk or tmpfs for the images is full", "free some room in /run or /var/tmp on both nodes")),
+    (r"No space left", Cause("the disk or tmpfs for the images is full", "free some space in /run or /var/tmp on both nodes")),
     (r"Cannot allocate memory", Cause("there is not enough memory", "free some on both nodes, or take another node")),
 )  # fmt: skip
 
 _REPORT = "run it at home, or try another node; if you report it: the log of this move is in /run/mig/log of both nodes"
 _UNKNOWN = {
     "dump": Cause("it has or does something that cannot be saved", _REPORT),
-    "restore": Cause("something of it could not be made anew there", _REPORT),
+    "restore": Cause("part of its state could not be recreated there", _REPORT),
 }
 
 
 def cause(line: str, doing: str) -> Cause:
-    """What an error line of CRIU's means that came while it was ``doing`` a ``dump`` or a ``restore``."""
+    """Return the explanation of a CRIU error line. ``doing`` is ``dump`` or ``restore``."""
     found = next((c for pattern, c in _KNOWN if re.search(pattern, line)), _UNKNOWN[doing])
     return found._replace(remedy=found.remedy.replace("{helpers}", installation.remedy("helpers")))

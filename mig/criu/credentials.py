@@ -1,7 +1,7 @@
-"""Groups that a host does not give to its guest: taken out of the images before the restore, put back when the guest moves on.
+"""Withhold privileged groups from a guest on its host: remove them from the images before the restore, and add them back when it leaves.
 
-On the host's kernel a group is worth what it is worth to a local user: a process of the same user there could have a guest in the group
-``disk`` open the disk for it.  Home's files need none of it, as home decides about them by what it knows of the guest.
+On the host's kernel a group grants what it grants a local user: a local process of the same user could make a guest in group ``disk``
+open the disk for it. Access to home's files is unaffected, because home checks it against its own record of the guest.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from mig.model import ProcessFacts
 
 
 class Withheld:
-    """The groups ``gids`` of one guest, while it is here.  All of its processes are in the same groups (``ProcessFacts.groups``), and as
-    none has a privilege, all that are born here are, too."""
+    """The groups ``gids`` that one guest does not have on this host.
+
+    All its processes have the same groups (``ProcessFacts.groups``), and so do their children, because none is privileged.
+    """
 
     def __init__(self, gids: Collection[int]) -> None:
         self.gids = frozenset(gids)
         self._all: list[int] = []
 
     def take(self, img_dir: str | os.PathLike[str]) -> None:
-        """Out of the images; raises :class:`MigError` when the processes differ."""
+        """Remove the withheld groups from the images. Raises :class:`MigError` if the threads' groups differ."""
         if not self.gids:
             return
         for path, magic, core in _threads(img_dir):
@@ -38,7 +40,7 @@ class Withheld:
             images.write_entries(path, magic, [core])
 
     def give_back(self, img_dir: str | os.PathLike[str]) -> None:
-        """Into the images of a guest that goes on."""
+        """Add the withheld groups back to the images of a guest that is leaving."""
         if not self.gids:
             return
         for path, magic, core in _threads(img_dir):
@@ -46,12 +48,12 @@ class Withheld:
             images.write_entries(path, magic, [core])
 
     def whole(self, facts: ProcessFacts) -> dict[str, Any]:
-        """What is different in the facts of the guest that goes on: it is in all of its groups."""
+        """Return the fields to replace in the leaving guest's facts so that they include the withheld groups."""
         return {"groups": self._all, "gids": sorted({*facts.gids, *self._all})} if self.gids else {}
 
 
 def _threads(img_dir: str | os.PathLike[str]) -> Iterator[tuple[Path, bytes, Any]]:
-    """The image of every thread; a process that had ended has no credentials."""
+    """Yield the path, magic and core entry of every thread's image. Zombies have no credentials and are skipped."""
     for path in sorted(Path(img_dir).glob("core-*.img")):
         magic, (core,) = images.read_entries(path, layout.image("core").core_entry)
         if core.HasField("thread_core") and core.thread_core.HasField("creds"):

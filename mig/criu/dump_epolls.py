@@ -1,4 +1,4 @@
-"""Epoll descriptors that a program was started with by mistake, at the dump: they go along, but watch nothing any more."""
+"""Dump the epoll descriptors that a program inherited by accident as empty ones, which watch nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from mig.kernel import epolls, procfs
 
 
 def list_leftovers(targets: procfs.Targets, img_fd: int) -> None:
-    """Tell the shim those among the descriptors of a frozen tree, by a file beside the images that stays here."""
+    """List the frozen tree's accidentally inherited epoll descriptors for the shim, in a local file in the image directory."""
     tree = list(targets)
     found = [(p, fd) for p, its in targets.items() for fd, to in its.items() if to == epolls.EVENTPOLL and epolls.is_leftover(p, fd, tree)]
     if found:

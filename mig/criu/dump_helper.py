@@ -27,13 +27,13 @@ _NAMESPACES = ("ipc", "uts", "pid", "time_for_children", "net", "mnt")
 _OPTIONAL = "time_for_children"  # since Linux 5.6
 _CLOCKS = "timens-0.img"
 CONNECTED = "tcp"
-"""Beside the images, for CRIU's shim: connections are to be dumped."""
+"""Name of a file in the image directory that tells the shim that TCP connections are to be dumped."""
 SHARED, PLAIN = "sh", "pl"
-"""The same: which shared memory, and which connections, are to be left out."""
+"""Names of the files in the image directory that tell the shim which shared memory and which connections to omit."""
 
 
 def _enter(cell_init: int) -> None:
-    """Into a cell's namespaces; returns in a child that is really inside its pid namespace, never in the caller."""
+    """Enter a cell's namespaces. Returns only in a forked child, which is inside the PID namespace; the caller waits and exits."""
     ns = f"/proc/{cell_init}/ns"
     names = [name for name in _NAMESPACES if name != _OPTIONAL or os.path.exists(f"/proc/self/ns/{name}")]
     held = [os.open(f"{ns}/{name}", os.O_RDONLY | os.O_CLOEXEC) for name in names]
@@ -50,21 +50,21 @@ def _enter(cell_init: int) -> None:
 
 
 class _Hider:
-    """What is left out of one dump."""
+    """Creates the fake /proc files that hide memory from one dump."""
 
     def __init__(self, img_fd: int, *, reads: bool) -> None:
         self.img_fd, self.reads = img_fd, reads
         self.before: dict[int, list[hide_memory.Area]] = {}
         self.pids: list[int] = []
         self.code: dict[int, set[int]] = {}
-        """Memory that CRIU takes for data, by process: where it begins."""
+        """Start addresses, by PID, of executable mappings that are shown to CRIU as non-executable."""
         self._lines: dict[str, procfs.Mapping] = {}
         self._files: dict[str, tuple[str, int]] = {}
         self.same_mapped = True
-        """Whether each name of what is mapped has stood for one file, whenever it was seen."""
+        """Whether every mapped path has referred to the same file each time it was seen."""
 
     def _maps(self, pid: int) -> tuple[str, list[procfs.Mapping]]:
-        """As text, and parsed: most lines were seen before, or in another process.  Raises ``FileNotFoundError``."""
+        """Return a process's maps as text and parsed, caching the parsed lines. Raises ``FileNotFoundError``."""
         text = os.fsdecode(procfs.read(f"/proc/{pid}/maps"))
         return text, [self._lines.get(line) or self._new(line) for line in text.split("\n") if line]
 
@@ -75,7 +75,7 @@ class _Hider:
         return m
 
     def look(self, pids: list[int], tree: list[int]) -> int:
-        """Read, while the processes run, what is slow to read; returns the bytes that can be hidden."""
+        """Read the slow /proc files while the processes still run. Return the number of bytes that can be hidden."""
         for p in tree:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 self._maps(p)
@@ -87,12 +87,12 @@ class _Hider:
         return sum(a.size for areas in self.before.values() for a in areas if a.hidden)
 
     def mapped(self) -> dict[str, bool]:
-        """The names of the files that were seen mapped, and whether only privately."""
+        """Return the paths of all files seen mapped, each with whether all its mappings are private."""
         shared = {m.path for m in self._lines.values() if m.perms[3] == "s"}
         return {name: name not in shared for name in self._files}
 
     def hide(self, pids: list[int]) -> list[tuple[int, list[tuple[int, int]]]]:
-        """The processes stand still: make the fakes; returns the hidden ranges of each."""
+        """Write the fake /proc files for these frozen processes, and return each one's hidden ranges."""
         self.pids = list(pids)
         out = []
         for p in pids:
@@ -103,7 +103,7 @@ class _Hider:
         return out
 
     def disguise(self, tree: list[int]) -> None:
-        """The same for the other processes, all of whose memory is dumped, where CRIU could not dump all that is mapped."""
+        """Write a fake smaps for the remaining processes that have a mapping which CRIU cannot handle. Their memory is not hidden."""
         for p in set(tree) - set(self.pids):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 _, maps = self._maps(p)
@@ -113,24 +113,24 @@ class _Hider:
                     hide_memory.write_smaps(p, hide_memory.read_areas(p), self.img_fd)
 
     def clean(self) -> None:
-        """CRIU has seen enough."""
+        """Remove the fake files after the dump."""
         hide_memory.remove_fakes(self.pids, self.img_fd)
 
 
-def _look(m: Look, img_fd: int, hider: _Hider, beside: ThreadPoolExecutor) -> Looked:
-    """What can be read ahead, and a rehearsal of the rest."""
+def _look(m: Look, img_fd: int, hider: _Hider, pool: ThreadPoolExecutor) -> Looked:
+    """Before the freeze, read what can be read ahead and warm up the code that runs during the dump."""
     tree = []
     with contextlib.suppress(ProcessLookupError):  # the dump will tell
         tree = procfs.tree(m.root)
-    with contextlib.suppress(OSError), warmup.images(f"/proc/self/fd/{img_fd}") as img:  # and that there is no room
+    with contextlib.suppress(OSError), warmup.images(f"/proc/self/fd/{img_fd}") as img:  # the dump will also report a full disk
         options.dump(m.root, img_fd, "").SerializeToString()
         images.for_every_criu(img)
-        beside.submit(_starts, [m.root]).result()
+        pool.submit(_starts, [m.root]).result()
         procfs.targets([m.root])
     return Looked(bytes=hider.look(m.pids, tree), mapped=hider.mapped())
 
 
-def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hider, links: Links, beside: ThreadPoolExecutor) -> Dumped:
+def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hider, links: Links, pool: ThreadPoolExecutor) -> Dumped:
     if m.memory.mode not in ("full", "hidden"):
         raise CriuError(f"this node cannot leave memory out of a dump (asked for {m.memory.mode!r})")
     began = time.perf_counter()
@@ -149,7 +149,7 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
         for name, left_out in ((SHARED, m.shared), (PLAIN, plain)):
             if left_out:
                 hide_memory.write_left_out(left_out, name, img_fd)
-        starts = beside.submit(_starts, tree)  # while we wait for CRIU
+        starts = pool.submit(_starts, tree)  # while we wait for CRIU
         worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
         links.make()
         terminals.write(f"/proc/self/fd/{img_fd}")
@@ -171,7 +171,7 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
 
 
 def _starts(tree: list[int]) -> dict[int, int]:
-    """When these processes were started, in ticks, as they see it themselves."""
+    """Return the start times of these processes in clock ticks, as seen inside their namespace."""
     out = {}
     for pid in tree:
         with contextlib.suppress(ProcessLookupError):
@@ -179,7 +179,7 @@ def _starts(tree: list[int]) -> dict[int, int]:
     return out
 
 
-def _say(sock: socket.socket, m: Message) -> None:
+def _send(sock: socket.socket, m: Message) -> None:
     wire.send(sock, **m.to_map())
 
 
@@ -194,15 +194,15 @@ def _serve(task: Begin, sock: socket.socket) -> None:
     img_fd = task.img_fd
     worker = Worker.start(base=base, shim=True, pass_fds=[img_fd, task.alive], env={"MIG_FAKE": str(img_fd)})
     hider = _Hider(img_fd, reads=not pagemap.scans() or worker.major < 4)
-    links, beside = Links(img_fd), ThreadPoolExecutor(1)
-    _say(sock, Started())
+    links, pool = Links(img_fd), ThreadPoolExecutor(1)
+    _send(sock, Started())
     try:
         while look := read(m := wire.recv(sock), Look):
-            _say(sock, _look(look, img_fd, hider, beside))
-        _say(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, beside))
-        wire.recv(sock)  # the caller lets us go, or gives the move up
+            _send(sock, _look(look, img_fd, hider, pool))
+        _send(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, pool))
+        wire.recv(sock)  # EOF if the move proceeds, a message if it is aborted
         links.remove()
-        _say(sock, Forgotten())
+        _send(sock, Forgotten())
     except EOFError:
         pass
     finally:
@@ -222,7 +222,7 @@ def main() -> None:
             error = e if isinstance(e, MigError) else MigError(f"the dump helper failed: {e}")
             try:
                 first, killed = getattr(e, "first_error", ""), isinstance(e, CriuKilled)
-                _say(sock, Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed))
+                _send(sock, Failed(message=error.message, first_error=first, reasons=error.reasons, hint=error.hint, killed=killed))
             except ConnectionError:
                 pass  # nobody waits for the answer any more
 

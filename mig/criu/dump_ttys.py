@@ -1,7 +1,7 @@
-"""The terminals of a tree that is about to be dumped: what CRIU is to leave to the restore, and what is unread in them.
+"""Prepare a tree's terminals for a dump: list those that CRIU must treat as external, and save their unread data.
 
-CRIU reads the queues of a pseudo-terminal through its line discipline, leaves a line that is not complete, and writes back with an echo.
-So it finds them empty; what was in them goes into the images in its format, which older destinations understand.
+CRIU reads a pty's queues through the line discipline, which leaves an incomplete line behind, and writes them back with an echo. So the
+queues are emptied before the dump, and their contents are added to the images in CRIU's format, which older destinations understand.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from mig.criu import images, layout
 from mig.kernel import libc, procfs
 from mig.kernel.tty_devices import DEV_PTMX, DEV_TTY, pts_index
 
-_GONE = " (deleted)"
+_DELETED = " (deleted)"
 
 
 class Terminals:
@@ -45,17 +45,20 @@ class Terminals:
             elif s.st_rdev == DEV_TTY:
                 self._apart.add(name)
             elif (n := pts_index(s.st_rdev)) >= 0:
-                names = self._apart if target.endswith(_GONE) else self._slaves.setdefault(n, set())
+                names = self._apart if target.endswith(_DELETED) else self._slaves.setdefault(n, set())
                 names.add(name)
 
     def external(self) -> list[str]:
-        """CRIU's names of those that it cannot dump as they are: hung up ones, ``/dev/tty``, which it takes only from a session's leader in
-        the foreground, and those with a master elsewhere, of which it takes one."""
+        """Return the ``--external`` keys of the terminals that CRIU cannot dump.
+
+        These are hung-up terminals, ``/dev/tty`` (CRIU accepts it only from a foreground session leader), and slaves whose master is
+        outside the tree (CRIU accepts only one).
+        """
         elsewhere = {name for n, names in self._slaves.items() if n not in self._masters and n != self._own for name in names}
         return sorted({*self._apart, *elsewhere})
 
     def take_unread(self) -> None:
-        """Take out what both sides of each pair have not read."""
+        """Remove and save the unread data on both sides of each pty whose master is in the tree."""
         for n, (pid, fd) in self._masters.items():
             master = libc.pidfd_getfd(pid, fd)
             try:
@@ -64,7 +67,7 @@ class Terminals:
                 os.close(master)
 
     def put_back(self) -> None:
-        """The original has everything again; idempotent."""
+        """Put the unread data back into the original ptys. Idempotent."""
         while self._unread:
             n, (to_slave, to_master) = self._unread.popitem()
             master = libc.pidfd_getfd(*self._masters[n])
@@ -74,7 +77,7 @@ class Terminals:
                 os.close(master)
 
     def write(self, img_dir: str) -> None:
-        """What was taken out, into the images."""
+        """Write the saved unread data into the images."""
         module = layout.image("tty")
         entries = [
             module.tty_data_entry(tty_id=2 * n + side, data=data)

@@ -29,16 +29,15 @@ class Dumper:
         self._process = process
         self._sock = sock
         self._end = end
-        """Of a pipe that the helper and CRIU have open."""
+        """The read end of a pipe that the helper and CRIU hold open. EOF means that both have exited."""
 
     @classmethod
     async def start(cls, img_fd: int, *, cell_init: int | None = None, base: str | None = None) -> Self:
-        """Start the helper; images will go to the directory ``img_fd``.
+        """Start the helper, which writes the images to the directory ``img_fd``. Raises :class:`CriuError`.
 
-        ``cell_init`` is the pid (here) of a cell's first process: the helper then works in that cell's ipc, uts, pid and mount
-        namespaces, pids are the cell's, and CRIU is ``base`` as seen there (default: ``/.cell/criu`` where the cell has it, else the
-        same path as outside, for a cell on this machine's own root).  Call it from the main thread: the helper dies with the thread
-        that started it.  Raises :class:`CriuError`.
+        With ``cell_init``, the host PID of a cell's PID 1, the helper works in that cell's IPC, UTS, PID and mount namespaces, and PIDs
+        are the cell's. ``base`` is CRIU's directory as seen there (default: ``/.cell/criu`` if the cell has it, otherwise the same path
+        as outside). Call this from the main thread: the helper dies with the thread that started it.
         """
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
@@ -57,13 +56,13 @@ class Dumper:
 
     @property
     def pid(self) -> int:
-        """Of the helper."""
+        """The PID of the helper."""
         return self._process.pid
 
     async def look(self, pids: list[int], root: int = 0) -> Looked:
-        """Before the freeze of the tree under ``root``: what the helper reads now it need not read then.  ``pids``: whose memory is hidden.
+        """Have the helper read ahead what it can of the tree under ``root``, before the freeze.
 
-        They are numbered as for :meth:`dump`.
+        ``pids`` are the processes whose memory will be hidden, numbered as for :meth:`dump`.
         """
         await wire.asend(self._sock, **Look(pids=pids, root=root).to_map())
         return await self._answer(Looked)
@@ -72,13 +71,13 @@ class Dumper:
         self, pid: int, freeze_cgroup: str, *, memory: Memory | None = None, external: Collection[str] = (), connected: bool = False,
         shared: Collection[tuple[int, int]] = (), plain: Awaitable[Collection[tuple[int, int]]] | None = None,
     ) -> Dumped:  # fmt: skip
-        """Dump the tree under ``pid``, which is frozen in the cgroup-v2 directory ``freeze_cgroup`` and stays so.
+        """Dump the tree under ``pid``, which is frozen in the cgroup v2 directory ``freeze_cgroup`` and stays frozen.
 
-        In a cell both are as seen there (the cell has its guest's cgroup at ``/.cell/cg``).  Without ``memory``
-        the images hold all of it.  ``external``: CRIU's names of what the restore will be given.  ``connected``: whether it has sockets of
-        TCP or UDP.  ``shared``, ``plain``: device and inode of shared memory, and of connections, that they lack.
+        In a cell both are as seen from inside (the guest's cgroup is at ``/.cell/cg``). Without ``memory`` the images contain all
+        memory. ``external`` has CRIU's keys for what the restore will supply. ``connected`` says whether the tree has TCP or UDP
+        sockets. ``shared`` and ``plain`` give the device and inode of shared memory and connections to omit.
 
-        Raises :class:`CriuError`; then the tree may have run for a moment.
+        Raises :class:`CriuError`, in which case the tree may have run for a moment.
         """
         order = Dump(
             pid=pid, freeze_cgroup=freeze_cgroup, memory=memory or Memory(), external=list(external), connected=connected,
@@ -90,12 +89,12 @@ class Dumper:
         return await self._answer(Dumped)
 
     async def forget(self) -> None:
-        """There will be no restore: names that the dump has made for it are removed."""
+        """Remove the links that the dump created for the restore, because there will be no restore."""
         await wire.asend(self._sock, **Forget().to_map())
         await self._answer(Forgotten)
 
     async def close(self) -> None:
-        """End the helper and reap it.  A dump under way is finished by CRIU (it must take its code out of the tree again).  Idempotent."""
+        """Stop and reap the helper. CRIU finishes a dump in progress, because it must remove its parasite code. Idempotent."""
         self._sock.close()
         if self._end >= 0:
             os.close(self._end)
@@ -108,21 +107,21 @@ class Dumper:
         try:
             m = await wire.arecv(self._sock)
         except (EOFError, ConnectionError) as e:
-            await self._criu_ended()
+            await self._wait_for_criu()
             raise CriuError("the dump helper ended without an answer") from e
         if failed := read(m, Failed):
             kind = CriuKilled if failed.killed else CriuError
             raise kind(failed.message, first_error=failed.first_error, reasons=failed.reasons, hint=failed.hint)
         return due.from_map(m)
 
-    async def _criu_ended(self) -> None:
-        """The helper was killed.  CRIU takes its code out of the tree all the same, and leaves that frozen: nobody may thaw it before."""
+    async def _wait_for_criu(self) -> None:
+        """Wait for CRIU to exit after the helper was killed. The tree must not be thawed before CRIU has removed its parasite code."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._end, ended.set)
         try:
             async with asyncio.timeout(timeouts.HELPER()):
                 await ended.wait()
         except TimeoutError:
-            log.error("CRIU does not end")
+            log.error("CRIU did not exit in time")
         finally:
             loop.remove_reader(self._end)

@@ -1,4 +1,4 @@
-"""What the CRIU of this machine can do here, asked once per boot: features, never version numbers, decide what we try."""
+"""Probe what this machine's CRIU supports, once per boot. Decisions depend on these features, never on version numbers."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from mig.model import Mapped
 from mig.records import record
 
 KDAT = Path("/run/criu.kdat")
-"""CRIU's own cache of what it found out about the kernel; saves 22-50 ms at each start.  Only kept where /run is a tmpfs."""
+"""CRIU's cache of kernel features, which saves 22-50 ms at each start. CRIU keeps it only if /run is a tmpfs."""
 CACHE = "criu-features.json"
-"""In our directory in /run: what was found out, the ``boot`` in which it holds, and a ``key`` that says of which CRIU."""
+"""Name of the probe's cache file in the run-time directory. Its ``boot`` and ``key`` identify the boot and the CRIU that it is valid
+for.
+"""
 _KDAT_TMP = Path("/run/criu.kdat.tmp")
 
 
@@ -41,13 +43,13 @@ class Features(Mapped):
 
 
 def probe() -> Features:
-    """The features, as they are known or, the first time in a boot, by trying: 0.2 s, blocking.
+    """Return CRIU's features from the cache, or probe them (0.2 s, blocking) the first time after a boot.
 
-    Never raises for a missing or failing CRIU: then ``check`` is False and ``problem`` says why.
+    A missing or failing CRIU does not raise: ``check`` is then False and ``problem`` says why.
     """
     if found := known():
         return found
-    got, cache = _find_out(), paths.RUN / CACHE
+    got, cache = _run_probe(), paths.RUN / CACHE
     try:
         cache.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         new = cache.with_name(f"{cache.name}.{os.getpid()}")
@@ -59,7 +61,7 @@ def probe() -> Features:
 
 
 def known() -> Features | None:
-    """What was found out in this boot about the CRIU that is installed, if anybody has asked yet."""
+    """Return the cached features of the installed CRIU, or None if they have not been probed since the boot."""
     try:
         found = json.loads((paths.RUN / CACHE).read_text())
         return Features.from_map(found) if _holds_for().items() <= found.items() else None
@@ -80,15 +82,15 @@ def _cache_key() -> list[str]:
     return [layout.base(), program, str(layout.needs_shim()), str(os.geteuid())]
 
 
-def _find_out() -> Features:
+def _run_probe() -> Features:
     drop_stale_kerndat()
     try:
         env = {**os.environ, **layout.ENVIRONMENT}
         done = subprocess.run([*layout.command(), "check"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, env=env)
     except (OSError, subprocess.TimeoutExpired) as e:
         return Features(problem=f"CRIU does not run: {e}", shim=layout.needs_shim(), uffd=userfaultfd())
-    said = done.stdout + done.stderr
-    problem = "" if done.returncode == 0 else [*errors(said), *said.strip().splitlines()[-1:], "criu check failed"][0]
+    output = done.stdout + done.stderr
+    problem = "" if done.returncode == 0 else [*errors(output), *output.strip().splitlines()[-1:], "criu check failed"][0]
     try:
         version, have = _ask()
     except (CriuError, ImportError) as e:

@@ -1,7 +1,7 @@
-"""Marks in the images for open files whose position the guest shares with processes at home (:mod:`mig.homefs.special.file_offsets`).
+"""Mark, in the images, the open files whose offset the guest shares with processes at home (:mod:`mig.homefs.special.file_offsets`).
 
-A mark lies in two fields of the file's entry that CRIU uses only together with a checksum.  So it goes wherever the images go, into
-checkpoints too, and older versions ignore it.
+A mark is stored in two fields of the file's entry that CRIU uses only for checksums. So it travels with the images, including into
+checkpoints, and older versions ignore it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _NO_SEEK = (1 << 64) - 1
 
 
 class Shared(NamedTuple):
-    """A description at the source.  ``fd``: our duplicate; ``position``: the real one; ``contended``: others have used it."""
+    """A shared open file description at the source. ``fd`` is our duplicate, ``position`` the real offset.
+
+    ``contended`` says whether other processes have used it.
+    """
 
     fd: int
     position: int
@@ -28,7 +31,7 @@ class Shared(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A marked file at the destination.  ``pid``, ``fd``: a descriptor of it, as the guest numbers processes."""
+    """A marked file at the destination. ``pid`` (in-cell) and ``fd`` identify one of the guest's descriptors for it."""
 
     pid: int
     fd: int
@@ -40,7 +43,7 @@ class Mark(NamedTuple):
 
 
 def mark(img: str, shared: Mapping[int, Shared], targets: procfs.Targets) -> None:
-    """Mark what the frozen processes with these descriptors have of ``shared``, which is by index in the guest's facts."""
+    """Mark the descriptions in ``shared`` (by index in the guest's facts) that the frozen processes have open in ``targets``."""
     holders = {index: holder for index, s in sorted(shared.items(), reverse=True) if (holder := _holder(s.fd, targets))}
     if not holders:
         return
@@ -65,7 +68,10 @@ def mark(img: str, shared: Mapping[int, Shared], targets: procfs.Targets) -> Non
 
 
 def name_external(img: str, paths: Mapping[str, str | None]) -> None:
-    """Make ordinary files of those that CRIU has dumped as external, by its names.  Raises ``FileNotFoundError`` for one without a path."""
+    """Turn files that CRIU dumped as external into regular entries, using ``paths`` by external key.
+
+    Raises ``FileNotFoundError`` if a path is None.
+    """
     magic, entries = _entries(img)
     for reg in (e.reg for e in entries if e.HasField("reg") and e.reg.ext and e.reg.name in paths):
         if (path := paths[reg.name]) is None:
@@ -76,7 +82,7 @@ def name_external(img: str, paths: Mapping[str, str | None]) -> None:
 
 
 def marks(img: str) -> dict[int, Mark]:
-    """By index."""
+    """Return the marked files in the images, by index in the guest's facts."""
     marked = {e.id: e.reg for e in _entries(img)[1] if _is_marked(e)}
     found = {}
     for (pid, fd), f in opened_paths.descriptors(img).items() if marked else ():
@@ -96,8 +102,7 @@ def add_flags(img: str, flags: Mapping[int, int]) -> None:
 
 
 def lead(img: str, fds: Mapping[int, int]) -> None:
-    """Have CRIU give the guest these descriptors of ours, by index, at the position that they have (see
-    :mod:`mig.cell.namespaces.ptys`)."""
+    """Patch the marked files, by index, so that CRIU gives the guest our descriptors ``fds`` without seeking."""
 
     def change(reg: Any) -> None:
         if (fd := fds.get(reg.checksum_parameter)) is not None:
@@ -122,7 +127,7 @@ def _is_marked(e: Any) -> bool:
 
 
 def _remapped(img: str) -> set[int]:
-    """Deleted files: the guest gets a copy of its own."""
+    """Return the IDs of deleted files, of which the guest gets a private copy."""
     path = Path(img) / "remap-fpath.img"
     entries = images.read_entries(path, layout.image("remap_file_path").remap_file_path_entry)[1] if path.exists() else []
     return {e.orig_id for e in entries}

@@ -1,4 +1,4 @@
-"""Files that a checkpoint has open by name and that were replaced since: they are restored as deleted files, CRIU's *ghosts*."""
+"""Restore files that were replaced after a checkpoint as deleted files with their old contents (CRIU's *ghost files*)."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from mig.criu import images, layout
 
 
 def add(img: Path, old: Mapping[str, str], uid: int, gid: int, writable: Callable[[str], bool]) -> None:
-    """Make ghosts of the paths in ``old``, with the contents of the files that it names.
+    """Turn each path in ``old`` into a ghost file in the images, with the contents of the file that ``old`` maps it to.
 
-    CRIU creates a ghost in its directory.  Those in one that is not ``writable`` for the job, such as a library of the system that was
-    upgraded, move to /dev/shm; also ghosts that the images have already.
+    CRIU creates a ghost in the original directory. Ghosts in a directory that is not ``writable`` for the job, such as an upgraded
+    system library, are moved to /dev/shm. That includes ghosts that the images already have.
     """
     remap, file = layout.image("remap_file_path"), img / "remap-fpath.img"
     head, remaps = images.read_entries(file, remap.remap_file_path_entry) if file.exists() else (_magic("REMAP_FPATH"), [])
@@ -38,14 +38,14 @@ def add(img: Path, old: Mapping[str, str], uid: int, gid: int, writable: Callabl
     for e in files:
         if e.id in ghosts and stat.S_ISREG(e.reg.mode) and not writable(os.path.dirname(name := images.name_of(e.reg.name))):
             e.reg.name = paths.SHM + os.fsencode(os.path.basename(name)).decode(errors="replace")
-            _give(img / layout.DELETED.format(ghosts[e.id]), uid, gid)
+            _set_owner(img / layout.DELETED.format(ghosts[e.id]), uid, gid)
     if ghosts:
         images.write_entries(file, head, remaps)
         images.write_entries(img / "files.img", magic, files)
 
 
-def _give(image: Path, uid: int, gid: int) -> None:
-    """A ghost that was root's: only files of the job's own user are restored."""
+def _set_owner(image: Path, uid: int, gid: int) -> None:
+    """Change the owner in a ghost image to the job's user, because only that user's files may be restored."""
     fresh = image.with_suffix(".new")
     with open(image, "rb") as source, open(fresh, "wb") as to:
         magic, (length,) = source.read(8), struct.unpack("<I", source.read(4))

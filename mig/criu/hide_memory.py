@@ -1,12 +1,11 @@
-"""Hiding memory from CRIU: the dump then does not grow with it, and the pages stay where they are, in the frozen process.
+"""Hide memory from CRIU, so that the dump time does not grow with it and the pages stay in the frozen process.
 
-CRIU asks ``/proc/PID/pagemap`` which pages to dump: the shim in its process (``mig/criu/shim.c``) answers for the hidden ranges, which a
-file tells it, that nothing is there.  Where it reads that file instead of asking (Linux before 6.7, CRIU before 4.0), it gets a sparse one
-that has the true entries of all other areas.  ``smaps`` is replaced likewise, because the kernel walks every page table for it (8 ms/GiB)
-and CRIU only reads the flags.
+CRIU asks ``/proc/PID/pagemap`` which pages to dump, and the shim (``mig/criu/shim.c``) reports the hidden ranges as empty. Where CRIU
+reads that file instead of using PAGEMAP_SCAN (Linux before 6.7, CRIU before 4.0), it gets a sparse copy with the real entries of all
+other areas. ``smaps`` is replaced too, because the kernel walks every page table for it (8 ms/GiB) and CRIU only needs the flags.
 
-Only areas that are known to be safe are hidden; everything else is CRIU's, as in any dump.  A restore with ``--lazy-pages`` registers
-private anonymous memory with userfaultfd, but not what is locked or made of huge pages: hiding that would silently restore zeros.
+Only areas that are known to be safe are hidden; CRIU dumps the rest as usual. A restore with ``--lazy-pages`` registers private
+anonymous memory with userfaultfd, but not locked memory or huge pages: hiding those would silently restore zeros.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import struct
 from collections.abc import Iterable
 from typing import BinaryIO, NamedTuple
 
-from mig.kernel import pagemap as pages
+from mig.kernel import pagemap as kernel_pagemap
 from mig.kernel import uring
 from mig.kernel.fullio import pread_all, pwrite_all
 from mig.kernel.procfs import Mapping, parse_mapping, read
@@ -26,14 +25,13 @@ from mig.kernel.procfs import Mapping, parse_mapping, read
 PAGE = 4096
 _ENTRY = 8
 SMALL = 1 << 20
-"""Bytes below which an area is left to CRIU: it costs less to dump than to fetch."""
+"""Size in bytes below which an area is left to CRIU, because dumping it is cheaper than fetching it."""
 LARGEST = 1 << 40
-"""Bytes above which one is left to CRIU as well: our bookkeeping is not made for it."""
+"""Size in bytes above which an area is left to CRIU, because our page bookkeeping does not scale to it."""
 UNSAFE = frozenset(("lo", "ht", "dp", "gd", "io", "pf", "ss", "wf", "dc", "um"))
-"""VmFlags: locked, huge pages, (gd) grows down: stacks are hot, device memory, shadow stack, wiped or left out in a child, registered with
-a userfaultfd of its own."""
+"""The VmFlags that prevent hiding: locked, huge pages, stack (gd), device memory, shadow stack, wipe or omit on fork, own userfaultfd."""
 SEALED, ON_FAULT = "sl", "lf"
-"""VmFlags: may not be changed any more; its pages are locked when they are touched."""
+"""The VmFlags of memory sealed by mseal(2), and of memory that is locked on fault."""
 _ENTRIES = re.compile(r"^([0-9a-f]+-.*)\n((?:[A-Z].*\n)*)", re.M)
 _ADDRESS_SPACE = 1 << 47
 _WHOLE = 64 << 20
@@ -49,7 +47,7 @@ class Area(NamedTuple):
 
     @property
     def hidden(self) -> bool:
-        """Whether it is safe, and worth it, to hide."""
+        """Whether hiding this area is safe and worthwhile."""
         m = self.mapping
         if m.ino or m.perms[3] != "p" or m.perms[0] != "r" or not SMALL <= m.size <= LARGEST:
             return False
@@ -59,7 +57,7 @@ class Area(NamedTuple):
 
 
 def parse_smaps(text: str) -> list[Area]:
-    """The areas of a smaps text; one without VmFlags (a kernel that does not print them) is never hidden."""
+    """Parse smaps text into areas. An area without VmFlags, from a kernel that omits them, is never hidden."""
     out = []
     for head, rest in _ENTRIES.findall(text):
         at = rest.find("VmFlags:")
@@ -74,7 +72,7 @@ def _kib(text: str, name: str) -> int:
 
 
 def read_areas(pid: int) -> list[Area]:
-    """smaps of a process, slow with much memory; raises ``ProcessLookupError``."""
+    """Read and parse a process's smaps, which is slow for much memory. Raises ``ProcessLookupError``."""
     try:
         return parse_smaps(os.fsdecode(read(f"/proc/{pid}/smaps")))
     except FileNotFoundError as e:
@@ -82,8 +80,7 @@ def read_areas(pid: int) -> list[Area]:
 
 
 def survey(pids: Iterable[int]) -> tuple[int, set[int]]:
-    """Bytes of memory of these processes that could be hidden now, and which of them have sealed some (mseal(2)).  One that has ended has
-    none."""
+    """Return the number of bytes of these processes that could be hidden, and the PIDs with sealed memory. Exited ones are skipped."""
     total, sealed = 0, set()
     for pid in pids:
         try:
@@ -97,9 +94,9 @@ def survey(pids: Iterable[int]) -> tuple[int, set[int]]:
 
 
 def refresh(before: list[Area], maps: str) -> list[Area] | None:
-    """The areas of a process that stands still now, from what was read ``before`` and its ``maps``; None: something is new, read again.
+    """Return a frozen process's areas from its current ``maps`` and the flags read ``before``, or None if smaps must be read again.
 
-    Heap and stack keep their flags as they grow.
+    The heap and the stack keep their flags as they grow.
     """
     known = {a.line: a for a in before}
     growing = {(a.mapping.perms, a.mapping.path): a for a in before if a.mapping.path in ("[heap]", "[stack]")}
@@ -119,8 +116,10 @@ def refresh(before: list[Area], maps: str) -> list[Area] | None:
 
 
 def write_fakes(pid: int, areas: list[Area], directory: int, *, reads: bool) -> list[tuple[int, int]]:
-    """Make ``sm.PID``, and ``hd.PID`` or, for a CRIU that reads the page map, ``pm.PID`` in the directory (a descriptor), for a process
-    that stands still; returns what is hidden."""
+    """Write the fake files for a frozen process into the directory descriptor, and return the hidden ranges.
+
+    The files are ``sm.PID`` (smaps) and either ``hd.PID`` (hidden ranges) or, if CRIU ``reads`` the pagemap, ``pm.PID``.
+    """
     hidden = [(a.mapping.start, a.mapping.end) for a in areas if a.hidden]
     if reads:
         _write_pagemap(pid, areas, directory)
@@ -132,7 +131,7 @@ def write_fakes(pid: int, areas: list[Area], directory: int, *, reads: bool) -> 
 
 
 def write_smaps(pid: int, areas: list[Area], directory: int) -> None:
-    """Make ``sm.PID``, without the areas that CRIU does not know, nor the right to execute :func:`first_code`."""
+    """Write the fake smaps ``sm.PID``, without io_uring mappings and without execute permission on :func:`first_code`."""
     code = first_code(a.mapping for a in areas)
     with _new(f"sm.{pid}", directory) as f:
         for a in areas:
@@ -142,9 +141,9 @@ def write_smaps(pid: int, areas: list[Area], directory: int) -> None:
 
 
 def first_code(mappings: Iterable[Mapping]) -> set[int]:
-    """Where shared memory begins that a just-in-time compiler has put before all other code (PHP does).
+    """Return the start addresses of shared executable mappings that precede all other code, as with PHP's JIT.
 
-    CRIU puts its own first instructions into the first memory that may be executed, which the kernel forbids it there.
+    CRIU injects its first instructions into the lowest executable mapping, which the kernel refuses for a shared one.
     """
     found = set()
     for m in mappings:
@@ -156,7 +155,7 @@ def first_code(mappings: Iterable[Mapping]) -> set[int]:
 
 
 def write_left_out(files: Iterable[tuple[int, int]], name: str, directory: int) -> None:
-    """Tell the shim of shared memory or connections, by device and inode, that are not CRIU's to dump."""
+    """Write the file ``name`` that lists, by device and inode, the shared memory or connections that the shim hides from CRIU."""
     with _new(name, directory) as f:
         f.write(b"".join(struct.pack("=QQ", *file) for file in files))
 
@@ -174,7 +173,7 @@ def _write_pagemap(pid: int, areas: list[Area], directory: int) -> None:
             if a.hidden or m.start >= _ADDRESS_SPACE:
                 continue
             # reserved but unused areas can be of any size
-            for start, end in [(m.start, m.end)] if m.size <= _WHOLE else pages.populated(pagemap, m.start, m.end):
+            for start, end in [(m.start, m.end)] if m.size <= _WHOLE else kernel_pagemap.populated(pagemap, m.start, m.end):
                 _copy(pagemap, fake, start, end)
         os.ftruncate(fake, _ADDRESS_SPACE // PAGE * _ENTRY)
     finally:
@@ -193,7 +192,7 @@ def _copy(pagemap: int, fake: int, start: int, end: int) -> None:
 
 
 def remove_fakes(pids: Iterable[int], directory: int) -> None:
-    """Take them away again."""
+    """Remove the fake files of these processes from the directory descriptor."""
     for pid in pids:
         for name in (f"pm.{pid}", f"hd.{pid}", f"sm.{pid}"):
             try:

@@ -1,6 +1,6 @@
-"""The few images that we read or change: file locks, pending signals, interrupted system calls, open files.
+"""Read and patch CRIU images: file locks, pending signals, interrupted system calls, open files and page maps.
 
-An image is two magic words, then entries of ``u32 size`` + protobuf.  Entries are changed as protobuf messages, so fields that this
+An image is two magic words followed by entries of ``u32 size`` + protobuf. Entries are edited as protobuf messages, so fields that this
 version of pycriu does not know survive.
 """
 
@@ -23,7 +23,7 @@ from mig.records import record
 _MAGIC_BYTES = 8
 _LENGTH = struct.Struct("<I")
 
-FL_POSIX, FL_FLOCK, FL_OFD, FL_LEASE = 1, 2, 4, 8
+FL_POSIX, FL_FLOCK, FL_OFD = 1, 2, 4
 NR_POLL, NR_NANOSLEEP, NR_FUTEX, NR_CLOCK_NANOSLEEP = 7, 35, 202, 230
 _EXTERN, _CALLBACK = 1, 4  # USK_EXTERN: the end of a connection that stays; USK_CALLBACK: somebody else sees to this one
 TCP_LISTEN = 10
@@ -35,7 +35,7 @@ COUNT_BEFORE_4_2 = 2
 
 
 class InterruptedCall(Protocol):
-    """What is needed of a call that a thread was in when it was frozen (see ``mig.deputy.restart_syscalls``)."""
+    """The system call that a thread was in when it was frozen (see ``mig.deputy.restart_syscalls``)."""
 
     @property
     def tid(self) -> int: ...
@@ -67,18 +67,18 @@ class ImageFile:
 
 
 def name_of(value: str | bytes) -> str:
-    """A name in an image: pycriu gives bytes for one that is no UTF-8."""
+    """Return a path from an image as ``str``. pycriu returns bytes for a path that is not UTF-8."""
     return os.fsdecode(value)
 
 
 def of_kind(img_dir: str | os.PathLike[str], kind: str) -> list[str]:
-    """The images ``KIND-NUMBER.img``, of which a tree has one for each process.  (A first glob would compile patterns in the pause.)"""
+    """Return the paths of the per-process images ``KIND-NUMBER.img``. Avoids glob, which would compile a pattern during the pause."""
     directory, head = os.fspath(img_dir), f"{kind}-"
     return [f"{directory}/{n}" for n in os.listdir(directory) if n.startswith(head) and n.endswith(".img") and n[len(head) : -4].isdigit()]
 
 
 def held_files(img_dir: str | os.PathLike[str]) -> set[int]:
-    """CRIU's numbers of all files of which a process has a descriptor."""
+    """Return CRIU's IDs of all files for which some process has a descriptor."""
     cls, held, seen = layout.image("fdinfo").fdinfo_entry, set[int](), set[bytes]()
     for path in of_kind(img_dir, "fdinfo"):
         if (data := read(path)) not in seen:  # forked processes have mostly the same
@@ -88,7 +88,7 @@ def held_files(img_dir: str | os.PathLike[str]) -> set[int]:
 
 
 def read_entries(path: str | Path, cls: Any) -> tuple[bytes, list[Any]]:
-    """The magic words and all entries of an image, as messages of class ``cls``; raises ``ValueError`` when it is cut short."""
+    """Return an image's magic bytes and its entries as ``cls`` messages. Raises ``ValueError`` if it is truncated."""
     data = read(path)
     size = 4 if data[:4] == _inventory() else _MAGIC_BYTES  # the one image with a single magic word
     if len(data) < size:
@@ -120,7 +120,7 @@ def write_entries(path: Path, magic: bytes, entries: Iterable[Any]) -> None:
 
 
 def locks(img_dir: str | os.PathLike[str]) -> list[Lock]:
-    """The file locks that the tree held at the dump; empty when there were none."""
+    """Return the file locks that the tree held at the dump."""
     path = Path(img_dir) / "filelocks.img"
     if not path.exists():
         return []
@@ -139,9 +139,9 @@ def write_locks(img_dir: str | os.PathLike[str], held: Iterable[Lock]) -> None:
 
 
 def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> int:
-    """Signals pending at the dump for the process or its first thread, as a mask (bit ``sig - 1``): they travel in the image.
+    """Return the mask (bit ``sig - 1``) of the signals that the images hold as pending for the process or its main thread.
 
-    ``pid`` is the one of the images, that is, of the pid namespace in which the dump ran.
+    ``pid`` is the PID in the images, that is, in the namespace in which the dump ran.
     """
     _, (core,) = read_entries(Path(img_dir) / f"core-{pid}.img", layout.image("core").core_entry)
     mask = 0
@@ -153,12 +153,11 @@ def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> int:
 
 
 def mend_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[InterruptedCall]) -> list[int]:
-    """Let system calls go on that CRIU turned into EINTR; returns the tids of the threads mended.
+    """Patch the images to restart the system calls that CRIU turned into EINTR. Return the TIDs of the patched threads.
 
-    CRIU cannot carry the kernel's restart_block, so a thread in nanosleep, clock_nanosleep, poll or a futex wait with a timeout would
-    see EINTR without any signal.  Each such thread goes back to its ``syscall`` instruction: a sleep with what the kernel wrote as the
-    remaining time; poll, and a sleep that did not ask for the remainder, with the whole time again (where it stood is known to the
-    kernel alone).  ``calls``: what the threads were in while frozen *before* the dump, with the tids of the images.
+    CRIU cannot save the kernel's restart_block, so nanosleep, clock_nanosleep, poll and timed futex waits would see EINTR without a
+    signal. Each such thread is rewound to its ``syscall`` instruction. A sleep continues with the remaining time if it asked for that;
+    otherwise, and for poll, the full timeout restarts. ``calls`` was recorded *before* the dump and uses the images' TIDs.
     """
     cls, mended = layout.image("core").core_entry, []
     for call in calls:
@@ -181,18 +180,17 @@ def mend_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[Interrupte
 
 
 def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]] | None = None) -> list[str]:
-    """Make the open files of the images fit for a restore; returns the names in the file system that the restore will remove and bind.
+    """Patch the open files in the images for a restore on another node. Return the socket paths that the restore will unlink and bind.
 
-    ``builds``: the build-ids of files that are mapped (:mod:`mig.criu.build_ids`), which the restore compares.
-
-    Regular files may have grown or shrunk by then, as they do under a process that only stands still; CRIU would refuse that.
-    Of unix sockets CRIU finds the other end of a connection that waits to be accepted only if the listening one comes first.
+    * ``builds`` adds the build IDs of mapped files (:mod:`mig.criu.build_ids`), which the restore verifies.
+    * Sizes are removed, because CRIU would refuse a file that has grown or shrunk meanwhile.
+    * Listening Unix sockets are put first, or CRIU does not find the peer of a connection that waits to be accepted.
     """
     path = Path(img_dir) / "files.img"
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     held = held_files(img_dir)
     plain, unix = [e for e in entries if e.HasField("reg")], [e for e in entries if e.HasField("usk")]
-    changed = _forget_sizes(held, plain) | _go_there(held, plain) | _let_ends_go(unix) | _add_builds(plain, builds or {})
+    changed = _forget_sizes(held, plain) | _open_as_paths(held, plain) | _detach_external_peers(unix) | _add_builds(plain, builds or {})
     listening = [e for e in unix if e.usk.state == TCP_LISTEN]
     if listening and entries[: len(listening)] != listening:
         entries = [*listening, *(e for e in entries if not (e.HasField("usk") and e.usk.state == TCP_LISTEN))]
@@ -205,15 +203,15 @@ def carry_files(img_dir: str | os.PathLike[str], builds: Mapping[str, list[int]]
 
 
 def _add_builds(entries: Iterable[Any], builds: Mapping[str, list[int]]) -> bool:
-    """Only where the size is compared, too; whether there are any."""
+    """Add build IDs to the entries whose size is verified too. Return whether any was added."""
     lacking = [e.reg for e in entries if e.HasField("reg") and e.reg.HasField("size") and not e.reg.build_id]
     for reg in lacking:
         reg.build_id.extend(builds.get(name_of(reg.name), ()))
     return any(reg.build_id for reg in lacking)
 
 
-def _let_ends_go(entries: Iterable[Any]) -> bool:
-    """Keep a restore from looking for the ends that stayed; whether there are any.  ``entries``: of ``files.img``."""
+def _detach_external_peers(entries: Iterable[Any]) -> bool:
+    """Patch the ``files.img`` entries so that the restore does not look for external socket peers. Return whether there are any."""
     sockets = [e.usk for e in entries if e.HasField("usk")]
     stayed = {usk.ino for usk in sockets if usk.uflags & _EXTERN}
     for usk in sockets:
@@ -225,7 +223,7 @@ def _let_ends_go(entries: Iterable[Any]) -> bool:
 
 
 def let_execute(path: Path, starts: Collection[int]) -> None:
-    """Of the memory in this image of a process what begins there may be executed."""
+    """Restore execute permission, in the mm image ``path``, on the mappings that begin at ``starts``."""
     magic, (mm,) = read_entries(path, layout.image("mm").mm_entry)
     for area in mm.vmas:
         if area.start in starts:
@@ -234,11 +232,11 @@ def let_execute(path: Path, starts: Collection[int]) -> None:
 
 
 def for_every_criu(img_dir: str | os.PathLike[str]) -> None:
-    """Let all memory that the images hold be restored from them, by the destination's CRIU too, which may be older or newer.
+    """Patch the page maps so that any CRIU version restores all the pages that the images contain.
 
-    CRIU marks all private anonymous pages as fit for lazy restore; a restore with lazy pages would then skip those that it did dump.
-    From 4.2 on it counts the pages of an entry in a new field and leaves 0 in the old one, the only one that 4.1 reads: that would restore
-    nothing, and notice it at best by the missing vdso ("ELF header magic mismatch").
+    CRIU flags all private anonymous pages as lazy, so a lazy restore would skip even those that it dumped. Since 4.2 it also stores an
+    entry's page count in a new field and leaves 0 in the old one. CRIU 4.1 would then restore nothing, and at best notice the missing
+    vDSO ("ELF header magic mismatch").
     """
     old, cls = _old_count(), layout.image("pagemap").pagemap_entry
     done: dict[bytes, bytes] = {}  # forked processes have mostly the same
@@ -261,7 +259,7 @@ def _old_count() -> str:
 
 
 def read_page_map(path: str | Path) -> tuple[int, list[Any]]:
-    """The number of the image of pages that belongs to it, and its entries."""
+    """Return the ID of a page map's pages image, and its entries."""
     data = read(path)
     (n,) = struct.unpack_from("<I", data, _MAGIC_BYTES)
     first = _MAGIC_BYTES + 4 + n
@@ -277,7 +275,7 @@ def write_page_map(path: str | Path, entries: Iterable[Any]) -> None:
 
 
 def packed(entries: Iterable[Any]) -> bytes:
-    """As they lie in an image."""
+    """Serialize entries in the image format, each prefixed with its length."""
     out = bytearray()
     for e in entries:
         b = e.SerializeToString()
@@ -288,24 +286,24 @@ def packed(entries: Iterable[Any]) -> bytes:
 def _write(path: str | Path, data: bytes) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o666)
     try:
-        while data:  # where room runs out the first write only stops short
+        while data:  # on a full disk the first write is only short
             data = data[os.write(fd, data) :]
     finally:
         os.close(fd)
 
 
 def present(addr: int, pages: int) -> Any:
-    """The entry of a page map for pages that are in the image."""
+    """Return a page map entry for ``pages`` pages at ``addr`` that are present in the image."""
     e = layout.image("pagemap").pagemap_entry(vaddr=addr, nr_pages=pages, flags=PE_PRESENT)
     setattr(e, _old_count(), pages)
     return e
 
 
 def no_huge_pages(img_dir: str | os.PathLike[str]) -> None:
-    """Let a lazy restore have no transparent huge pages until all memory that is to come is watched.
+    """Make a lazy restore disable transparent huge pages until userfaultfd is registered on all lazy memory.
 
-    Where the kernel gives them to everybody, one that the restore fills in part reaches into memory beside it that is still to come: that
-    would be there already, as zeros.  CRIU forbids them for that time only if the images have a parent, so they get one that holds nothing.
+    With THP always on, restoring one page can populate a huge page that overlaps lazy memory, which then reads as zeros. CRIU disables
+    THP for that time only if the images have a parent, so they get an empty one.
     """
     os.mkdir(parent := f"{img_dir}/parent")
     for path in of_kind(img_dir, "pagemap"):
@@ -317,7 +315,7 @@ def no_huge_pages(img_dir: str | os.PathLike[str]) -> None:
 
 
 def exit_words(img_dir: str | os.PathLike[str], tids: Iterable[int]) -> list[tuple[int, int]]:
-    """For each thread, what the kernel writes to when it ends: the address of its clear_child_tid and of its robust list's head (or 0)."""
+    """Return, for each thread, the addresses that the kernel writes at its exit: clear_child_tid and the robust list head (or 0)."""
     cls, out = layout.image("core").core_entry, []
     for tid in tids:
         path = Path(img_dir) / f"core-{tid}.img"
@@ -328,21 +326,21 @@ def exit_words(img_dir: str | os.PathLike[str], tids: Iterable[int]) -> list[tup
 
 
 def list_files(img_dir: str | os.PathLike[str]) -> list[ImageFile]:
-    """The regular files and directories that the images hold open."""
+    """Return the regular files and directories that are open in the images."""
     _, entries = read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)
     return [ImageFile(e.id, name_of(e.reg.name), e.reg.flags, e.reg.pos, e.reg.size) for e in entries if e.HasField("reg")]
 
 
 def forget_sizes(img_dir: str | os.PathLike[str]) -> None:
-    """What :func:`carry_files` does, for images of an older version."""
+    """Remove the recorded file sizes as :func:`carry_files` does, for images from an older version."""
     path = Path(img_dir) / "files.img"
     magic, entries = read_entries(path, layout.image("fdinfo").file_entry)
     if _forget_sizes(held_files(img_dir), entries):
         write_entries(path, magic, entries)
 
 
-def _go_there(held: Collection[int], entries: Iterable[Any]) -> bool:
-    """Root and working directory are opened only to be gone to, which on a host is no question to home; whether there are any."""
+def _open_as_paths(held: Collection[int], entries: Iterable[Any]) -> bool:
+    """Add O_PATH to root and working directories, which saves a request to home on a host. Return whether there are any."""
     places = [e.reg for e in entries if e.HasField("reg") and stat.S_ISDIR(e.reg.mode) and e.id not in held]
     for reg in places:
         reg.flags |= os.O_PATH
@@ -350,7 +348,10 @@ def _go_there(held: Collection[int], entries: Iterable[Any]) -> bool:
 
 
 def _forget_sizes(opened: Collection[int], entries: Iterable[Any]) -> bool:
-    """What is only mapped to be read keeps its size: a program or library that was replaced meanwhile must not be run."""
+    """Remove the recorded sizes of open or writable files, and return whether any changed.
+
+    Read-only mapped files keep their size, so that a replaced program or library is not run.
+    """
     changed = False
     for e in entries:
         if e.HasField("reg") and e.reg.HasField("size") and (e.id in opened or e.reg.flags & os.O_ACCMODE != os.O_RDONLY):

@@ -1,9 +1,8 @@
-"""The rings of io_uring, of which CRIU knows nothing: they go along while no request is under way.
+"""Move idle io_uring instances, which CRIU does not support.
 
-At the dump CRIU sees neither their descriptors (``mig/criu/shim.c``) nor their mappings (:mod:`mig.criu.hide_memory`).  After the restore
-the
-process makes an empty ring in the same places.  A program may remember how many requests it has made (liburing does), so the
-new ring is given as many that do nothing.
+The dump sees neither their descriptors (``mig/criu/shim.c``) nor their mappings (:mod:`mig.criu.hide_memory`). After the restore the
+process is made to create an empty ring at the same descriptor and addresses. A program may remember how many requests it has submitted
+(liburing does), so the same number of no-op requests is run through the new ring.
 """
 
 from __future__ import annotations
@@ -26,29 +25,29 @@ from mig.records import record
 
 _CQSIZE = 1 << 3
 _LARGEST = 1 << 15
-"""Requests for which a ring may have room."""
+"""Maximum number of submission queue entries in a ring."""
 _RESULT = 16
-"""Bytes of a result."""
+"""Size of a completion queue entry in bytes."""
 STORES = [-1]
-"""In the place of :func:`places`: that node only keeps the images."""
+"""The value that a destination reports instead of :func:`places` if it only stores the images."""
 _PARAMS, _SQ_PLACES, _CQ_PLACES = 120, 40, 80
-"""Bytes of struct io_uring_params, and where in it the places of the counters are told."""
+"""The size of struct io_uring_params, and the offsets of its sq_off and cq_off members."""
 _NOTHING, _BOTH, _PRIVATE = 0, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
 _MAP_NORESERVE, _MAP_FIXED_NOREPLACE = 0x4000, 0x100000
 _LOWEST, _HIGHEST = 1 << 16, (1 << 47) - mmap.PAGESIZE
-"""Where a program may have memory."""
+"""The bounds of the user address space."""
 _DISABLED = Path("/proc/sys/kernel/io_uring_disabled")
 
 
 @record()
 class Ring:
-    """One of a process."""
+    """One io_uring instance of a process: its descriptor, queue sizes, submission count and mappings."""
 
     fd: int
     inherited: int  # by the programs that it starts
-    requests: int  # for which there is room
+    requests: int  # submission queue size
     results: int
-    count: int  # of the requests that it has had
+    count: int  # requests submitted so far
     start: int
     end: int
     sqes_start: int
@@ -56,17 +55,17 @@ class Ring:
 
     @property
     def areas(self) -> list[tuple[int, int]]:
-        """Where it is mapped: the counters and results, and the requests."""
+        """The address ranges of the ring mapping (counters and completions) and of the submission entries."""
         return [(self.start, self.end), (self.sqes_start, self.sqes_end)]
 
 
 def packed(rings: Iterable[Ring]) -> list[int]:
-    """As they travel."""
+    """Flatten rings into a list of integers for sending."""
     return [number for ring in rings for number in dataclasses.astuple(ring)]
 
 
 def unpacked(numbers: list[int]) -> list[Ring]:
-    """Raises ``OSError`` for what no kernel could have told."""
+    """Rebuild rings from the output of :func:`packed`. Raises ``OSError`` for impossible values."""
     size = len(dataclasses.fields(Ring))
     rings = [Ring(*part) for at in range(0, len(numbers), size) if len(part := numbers[at : at + size]) == size]
     if size * len(rings) != len(numbers) or not all(map(_is_possible, rings)):
@@ -79,15 +78,14 @@ def _is_possible(r: Ring) -> bool:
 
 
 def must_suit(theirs: list[int], places: list[int], name: str) -> None:
-    """Raises :class:`CannotMove` if rings with their counters in these places cannot be made on the node ``name``, which says where it
-    has them."""
+    """Raise :class:`CannotMove` unless node ``name``, whose ring layout is ``theirs``, can recreate rings with the layout ``places``."""
     if not theirs or theirs not in (places, STORES):
         why = "its kernel has the counters elsewhere" if theirs else "an older version runs there, or not everybody may use io_uring"
         raise CannotMove(f"{name} cannot take a process that uses io_uring", reasons=[why], hint="take another node")
 
 
 def read(pid: int) -> list[Ring]:
-    """The rings of a process that stands still, and is not :func:`mig.kernel.uring.busy`."""
+    """Return the rings of a frozen process, which must not be :func:`mig.kernel.uring.busy`."""
     found = []
     areas = [m for m in procfs.maps(pid) if m.path == uring.RING] if (rings := uring.held(pid)) else []
     for d in rings:
@@ -100,9 +98,9 @@ def read(pid: int) -> list[Ring]:
 
 @functools.cache
 def places() -> list[int]:
-    """Where the kernel has the counters and results of a ring, which programs remember: heads and tails of both queues, and the results.
+    """Return this kernel's ring layout, which programs cache: the offsets of both queues' head and tail, and of the completions.
 
-    Empty: not every process of this machine may make one.
+    Empty if io_uring is not available to all processes on this machine.
     """
     try:
         if _DISABLED.exists() and int(_DISABLED.read_text()):  # since Linux 6.6
@@ -116,12 +114,12 @@ def places() -> list[int]:
 
 
 def make(t: Tracee, rings: list[Ring]) -> None:
-    """Have the leader of a process, whose other threads stand still, make these anew.  Raises ``OSError``."""
+    """Recreate these rings by injecting calls into a process's main thread. Its other threads must be stopped. Raises ``OSError``."""
     t.begin()
     try:
         for ring in rings:
             _open(t, ring)
-        with _nowhere_else(t, [area for ring in rings for area in ring.areas]):
+        with _fill_address_space(t, [area for ring in rings for area in ring.areas]):
             for ring in rings:
                 for (start, end), at in zip(ring.areas, (0, uring.SQES), strict=True):
                     t.syscall("munmap", start, end - start)
@@ -131,14 +129,14 @@ def make(t: Tracee, rings: list[Ring]) -> None:
     finally:
         t.undo()
     for ring in rings:
-        _count(t.tid, ring)
+        _advance_counters(t.tid, ring)
 
 
 def _open(t: Tracee, ring: Ring) -> None:
-    room = t.syscall("mmap", 0, mmap.PAGESIZE, _BOTH, _PRIVATE, -1, 0)
-    libc.process_vm_writev(t.tid, room, struct.pack("=3I", ring.requests, ring.results, _CQSIZE))
-    fd = t.syscall("io_uring_setup", ring.requests, room)
-    t.syscall("munmap", room, mmap.PAGESIZE)
+    scratch = t.syscall("mmap", 0, mmap.PAGESIZE, _BOTH, _PRIVATE, -1, 0)
+    libc.process_vm_writev(t.tid, scratch, struct.pack("=3I", ring.requests, ring.results, _CQSIZE))
+    fd = t.syscall("io_uring_setup", ring.requests, scratch)
+    t.syscall("munmap", scratch, mmap.PAGESIZE)
     if fd != ring.fd:
         t.syscall("dup3", fd, ring.fd, 0 if ring.inherited else os.O_CLOEXEC)
         t.syscall("close", fd)
@@ -147,9 +145,11 @@ def _open(t: Tracee, ring: Ring) -> None:
 
 
 @contextlib.contextmanager
-def _nowhere_else(t: Tracee, areas: list[tuple[int, int]]) -> Iterator[None]:
-    """The kernel lets nobody choose where a ring is mapped (since Linux 6.5).  So all other free addresses are taken meanwhile, and these
-    areas too, each until it is its turn."""
+def _fill_address_space(t: Tracee, areas: list[tuple[int, int]]) -> Iterator[None]:
+    """Temporarily fill all free address space, so that a ring can only be mapped where the caller unmaps one of ``areas``.
+
+    Since Linux 6.5 a ring cannot be mapped at a fixed address.
+    """
     free, at, taken = [], _LOWEST, []
     for start, end in sorted([*((m.start, m.end) for m in procfs.maps(t.tid)), *areas, (_HIGHEST, _HIGHEST)]):
         if at < start <= _HIGHEST:
@@ -165,13 +165,13 @@ def _nowhere_else(t: Tracee, areas: list[tuple[int, int]]) -> Iterator[None]:
             t.syscall("munmap", start, end - start)
 
 
-def _count(pid: int, ring: Ring) -> None:
-    """Requests of zeros do nothing, and have results of zeros."""
+def _advance_counters(pid: int, ring: Ring) -> None:
+    """Advance a new ring's counters to ``ring.count`` by submitting zeroed entries, which are no-ops with zeroed completions."""
     _, tail, taken, there, results = (place // 4 for place in places())
     fd, numbers = libc.pidfd_getfd(pid, ring.fd), 4 * results + _RESULT * ring.results
     try:
         with mmap.mmap(fd, numbers + 4 * ring.requests) as shared, memoryview(shared) as whole, whole.cast("I") as counters:
-            # a program may count on having no such list of numbers (since Linux 6.6), which is the same as one in order
+            # an identity SQ array is equivalent to having none (IORING_SETUP_NO_SQARRAY, since Linux 6.6)
             whole[numbers:] = struct.pack(f"={ring.requests}I", *range(ring.requests))
             for upto in _steps(ring):
                 before, counters[tail] = counters[tail], upto

@@ -18,29 +18,29 @@ from mig import installation, paths
 from mig.criu.log import CriuError
 
 CELL_BASE = "/.cell/criu"
-"""Where a cell sees the directory."""
+"""The path of CRIU's directory inside a cell on a host."""
 CAP_SYS_RESOURCE = 24
 OWN_FILES = ("/proc", "/run/criu.kdat", "/dev")
-"""What it looks up in any tree."""
+"""The paths that CRIU itself looks up in every restore."""
 SHARED = "pagemap-shmem-{}.img"
 """The image that names the pages of an area of shared memory."""
 DELETED = "ghost-file-{:x}.img"
-"""That of a file without a name."""
+"""The name of the image of a deleted (ghost) file."""
 LEFT_OUT = "left-"
-"""Beside the images, by the shim: device and inode of such a file of which they have nothing, by the number of its image."""
+"""Prefix of the files in which the shim notes the device and inode of an omitted ghost file. The ghost's number follows."""
 NEWEST = "SKIP"
-"""Of all that our requests name, what CRIU got last."""
+"""The most recent CRIU RPC symbol that our requests use, as a test for a CRIU that is too old."""
 
 
 def base() -> str:
-    """The directory of CRIU outside of cells."""
+    """Return CRIU's directory as seen outside of cells."""
     return str(paths.libexec() / "criu")
 
 
 def command(directory: str | None = None, *, shim: bool = False) -> list[str]:
-    """How to start CRIU from ``directory`` (default :func:`base`); append its arguments.
+    """Return the command line that starts CRIU from ``directory`` (default :func:`base`). The caller appends CRIU's arguments.
 
-    ``shim`` preloads ``shim.so``, needed to dump another user's process without CAP_SYS_RESOURCE (see :func:`needs_shim`).
+    ``shim`` preloads ``shim.so``, which is needed to dump another user's process without CAP_SYS_RESOURCE (see :func:`needs_shim`).
     """
     d = directory or base()
     preload = ["--preload", f"{d}/shim.so"] if shim else []
@@ -48,16 +48,16 @@ def command(directory: str | None = None, *, shim: bool = False) -> list[str]:
 
 
 NOTHING = "/proc/self/fdinfo"
-"""A directory that every tree has, and into which nobody can put a file."""
+"""A directory that exists in every root and in which nobody can create a file."""
 ENVIRONMENT = {"CRIU_FAULT": "130", "CRIU_CONFIG_FILE": "", "CRIU_LIBS_DIR": NOTHING, "PATH": NOTHING}
-"""For every CRIU that dumps or restores, over the environment that there is.
+"""Environment overrides for every CRIU that dumps or restores.
 
-In a cell CRIU is root of this machine in the tree of another: it must take no options, plugins (``/usr/lib/criu``) or programs (``sh``,
-``iptables``) from there.  It needs none; those of this machine, made for containers, would only change or break moves.
+In a cell CRIU runs as this machine's root in another machine's tree, so it must not load options, plugins (``/usr/lib/criu``) or
+programs (``sh``, ``iptables``) from there. It needs none, and this machine's own, made for containers, would only disturb moves.
 
-``CRIU_FAULT`` 130 (``FI_NO_BREAKPOINTS`` of its own tests, since version 2): it finds the end of its own code in a process by a stop at
-each system call, of which there are a few, and not by a hardware breakpoint.  The first of these on a machine makes the kernel wait until
-every CPU has passed its scheduler (12 to 17 ms of a dump of 25, with the process frozen).
+``CRIU_FAULT`` 130 (``FI_NO_BREAKPOINTS`` from CRIU's tests, since version 2) makes it find the end of its parasite code by tracing a few
+system calls instead of setting a hardware breakpoint. The first breakpoint on a machine waits for every CPU to schedule (12 to 17 ms of
+a 25 ms dump, with the process frozen).
 """
 
 
@@ -69,7 +69,7 @@ def needs_shim() -> bool:
 
 
 def shim_problem() -> str:
-    """Why the shim cannot be used, ``""`` when it can: one of another version would let CRIU dump what it should leave out."""
+    """Return why the shim cannot be used, or ``""`` if it can. A shim from another version would not hide what it should."""
     shim = os.path.join(base(), "shim.so")
     try:
         with open(shim, "rb") as f:
@@ -101,10 +101,10 @@ def _module(name: str) -> Any:
 
 
 def rpc() -> Any:
-    """pycriu's ``rpc_pb2``: the messages of CRIU's RPC.
+    """Return pycriu's ``rpc_pb2`` module, which defines CRIU's RPC messages.
 
-    Raises ``ImportError`` where no CRIU was put, :class:`~mig.criu.log.CriuError` where CRIU is too old for us: whoever
-    prepares a move asks for it before anything is touched.
+    Raises ``ImportError`` if CRIU is not installed, and :class:`~mig.criu.log.CriuError` if it is too old. Moves call this before they
+    change anything.
     """
     messages = _module("pycriu.rpc_pb2")
     if not hasattr(messages, NEWEST):
@@ -114,10 +114,10 @@ def rpc() -> Any:
 
 
 def image(name: str) -> Any:
-    """pycriu's protobuf module of one kind of image, for instance ``image("core")``."""
+    """Return pycriu's protobuf module for one kind of image, for instance ``image("core")``."""
     return _module(f"pycriu.images.{name}_pb2")
 
 
 def magic(name: str) -> int:
-    """The magic word of a kind of image, by CRIU's name for it."""
+    """Return the magic word of the image type that CRIU calls ``name``."""
     return int(_module("pycriu.images.magic").by_name[name])

@@ -1,7 +1,7 @@
-"""Open files that have lost the name by which they were opened, and have another one left.
+"""Preserve CRIU's link-remap files, for open files whose original name was unlinked but that have another hard link.
 
-CRIU gives such a file a name beside the old one for the restore to open, and takes it away at the end of a dump after which the processes
-go on.  Ours only stand still: that name has to last until the restore, which removes it, or until the move is given up.
+CRIU creates a temporary link to such a file for the restore, and removes it at the end of a leave-running dump. Our dumped processes
+stay frozen instead, so the link has to last until the restore removes it or the move is aborted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mig.criu import images, layout
 
 
 class Links:
-    """Of one dump, whose images go to the directory ``img_fd``; used where the dump is made, as it is about names there."""
+    """The link-remap files of the dump into ``img_fd``. Use it in the mount namespace in which the dump runs."""
 
     def __init__(self, img_fd: int) -> None:
         self._img = Path(f"/proc/self/fd/{img_fd}")
@@ -24,12 +24,12 @@ class Links:
         return len(self._held)
 
     def hold(self, script: str, _pid: int) -> None:
-        """At CRIU's notification ``post-dump`` the names are there still."""
+        """Handle a CRIU notification: at ``post-dump``, open the links before CRIU removes them."""
         if script == "post-dump":
             self._held = {name: os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC) for name in _names(self._img)}
 
     def make(self) -> None:
-        """Give the files these names again.  Raises ``OSError``."""
+        """Recreate the links after the dump. Raises ``OSError``."""
         try:
             for name, fd in self._held.items():
                 # with a directory Python calls linkat(2), which follows; it does not matter for an absolute name
@@ -40,7 +40,7 @@ class Links:
             raise
 
     def remove(self) -> None:
-        """There will be no restore; idempotent."""
+        """Remove the links because there will be no restore. Idempotent."""
         for name in self._held:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(name)
@@ -48,7 +48,7 @@ class Links:
 
 
 def remove(img: str) -> None:
-    """The same for a dump whose helper was killed, where its names are this process's, too."""
+    """Remove the links of a dump whose helper was killed. The caller must see the same file system as the helper did."""
     for name in _names(Path(img)):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name)

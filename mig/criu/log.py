@@ -1,4 +1,4 @@
-"""CRIU's log: the first error that matters; :mod:`mig.criu.causes` says what it means."""
+"""Extract the first relevant error from CRIU's log. :mod:`mig.criu.causes` explains it."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from mig.errors import MigError
 _ERROR = re.compile(r"Error \([^)]*\): .*")
 
 NOISE = (
-    "RLIMIT_NOFILE",  # CRIU tries to raise its own limit; without CAP_SYS_RESOURCE it goes on with what it has
+    "RLIMIT_NOFILE",  # CRIU tries to raise its own limit, and continues if it lacks CAP_SYS_RESOURCE
     "Unable to create tun",  # a feature probe in containers without /dev/net/tun
     "cgroupns not supported. This is not fatal",
 )
-"""Error lines that CRIU prints on its way to success."""
+"""Error lines that CRIU also prints when it succeeds."""
 
 
 def errors(text: str) -> list[str]:
-    """All Error lines of a log, without time stamps, noise left out."""
+    """Return all Error lines of a log, without timestamps and without :data:`NOISE`."""
     found = (m.group() for m in map(_ERROR.search, text.splitlines()) if m)
     return [line for line in found if not any(n in line for n in NOISE)]
 
 
 def first_error(text: str) -> str:
-    """CRIU's own first Error line, which names the cause (the later ones only follow from it); empty when there is none."""
+    """Return the log's first Error line, which names the cause, or "" if there is none."""
     found = errors(text)
     return found[0] if found else ""
 
@@ -38,10 +38,10 @@ class CriuError(MigError):
 
     @classmethod
     def of(cls, line: str, doing: str) -> CriuError:
-        """From the ``line`` that came while CRIU was ``doing`` a ``dump`` or a ``restore``: what it means, the line itself as a reason."""
+        """Build the error for a log ``line`` from a ``dump`` or ``restore``: the explanation is the message, and the line is a reason."""
         says, remedy = cause(line, doing)
         return cls(says, first_error=line, reasons=[f"CRIU: {line}"], hint=remedy)
 
 
 class CriuKilled(CriuError):
-    """CRIU died by a signal in the middle of a dump.  It runs code of its own in the processes, which crash if they are left in that."""
+    """CRIU was killed by a signal during a dump. The processes may crash if they were left in its parasite code."""

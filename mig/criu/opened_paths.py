@@ -1,6 +1,6 @@
-"""What CRIU, as root, opens or makes by name when it restores images: for a home to look at that did not make them.
+"""List the paths and sockets that CRIU would open or create as root in a restore, so that home can check images from another node.
 
-On a host home's file server does what is asked of it as the guest, whoever asks.  At home a restore opens home's own files.
+On a host, home's file server applies the guest's permissions to every request. At home a restore opens the files directly.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _BY_MODE = {os.O_RDONLY: READS, os.O_WRONLY: WRITES}
 
 
 def opened(img_dir: str | os.PathLike[str]) -> list[tuple[str, int]]:
-    """Every path, absolute, with what is done there (``READS`` …); 0: it is only gone to.  Raises for images that cannot be read."""
+    """Return each absolute path in the images with the access needed (``READS`` …; 0: only entered). Raises for unreadable images."""
     img = Path(img_dir)
 
     def every(pattern: str, module: str, message: str) -> list[Any]:
@@ -51,7 +51,7 @@ def opened(img_dir: str | os.PathLike[str]) -> list[tuple[str, int]]:
 
 
 def sockets(img_dir: str | os.PathLike[str]) -> list[tuple[str, tuple[str, int], tuple[str, int]]]:
-    """Every socket of TCP and UDP: the protocol, its own address and port, and those of the other end (port 0: it has none)."""
+    """Return the protocol, local address and peer address of each TCP and UDP socket in the images. Peer port 0 means unconnected."""
     out = []
     for e in images.read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)[1]:
         if e.HasField("isk"):
@@ -62,7 +62,7 @@ def sockets(img_dir: str | os.PathLike[str]) -> list[tuple[str, tuple[str, int],
 
 
 def bound(img_dir: str | os.PathLike[str]) -> list[tuple[str, str, int]]:
-    """Protocol, address and port of every TCP listener and every UDP socket with a port; a dual-stack one has an entry for each family."""
+    """Return the protocol, address and port of each TCP listener and bound UDP socket. A dual-stack socket appears once for each family."""
     out = set()
     for e in images.read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)[1]:
         s = e.isk
@@ -74,14 +74,14 @@ def bound(img_dir: str | os.PathLike[str]) -> list[tuple[str, str, int]]:
 
 
 def _host(family: int, words: list[int]) -> str:
-    """As the kernel gives it: words in the order of the network."""
+    """Format an address that an image stores as 32-bit words in network byte order."""
     size = 4 if family == socket.AF_INET else 16
     host = socket.inet_ntop(family, b"".join(w.to_bytes(4, "little") for w in words)[:size].ljust(size, b"\0"))
     return host.removeprefix("::ffff:") if "." in host else host
 
 
 def descriptors(img_dir: str | os.PathLike[str]) -> dict[tuple[int, int], images.ImageFile]:
-    """Every regular file and directory that a process has open, by its pid and descriptor."""
+    """Return the open regular files and directories in the images, by PID and descriptor."""
     img = Path(img_dir)
     files = {f.id: f for f in images.list_files(img)}
     out = {}

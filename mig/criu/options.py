@@ -9,9 +9,9 @@ from typing import Any
 from mig.criu import layout
 
 LOG = "MIG_CRIU_LOG"
-"""Environment: how much CRIU writes into its log, 1 (errors) to 4.  All of it would be a tenth of the pause of a large tree."""
+"""The environment variable that sets CRIU's log level, from 1 (errors) to 4. Level 4 adds a tenth to the pause of a large tree."""
 GHOST_LIMIT = (1 << 32) - 1
-"""Bytes of a deleted but open file that travel inside the images: the most that CRIU's RPC can say.  :mod:`mig.inspect` allows less."""
+"""Maximum size in bytes of a deleted open file in the images: the largest value that CRIU's RPC takes. :mod:`mig.inspect` allows less."""
 
 
 def common(opts: Any, img_fd: int, log_file: str) -> None:
@@ -30,9 +30,9 @@ def common(opts: Any, img_fd: int, log_file: str) -> None:
 
 
 def dump(pid: int, img_fd: int, freeze_cgroup: str, external: Collection[str] = (), log_file: str = "dump.log") -> Any:
-    """A DUMP request for the tree under ``pid``, frozen in ``freeze_cgroup`` (a cgroup-v2 directory) and left so afterwards.
+    """Build a DUMP request for the tree under ``pid``, which is frozen in the cgroup v2 directory ``freeze_cgroup`` and stays frozen.
 
-    ``external``: CRIU's names of what the restore will be given.
+    ``external`` has CRIU's keys for what the restore will supply.
     """
     rpc = layout.rpc()
     req = rpc.criu_req(type=rpc.DUMP)
@@ -46,9 +46,9 @@ def dump(pid: int, img_fd: int, freeze_cgroup: str, external: Collection[str] = 
 
 
 def restore(img_fd: int, log_file: str = "restore.log", *, lazy: bool = False) -> Any:
-    """A RESTORE request: the tree becomes a sibling of the worker, that is, a child of the process that started it.
+    """Build a RESTORE request. The tree becomes a sibling of the worker, that is, a child of the process that started the worker.
 
-    ``lazy``: private memory that the images do not hold is asked for at ``lazy-pages.socket`` in the directory of the images.
+    With ``lazy``, private memory that the images lack is requested from ``lazy-pages.socket`` in the image directory.
     """
     rpc = layout.rpc()
     req = rpc.criu_req(type=rpc.RESTORE)

@@ -1,6 +1,6 @@
-"""How much lay unread in named pipes at a dump.
+"""Read from the images how much unread data the named pipes held at the dump.
 
-Other than in all other images, content stands between the entries of this one: each is followed by the bytes that it counts.
+Unlike in other images, each entry in this one is followed by the raw bytes that it describes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ _MAGIC_BYTES = 8
 
 
 def unread(img_dir: str | os.PathLike[str]) -> dict[int, int]:
-    """Bytes by the lower 32 bits of the pipe's inode number, where there are any.  Raises ``ValueError`` for an image that is cut short."""
+    """Return the unread bytes of each non-empty named pipe, by the low 32 bits of its inode. Raises ``ValueError`` for a truncated
+    image.
+    """
     path = Path(img_dir) / "fifo-data.img"
     if not path.exists():
         return {}

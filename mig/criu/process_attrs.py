@@ -1,8 +1,7 @@
-"""What a program, or who started it, told the kernel about it and CRIU does not carry (``ionice``, ``taskset``, ``setarch``, …): read where
-it stands frozen, and set again where it arrives, before it runs.
+"""Save and restore the process attributes that CRIU does not (``ionice``, ``taskset``, ``setarch``, …).
 
-Only what differs from how every process begins is carried: mostly there is nothing, and nothing is done.  Most can be set from outside; the
-rest (:attr:`Setting.inner`) only by calls that the process itself is made to make.
+The attributes are read while the process is frozen, and set at the destination before it resumes. Only values that differ from the
+default are sent, which usually means none. Most can be set from outside; the rest (:attr:`Setting.inner`) need injected system calls.
 """
 
 from __future__ import annotations
@@ -15,8 +14,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
-from mig.criu import hide_memory, images, layout
-from mig.criu import io_uring as rings
+from mig.criu import hide_memory, images, io_uring, layout
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import InjectedError, Tracee
 from mig.model import Mapped
@@ -25,25 +23,27 @@ from mig.records import record
 log = logging.getLogger(__name__)
 
 SLACK, CORE = 50_000, 0x33
-"""What a process begins with: nanoseconds by which a timer may be late, what a core file contains."""
+"""The default timer slack in nanoseconds, and the default coredump_filter."""
 REAL_TIME_IO, HIGHEST_IO = 1, 2 << 13
-"""The class of input and output that only root can give, and what comes next to it."""
+"""The real-time I/O class, which only root may set, and the highest best-effort priority, which replaces it."""
 PR_SET_SPECULATION_CTRL, PR_SET_MEMORY_MERGE = 53, 67
 MAP_LOCKED, MLOCK_ONFAULT = 0x2000, 1
 _SPECULATION = {
     "Speculation_Store_Bypass": (0, {"thread mitigated": 4, "thread force mitigated": 8}),
     "SpeculationIndirectBranch": (1, {"conditional disabled": 4, "conditional force disabled": 8}),
 }
-"""Lines of /proc/PID/status: the number of what they are about, and what was asked for (PR_SPEC_DISABLE, PR_SPEC_FORCE_DISABLE)."""
+"""By /proc/PID/status line: the prctl speculation feature, and the request (PR_SPEC_DISABLE, PR_SPEC_FORCE_DISABLE) behind each value."""
 _OF_THE_KERNEL = ("[vdso]", "[vvar]", "[vvar_vclock]", "[vsyscall]")
 _NONE = "0 kB"
 _LATER = 0
-"""Instead of a thread's number: what holds for threads that are born after this."""
+"""A pseudo TID for the attributes of threads that are created later."""
 
 
 @record()
 class Setting(Mapped):
-    """Of the thread ``tid``, as the guest numbers it.  What stands below ``cpus`` is its process's, and told by the first thread alone."""
+    """The attributes of thread ``tid`` (in-cell TID). The fields after ``cpus`` belong to the process, and only its main thread has
+    them.
+    """
 
     tid: int
     io: int = 0  # as ioprio_get(2) tells it
@@ -61,12 +61,12 @@ class Setting(Mapped):
     start: int = 0  # of the process, in ticks as it sees it itself; 0: an older version does not tell
 
     def to_map(self) -> dict[str, Any]:
-        """As :meth:`Mapped.to_map`, for the thousands that a large tree has in its pause: what is as usual is left out."""
+        """Return the non-default fields as a map. This keeps the pause short for a tree with thousands of threads."""
         return {name: value for name, value in vars(self).items() if name == "tid" or value != _USUAL[name]}
 
     @property
     def inner(self) -> bool:
-        """Whether there is something that only the process itself can set."""
+        """Whether some attribute can only be set by the process itself."""
         return bool(self.personality or self.merges or self.speculation or self.on_fault or self.sealed or self.rings)
 
 
@@ -74,14 +74,14 @@ _USUAL = vars(Setting(0))
 
 
 class Settings:
-    """Those of one guest.  ``came``: what the guest brought with it, None for a process that never left."""
+    """The attributes of all threads of one guest. ``came`` is what it arrived with, or None for a process that never left home."""
 
     def __init__(self, came: list[Setting] | None = None) -> None:
         self.came = came
 
     @classmethod
     def from_wire(cls, settings: Any) -> Settings:
-        """From the message that came with the images; an older version sends none.  Raises ``ValueError``, ``TypeError``."""
+        """Parse the attributes in the Images message; an older version sends none. Raises ``ValueError`` or ``TypeError``."""
         out = []
         for m in settings or []:
             if not isinstance(m, dict):
@@ -93,8 +93,10 @@ class Settings:
     # -- the source ------------------------------------------------------------------------------------------------------------
 
     def read(self, pids: Iterable[int], sealed: Collection[int] = (), ringed: Collection[int] = (), *, at_home: bool) -> list[Setting]:
-        """What is to be sent along with the images of these processes (as we number them), which stand still; ``sealed``: those that have
-        sealed memory, which is slow to find out."""
+        """Return the non-default attributes of the frozen processes ``pids``, for sending with the images.
+
+        ``sealed`` and ``ringed`` name the processes with sealed memory, which is slow to detect, and those with an io_uring.
+        """
         ordinary = libc.sched_getattr(0).sched_runtime
         everywhere = set(range(os.cpu_count() or 1))
         brought = {s.tid: s.cpus for s in self.came or []}
@@ -107,7 +109,7 @@ class Settings:
                     if tid == pid and (pid in sealed or status.fields.get("VmLck", _NONE) != _NONE):
                         _memory(pid, s)
                     if tid == pid and pid in ringed:
-                        s.rings, s.ring_places = rings.packed(rings.read(pid)), rings.places()
+                        s.rings, s.ring_places = io_uring.packed(io_uring.read(pid)), io_uring.places()
                     bound = os.sched_getaffinity(tid)
                     s.cpus = sorted(bound) if bound < everywhere else [] if at_home else brought.get(s.tid, brought.get(_LATER, []))
                     found.append(s)
@@ -119,7 +121,7 @@ class Settings:
     # -- the destination -------------------------------------------------------------------------------------------------------
 
     def apply(self, pids: Iterable[int], *, at_home: bool, trusted: bool) -> None:
-        """Set what can be set from outside, while it stands still.  ``trusted``: it may have what only root can give."""
+        """Set the attributes that can be set from outside, while the guest is frozen. ``trusted`` allows those that need root."""
         for s, _, tid in self._here(pids):
             try:
                 if s.io:
@@ -138,7 +140,7 @@ class Settings:
                 log.warning("thread %d does not have all of its settings: %s", s.tid, e)
 
     def starts(self) -> dict[int, int]:
-        """When each process was started: see :mod:`mig.cell.namespaces.start_times`."""
+        """Return the original start time of each process. See :mod:`mig.cell.namespaces.start_times`."""
         return {s.tid: s.start for s in self.came or [] if s.start}
 
     @property
@@ -147,7 +149,7 @@ class Settings:
         return any(s.inner for s in self.came or [])
 
     def apply_inside(self, pids: Iterable[int], thaw: Callable[[], None]) -> None:
-        """The rest, by calls of the processes' own.  They stand frozen, and are thawed when each of their threads is in our hands."""
+        """Set the remaining attributes by injected system calls. ``thaw`` is called once all affected threads are seized."""
         caught: list[tuple[Setting, Tracee]] = []
         leaders = set(pids := list(pids))
         try:
@@ -162,12 +164,12 @@ class Settings:
         for s, t in caught:
             try:
                 if s.rings and t.tid in leaders:
-                    rings.make(t, rings.unpacked(s.rings))  # before a thread runs that may use them
+                    io_uring.make(t, io_uring.unpacked(s.rings))  # before a thread runs that may use them
             except OSError as e:
                 log.error("process %d has lost its io_uring: %s", t.tid, e)
         for s, t in caught:
             try:
-                _tell(t, s)
+                _inject(t, s)
             except OSError as e:
                 log.warning("thread %d does not have all of its settings: %s", t.tid, e)
             finally:
@@ -175,7 +177,7 @@ class Settings:
                     t.detach()
 
     def _here(self, pids: Iterable[int]) -> Iterator[tuple[Setting, int, int]]:
-        """Each setting with its process and thread, as we number them."""
+        """Yield each non-default setting with the host PID and TID of its thread."""
         wanted = {s.tid: s for s in self.came or [] if s.tid != _LATER and s != Setting(s.tid, start=s.start)}
         for pid in pids if wanted else ():
             with contextlib.suppress(ProcessLookupError):
@@ -185,7 +187,7 @@ class Settings:
 
 
 def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting]:
-    """The same settings, with the time at which each process was started."""
+    """Add each process's start time to ``settings``, creating entries as needed, and return them."""
     known = {s.tid for s in settings}
     all_of_them = [*settings, *(Setting(pid) for pid in starts if pid not in known)]
     for s in all_of_them:
@@ -194,7 +196,7 @@ def with_starts(settings: list[Setting], starts: dict[int, int]) -> list[Setting
 
 
 def unlock(img_dir: str, settings: Iterable[Setting]) -> None:
-    """CRIU locks what was locked by filling it: memory that was to be locked when it is touched would all be there at once."""
+    """Clear MAP_LOCKED in the images for lock-on-fault memory, which CRIU would otherwise populate completely."""
     for s in settings:
         if s.on_fault:
             path = Path(img_dir) / f"mm-{s.tid}.img"
@@ -235,8 +237,8 @@ def _memory(pid: int, s: Setting) -> None:
         s.sealed += where if hide_memory.SEALED in flags and a.mapping.path not in _OF_THE_KERNEL else ()
 
 
-def _tell(t: Tracee, s: Setting) -> None:
-    """All threads of a process have the same personality and speculation, as each begins with those of its parent."""
+def _inject(t: Tracee, s: Setting) -> None:
+    """Inject the system calls that set the attributes ``s``. All threads get the process's personality and speculation settings."""
     calls: list[tuple[str, *tuple[int, ...]]] = [("personality", s.personality)] if s.personality else []
     calls += [("prctl", PR_SET_SPECULATION_CTRL, which, how, 0, 0) for which, how in _pairs(s.speculation)]
     calls += [("prctl", PR_SET_MEMORY_MERGE, 1, 0, 0, 0)] if s.merges else []
@@ -248,6 +250,6 @@ def _tell(t: Tracee, s: Setting) -> None:
             try:
                 t.syscall(name, *args)
             except InjectedError as e:  # another CPU cannot have its speculation switched off, an older kernel seals nothing
-                log.warning("thread %d goes on without one of its settings: %s", t.tid, e)
+                log.warning("thread %d resumes without one of its settings: %s", t.tid, e)
     finally:
         t.undo()

@@ -1,4 +1,4 @@
-"""What our code needs of a CRIU beside a kernel that suits it: found out by trying, not from its version."""
+"""Check that the installed CRIU has the RPC fields and image types that we need, by trying them rather than by its version."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from mig.inspect.against.objects import CARRIED
 
 
 def problem() -> str:
-    """Why the CRIU that is installed is too old for us; "" when it is not.
+    """Return why the installed CRIU is too old, or "" if it is not.
 
-    It has to understand our requests, and to know every object that may be open in a process which we say can move.
+    It must understand our requests, and support every kind of descriptor that inspection accepts as movable.
     """
     try:
         options.dump(1, 0, "/", ["one"]).SerializeToString()

@@ -1,4 +1,4 @@
-"""A CRIU worker: one process, started and linked before it is needed, told by RPC what to do."""
+"""A CRIU worker: a ``criu swrk`` process that is started ahead of time and controlled by RPC."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mig import installation
 from mig.criu import layout, log
 
 Notify = Callable[[str, int], bool | None]
-"""Called with the name of a notification and a pid; False tells CRIU to fail (which it ignores at ``pre-resume``)."""
+"""A callback for CRIU's notifications, given the name and a PID. Returning False makes CRIU fail, except at ``pre-resume``."""
 
 _MAX_PACKET = 1 << 16
 
@@ -29,7 +29,7 @@ class Worker:
         self._sock = sock
         self._stderr_fd = stderr_fd
         self.major = 0
-        """The first number of its version."""
+        """CRIU's major version number."""
 
     @classmethod
     def start(
@@ -41,10 +41,10 @@ class Worker:
         stdin: int = subprocess.DEVNULL,
         env: dict[str, str] | None = None,
     ) -> Self:
-        """Start a worker and wait until it answers, so that neither exec nor linking happens while somebody is frozen.
+        """Start a worker and wait until it responds, which keeps exec and dynamic linking out of the pause.
 
-        ``pass_fds`` stay open in it under their numbers (``inherit_fd`` names them so).  ``stdin`` matters for a restore with a
-        controlling terminal: CRIU takes the terminal from there.  Raises :class:`~mig.criu.log.CriuError` when it does not start.
+        ``pass_fds`` stay open in the worker under the same numbers, for ``inherit_fd``. A restore takes the controlling terminal from
+        ``stdin``. Raises :class:`~mig.criu.log.CriuError` if the worker does not start.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # what CRIU or the loader says before a request names the log file; nobody reads it unless the worker dies
@@ -105,7 +105,7 @@ class Worker:
         return resp
 
     def close(self, timeout: float = 5.0) -> int:
-        """Let the worker go and reap it; its exit status (negative: the signal that ended it).  Idempotent."""
+        """Close the worker's socket, reap it, and return its exit code (negative for a signal). Idempotent."""
         if self._sock.fileno() >= 0:
             self._sock.close()
             os.close(self._stderr_fd)
@@ -120,8 +120,8 @@ class Worker:
         first = log.first_error(text)
         if not first:
             os.lseek(self._stderr_fd, 0, os.SEEK_SET)
-            said = os.read(self._stderr_fd, 4096).decode(errors="replace").strip()
-            first = log.first_error(said) or (said.splitlines() or [""])[-1]
+            output = os.read(self._stderr_fd, 4096).decode(errors="replace").strip()
+            first = log.first_error(output) or (output.splitlines() or [""])[-1]
         if doing := {rpc.DUMP: "dump", rpc.RESTORE: "restore"}.get(req.type):
             return log.CriuError.of(first or what, doing)
         return log.CriuError(f"CRIU could not answer: {first or what}", first_error=first)

@@ -8,8 +8,8 @@
  *    where the kernel has no PAGEMAP_SCAN) and that directory has sm.PID (pm.PID), it gets that file.  Where it asks by PAGEMAP_SCAN what
  *    to dump, the ranges in hd.PID hold nothing; guard pages, which are a matter of mappings, it finds there too.
  *
- * 3. For a restore with terminals that the cell has made (mig.cell.namespaces.ptys).  MIG_LEADERS names a file of lines "SID N": who makes itself the
- *    leader of session SID takes /dev/pts/N for its controlling terminal at once, because only children born afterwards have it too.  Where
+ * 3. For a restore with terminals that the cell has made (mig.cell.namespaces.ptys).  MIG_LEADERS names a file of lines "SID N": the new
+ *    leader of session SID acquires /dev/pts/N as its controlling terminal at once, because only later children inherit it.  Where
  *    CRIU opens "/.cell/master/PID/FD", it gets that descriptor of that process: a master cannot be opened a second time.  No image that
  *    another node sends can have such a name (mig.criu.validate).
  *
@@ -21,13 +21,13 @@
  *    the kernel would search its whole table of connections, twice, 4 ms each.
  *
  * 6. For each file that is mapped CRIU only wants to know which it is, and its build-id.  On another node an open of home's files asks home,
- *    1 to 2 ms a file, so such a file is opened as a path; its build-id is added to the image by mig.criu.build_ids.  Who reads from such a
- *    descriptor all the same gets EBADF.
+ *    1 to 2 ms a file, so such a file is opened as a path; its build-id is added to the image by mig.criu.build_ids.  A read from such a
+ *    descriptor fails with EBADF.
  *
  * 7. Shared memory that travels beside the images.  At a dump the file "sh" in the directory MIG_FAKE lists such areas by device and inode:
- *    CRIU, which asks by lseek where there is something, is told of nothing.  Of a file without a name "left-N" tells that, by the number of
+ *    lseek(SEEK_DATA) reports no data in them to CRIU.  For an unlinked file this is noted in "left-N", where N is the number of
  *    its image.  At a restore CRIU makes a memory file, and then opens the image that names its pages; or it opens the image of a file, and
- *    then makes that.  Where IMAGE.ours is there instead (mig.cell.restore.shared_memory), the file that it tells of takes the place of CRIU's.
+ *    then makes that.  Where IMAGE.ours is there instead (mig.cell.restore.shared_memory), the file that it names replaces CRIU's.
  *
  * 8. For a dump of a program with an io_uring (mig.criu.io_uring): CRIU does not find such descriptors, which the kernel does not let it have.
  *
@@ -233,7 +233,7 @@ static int is_epoll(int fd)
 	return path_of(fd, path, sizeof path) && !strcmp(path, "anon_inode:[eventpoll]");
 }
 
-/* what fdinfo says of an epoll descriptor of our own, but for what it watches in vain ("ep") or unseen ("pl"); -1 for all others */
+/* a copy of the fdinfo of our own epoll descriptor without stale ("ep") or hidden ("pl") watches; -1 for any other file */
 static int open_without_targets(int dirfd, const char *name)
 {
 	const char *fakes = getenv("MIG_FAKE");
@@ -274,7 +274,7 @@ static int is_unseen(int directory, const char *name)
 	return !strcmp(target, "anon_inode:[io_uring]");
 }
 
-/* the names in a directory, but for those */
+/* readdir, skipping the descriptors that is_unseen() hides */
 struct dirent64 *readdir64(DIR *dir)
 {
 	static struct dirent64 *(*next)(DIR *);
@@ -365,7 +365,7 @@ static int open_master(const char *name)
 	return sscanf(name, ".cell/master/%d/%d%n", &pid, &fd, &end) == 2 && !name[end] ? copy_of(pid, fd) : -2;
 }
 
-/* the memory file that this process has made last; its number may mean something else by now */
+/* the last memfd that this process created; the descriptor may have been reused since */
 static struct { int fd; ino_t ino; } fresh = {-1, 0};
 
 int memfd_create(const char *name, unsigned flags)
@@ -379,7 +379,7 @@ int memfd_create(const char *name, unsigned flags)
 	return fd;
 }
 
-/* the file that came ahead in the place of the fresh one, which is empty still: as large, and open to the same seals */
+/* replace the fresh, still empty memfd with the pre-copied file, giving that the same size and seals */
 static int replace_fresh(int ours)
 {
 	struct stat file;
@@ -392,10 +392,10 @@ static int replace_fresh(int ours)
 	return done;
 }
 
-/* files without a name: the image that was opened last for one, and the file that came ahead for the next that CRIU makes */
+/* ghost files: the last ghost image opened, and the pre-copied file that replaces the next one that CRIU creates */
 static struct { unsigned image; int opened, ours; } deleted = {0, 0, -1};
 
-/* an image in which there is nothing, where CRIU opens that of what came ahead; -1 with errno, -2 when it is another name */
+/* when CRIU opens the image of pre-copied memory, return an empty image; -1 with errno, -2 for any other name */
 static int open_shared(int dirfd, const char *name)
 {
 	unsigned long area;
@@ -446,7 +446,7 @@ int open64(const char *name, int flags, ...)
 	return (int)shim_syscall(SYS_openat, AT_FDCWD, (long)name, flags | 0100000 /* O_LARGEFILE */, mode, 0, 0);
 }
 
-/* A file without a name has nothing in its image. */
+/* record that the current ghost file's contents are omitted from its image */
 static void note_left_out(const unsigned long place[2])
 {
 	char name[32];
@@ -492,10 +492,10 @@ off64_t lseek64(int fd, off64_t offset, int whence)
 	return shim_syscall(SYS_lseek, fd, offset, whence, 0, 0, 0);
 }
 
-/* descriptors that open_mapped has made; a number may mean something else by now */
+/* the descriptors that open_mapped() returned; a number may have been reused since */
 static unsigned char mapped[1 << 16];
 
-/* a file that has its name still, as a path, where CRIU opens /proc/PID/map_files/START-END; -1 for all others */
+/* open /proc/PID/map_files/START-END with O_PATH unless the file is deleted; -1 for any other name */
 static int open_mapped(int dirfd, const char *name)
 {
 	unsigned long start, stop;
@@ -517,7 +517,7 @@ static int open_mapped(int dirfd, const char *name)
 	return -1;
 }
 
-/* another one of such a descriptor, where CRIU opens it anew through /proc/self/fd; -1 for all others */
+/* duplicate a descriptor from open_mapped() when CRIU reopens it through /proc/self/fd; -1 for any other name */
 static int open_mapped_again(int dirfd, const char *name)
 {
 	int fd, end = 0;

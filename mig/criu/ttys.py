@@ -1,9 +1,9 @@
-"""The terminals in images: what a restore is to find, and the entries that lead CRIU to it.
+"""Read the terminals in the images, and patch their entries so that CRIU uses the ones that the cell has created.
 
-CRIU makes the pseudo-terminals of its images itself, as far as the kernel has the wanted numbers free, and knows one terminal whose master
-is elsewhere, its own standard input.  That fails for two of them, for one that was hung up, for high numbers, and for a process group
-whose leader has ended.  So the cell makes all of them (:mod:`mig.cell.namespaces.ptys`), and :func:`lay_out` tells CRIU that each is a
-console: a device that is opened by its path, once for every open description, with the flags that it had.
+CRIU creates ptys itself if the kernel has their numbers free, and supports only one terminal with an external master, its own stdin.
+That fails for two such terminals, a hung-up one, high numbers, and a process group whose leader has exited. So the cell creates all ptys
+(:mod:`mig.cell.namespaces.ptys`), and :meth:`Images.lay_out` presents each to CRIU as a console: a device that it opens by path, once
+for every open file description, with the original flags.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TERMIOS_NCC = 19
 
 
 def warm_up() -> None:
-    """Load what this module needs, before somebody stands frozen.  Raises ``ImportError``."""
+    """Import the image types that this module needs, so that no import happens during the pause. Raises ``ImportError``."""
     for name in ("tty", "fdinfo", "pstree"):
         layout.image(name)
 
@@ -47,11 +47,11 @@ class Pair:
 
 @record()
 class Found:
-    """The terminals of some images.
+    """A summary of the terminals in the images.
 
-    ``pairs``: by number; ``dead``: how many descriptions lead to one that was hung up; ``others``: those with a master elsewhere;
-    ``aliases``: how many descriptions were opened as ``/dev/tty``; ``leaders``: pids of the tree that lead a session, with the number of
-    their controlling terminal.
+    * ``pairs``: the ptys whose master is in the tree, by number. ``others``: the numbers of those whose master is elsewhere.
+    * ``dead``: the number of descriptions of hung-up terminals. ``aliases``: the number opened as ``/dev/tty``.
+    * ``leaders``: the controlling terminal's number for each session leader in the tree.
     """
 
     pairs: dict[int, Pair] = field(default_factory=dict)
@@ -82,7 +82,7 @@ class Images:
                 yield e.tty, self._by_id[e.tty.tty_info_id]
 
     def look(self) -> Found:
-        """What there is."""
+        """Return a summary of the terminals in the images."""
         found = Found()
         _, tree = self._read("pstree", "pstree", "pstree_entry") if self._infos else (b"", [])
         self._leaders = {e.pid for e in tree if e.pid == e.sid}
@@ -112,10 +112,10 @@ class Images:
         return found
 
     def lay_out(self, master: Callable[[int], str], dead: int) -> None:
-        """Lead CRIU to the terminals of the cell.
+        """Patch the images so that CRIU opens the cell's terminals.
 
-        ``master``: the path at which it finds the master of a pair; ``dead``: the number of a terminal that will be hung up, for those that
-        were.
+        ``master`` returns the path of a pty's master from its number. ``dead`` is the number of a pty that replaces hung-up terminals,
+        and that is hung up after the restore.
         """
         used = {e.id for e in self._files}
         fresh = iter(range(max(used, default=0) + 1, 1 << 32))

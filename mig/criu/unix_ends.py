@@ -1,7 +1,7 @@
-"""Connections by unix socket of which only the guest's end is in the images: the restore is given another socket in its place.
+"""Dump and restore Unix socket connections whose peer is outside the tree. The restore is given a replacement socket.
 
-CRIU leaves out the other end where it is told to (``unix[INODE]``) and takes what it inherits as it is: flags and options, which are in the
-image, are set here.
+CRIU omits the peer when told to (``unix[INODE]``), and uses an inherited socket unchanged. So the flags and options from the image are
+set here.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
 
 
 def external(keys: Iterable[str]) -> list[str]:
-    """What a dump is told of connections whose guest's ends are ``socket:[INODE]``."""
+    """Return CRIU's ``--external`` keys for the guest's sockets among ``keys``, which have the form ``socket:[INODE]``."""
     return [f"unix{k.removeprefix('socket:')}" for k in keys if k.startswith("socket:")]
 
 
 def restore(img_dir: str, ends: Mapping[str, int]) -> None:
-    """Give ``ends``, descriptors by the keys of what they stand for, the flags and options that the images tell."""
+    """Apply the flags and options from the images to the replacement sockets ``ends``, which are keyed by the original's link target."""
     if not any(k.startswith("socket:") for k in ends):
         return
     _, entries = images.read_entries(Path(img_dir) / "files.img", layout.image("fdinfo").file_entry)

@@ -21,21 +21,21 @@ from mig.messages.file_server import Original
 from mig.paths import CELL_SHM, SHM
 
 ORIGINAL = "original-"
-"""Followed by the number of a ghost image: names the descriptor of its original in the order to restore."""
+"""Prefix, followed by a ghost image's number, that labels the original file's descriptor in the restore request."""
 
 
 def to_cell(img_dir: str | os.PathLike[str]) -> None:
-    """Change the images for a restore on a host."""
+    """Rename the unlinked /dev/shm files in the images to the cell's tmpfs, for a restore on a host."""
     _rename(Path(img_dir), SHM, CELL_SHM)
 
 
 def from_cell(img_dir: str | os.PathLike[str]) -> None:
-    """Change the images of a dump on a host back."""
+    """Rename the unlinked files of the cell's tmpfs back to /dev/shm, in the images of a dump on a host."""
     _rename(Path(img_dir), CELL_SHM, SHM)
 
 
 def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original]) -> dict[str, int]:
-    """Descriptors, for the caller to close, of those that the images have as ghost files.  Raises ``OSError``."""
+    """Open those ``originals`` that the images contain as ghost files. The caller closes the descriptors. Raises ``OSError``."""
     img, by_ino, found = Path(img_dir), {_hashed(o.ino): o for o in originals}, dict[str, int]()
     if by_ino and (ghosts := _ghosts(img)):
         for e in images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]:
@@ -49,7 +49,7 @@ def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original
 
 
 def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list[int]:
-    """Have CRIU, which this process has started, use that file for its ghost.  Returns descriptors to be kept until it has."""
+    """Patch the images so that our CRIU child uses ``fd`` instead of ghost ``key``. Return descriptors to keep open until it has."""
     img, number, opened = Path(img_dir), int(key.removeprefix(ORIGINAL)), []
     ids = {file for file, ghost in _ghosts(img).items() if ghost == number}
     magic, files = images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)
@@ -69,7 +69,7 @@ def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list
 
 
 def _hashed(ino: int) -> int:
-    """An inode number as the shim shows it to CRIU."""
+    """Return the 32-bit hash of an inode number that the shim shows to CRIU."""
     return (ino + (ino >> 32) * 0x9E3779B1) & 0xFFFFFFFF
 
 
@@ -88,7 +88,7 @@ def _remaps(img: Path) -> tuple[bytes, list[Any]]:
 
 
 def _ghosts(img: Path) -> dict[int, int]:
-    """The number of its ghost image for each unlinked file, by CRIU's id."""
+    """Return the ghost image number of each unlinked file, by CRIU's file ID."""
     if not (img / "remap-fpath.img").exists():
         return {}
     return {e.orig_id: e.remap_id for e in _remaps(img)[1] if e.remap_type == layout.image("remap_file_path").GHOST}

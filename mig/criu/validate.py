@@ -1,10 +1,10 @@
-"""Whether images are what was agreed on: looked at by the destination before CRIU, which acts as root, reads a word of them.
+"""Validate untrusted images at the destination before CRIU, which runs as root, reads them.
 
-A source that somebody has taken over can send any image; CRIU would restore a root shell from it.  What counts is what was said when the
-move was admitted (:class:`Agreement`): users, groups, the pids of the tree.  Nobody gains a capability, a scheduling class or a kernel
-object of this node; no file is opened by CRIU's root that is not home's; no namespace, mount or plugin is set up by an image.
+A compromised source can send any image, and CRIU would restore a root shell from it. The images must match what was admitted
+(:class:`Agreement`): users, groups and PIDs. They may not grant a capability, a scheduling class or a kernel object of this node, make
+CRIU open a file that is not home's, or set up a namespace, mount or plugin.
 
-Entries that are not known here are refused: a newer CRIU with new kinds of images needs a look at this file first.
+Unknown entries are refused, so a newer CRIU with new image types requires a review of this file.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ _KINDS = re.compile(
     r"|files|pstree|inventory|stats-dump|seccomp|tty-info|tty-data|pipes-data|fifo-data|filelocks|remap-fpath|memfd|cgroup|sk-queues"
     r"|tcp-stream-[0-9a-f]+|inetsk|reg-files|eventfd|eventpoll|eventpoll-tfd|signalfd|timerfd|pipes|fifo|unixsk|tty|pidfd|fs|ids"
 )
-"""Names of images, without ``.img``, that a tree which may move can have."""
+"""The names of the images, without ``.img``, that a movable tree can have."""
 _FILES = frozenset({"REG", "PIPE", "FIFO", "UNIXSK", "EVENTFD", "EVENTPOLL", "SIGNALFD", "TIMERFD", "TTY", "MEMFD", "PIDFD", "INETSK"})
-"""Kinds of open files that may come: what else there is belongs to a node's kernel or network."""
+"""The allowed kinds of open files. All others belong to a node's kernel or network."""
 _INET = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
 _DEVICES = frozenset({"/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx", "/dev/pts/ptmx"})
 _DIRECTORIES = frozenset({"/dev", "/dev/pts", "/dev/shm", "/proc"})
 _DEAD = (2, 6)
-"""States of a process that had ended and waits for its parent: what CRIU restores of it ends at once."""
+"""CRIU's task states for zombies, which exit again as soon as they are restored."""
 _CLASSES = {0: "SCHED_OTHER", 3: "SCHED_BATCH", 5: "SCHED_IDLE"}
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 _AT_OPEN = os.O_CREAT | os.O_EXCL | os.O_TRUNC
-"""Flags that the kernel forgets when a file has been opened: none that is open has them."""
+"""Open flags that the kernel clears after open(2), so that no honestly dumped file has them."""
 
 
 @record(frozen=True)
 class Agreement:
-    """What was said when the move was admitted.
+    """The users, groups and PIDs with which a move was admitted.
 
-    ``root_allowed``: this node lets root's processes in, and with them any user and privilege.
+    ``root_allowed`` means that this node accepts root's processes, and therefore any user and privilege.
     """
 
     uids: frozenset[int]
@@ -60,13 +60,13 @@ class Agreement:
     pids: frozenset[int]
     root_allowed: bool = False
     rights: Rights = field(default_factory=Rights)
-    """What else it may have: at home, what it had when it left."""
+    """The privileges that the guest may have. At home, these are the ones it had when it left."""
     withheld: frozenset[int] = frozenset()
-    """Supplementary groups that it is in, but not here (:mod:`mig.criu.credentials`)."""
+    """The guest's supplementary groups that it does not get on this node (:mod:`mig.criu.credentials`)."""
 
     @classmethod
     def of(cls, facts: ProcessFacts, *, root_allowed: bool) -> Agreement:
-        """The agreement that the facts of an admitted request are."""
+        """Build the agreement from the facts of an admitted request."""
         return cls(
             frozenset({facts.uid, *facts.uids}), frozenset({facts.gid, *facts.gids}), frozenset({facts.pid, *facts.tree, *facts.tids}),
             root_allowed,
@@ -74,7 +74,7 @@ class Agreement:
 
 
 def warm_up() -> None:
-    """Load what :func:`objections` and CRIU's RPC need, before somebody stands frozen.  Raises ``ImportError``."""
+    """Import what :func:`objections` and CRIU's RPC need, so that no import happens during the pause. Raises ``ImportError``."""
     layout.rpc()
     for name in ("core", "fdinfo", "mm", "pstree", "inventory", "tty", "ghost_file", "memfd", "pagemap", "remap_file_path"):
         layout.image(name)
@@ -82,14 +82,14 @@ def warm_up() -> None:
 
 
 def objections(img_dir: str | os.PathLike[str], agreed: Agreement) -> list[str]:
-    """Every way in which the images in ``img_dir`` are not what was agreed; empty when CRIU may read them.  Never raises for bad images."""
+    """Return every way in which the images in ``img_dir`` violate the agreement; empty if CRIU may read them. Bad images never raise."""
     try:
-        return _Look(Path(img_dir), agreed).all()
+        return _Validator(Path(img_dir), agreed).all()
     except Exception as e:  # protobuf, struct, Unicode, a missing image: whatever it is, these images are not read by CRIU
         return [f"the images cannot be read: {type(e).__name__}: {e}"]
 
 
-class _Look:
+class _Validator:
     def __init__(self, img: Path, agreed: Agreement) -> None:
         self.img, self.agreed, self.found = img, agreed, list[str]()
 
@@ -126,32 +126,32 @@ class _Look:
         (entry,) = self._entries(name, module, message)
         return entry
 
-    def _no(self, what: str) -> None:
+    def _reject(self, what: str) -> None:
         if what not in self.found:
             self.found.append(what)
 
-    # -- what there is to look at ----------------------------------------------------------------------------------------------
+    # -- checks ----------------------------------------------------------------------------------------------------------------
 
     def _tree(self) -> set[int]:
         pids = set()
         for e in self._entries("pstree", "pstree", "pstree_entry"):
             pids |= {e.pid, *e.threads}
             if e.pid and not os.path.exists(f"{self.img}/core-{e.pid}.img"):
-                self._no(f"process {e.pid} without an image")
+                self._reject(f"process {e.pid} without an image")
         if not pids:
-            self._no("no process")
+            self._reject("no process")
         return pids
 
     def _inventory(self) -> Any:
         e = self._one("inventory", "inventory", "inventory_entry")
         if e.HasField("plugins_entry") and e.plugins_entry.plugins:
-            self._no("plugins of CRIU")
+            self._reject("plugins of CRIU")
         return e.root_ids
 
     def _same_namespaces(self, name: str, ids: Any, root_ids: Any) -> None:
         for field_ in _of_namespaces(ids.DESCRIPTOR):
             if getattr(ids, field_) != getattr(root_ids, field_) and ids.HasField(field_):
-                self._no(f"{name}: a {field_.removesuffix('_ns_id')} namespace of its own")
+                self._reject(f"{name}: a {field_.removesuffix('_ns_id')} namespace of its own")
 
     def _core(self, name: str, root_ids: Any) -> None:
         core = self._one(name, "core", "core_entry")
@@ -162,7 +162,7 @@ class _Look:
         thread = core.thread_core
         if not core.HasField("thread_core") or not thread.HasField("creds"):
             if not core.HasField("tc") or core.tc.task_state not in _DEAD:  # a zombie has none
-                self._no(f"{name}: no credentials")
+                self._reject(f"{name}: no credentials")
             return
         c = thread.creds
         self._ids(name, "user", (c.uid, c.euid, c.suid, c.fsuid), self.agreed.uids)
@@ -173,45 +173,45 @@ class _Look:
         for which in ("cap_inh", "cap_prm", "cap_eff", "cap_amb"):
             mask = sum(word << 32 * i for i, word in enumerate(getattr(c, which)))
             if mask & ~(may.caps | rights.HARMLESS):
-                self._no(f"{name}: {rights.names(mask)} ({which})")
+                self._reject(f"{name}: {rights.names(mask)} ({which})")
         if thread.sched_policy & ~os.SCHED_RESET_ON_FORK not in (*_CLASSES, *may.policies):
-            self._no(f"{name}: scheduling class {thread.sched_policy}")
+            self._reject(f"{name}: scheduling class {thread.sched_policy}")
         if thread.sched_nice < may.nice:
-            self._no(f"{name}: nice value {thread.sched_nice}")
+            self._reject(f"{name}: nice value {thread.sched_nice}")
         if core.HasField("tc") and core.tc.oom_score_adj < may.oom_score_adj:
-            self._no(f"{name}: it would be spared when memory runs out (oom_score_adj {core.tc.oom_score_adj})")
+            self._reject(f"{name}: it would be spared when memory runs out (oom_score_adj {core.tc.oom_score_adj})")
 
     def _ids(self, name: str, what: str, ids: Iterable[int], allowed: frozenset[int]) -> None:
         for i in sorted(set(ids) - allowed):
-            self._no(f"{name}: {what} {i}, which was not announced")
+            self._reject(f"{name}: {what} {i}, which was not announced")
 
     def _files(self, exes: set[int], pids: set[int]) -> None:
         kinds = {v: k for k, v in layout.image("fdinfo").fd_types.items()}
         entries = self._entries("files", "fdinfo", "file_entry")
         if exes - {e.reg.id for e in entries if kinds.get(e.type) == "REG"}:
-            self._no("a program that is not among its files")
+            self._reject("a program that is not among its files")
         for e in entries:
             kind = kinds.get(e.type, str(e.type))
             if kind not in _FILES:
-                self._no(f"an open file of kind {kind}")
+                self._reject(f"an open file of kind {kind}")
             elif kind == "REG":
                 name = images.name_of(e.reg.name)
                 if e.reg.flags & _AT_OPEN:
-                    self._no(f"{name}: to be made or emptied when it is opened")
+                    self._reject(f"{name}: to be made or emptied when it is opened")
                 if why := _foreign(name, e.reg.flags, pids):
-                    self._no(f"{name}: {why}")
+                    self._reject(f"{name}: {why}")
                 if e.reg.id in exes and e.reg.mode & _SET_ID:
-                    self._no(f"it executes {name}, which is set-user-id or set-group-id")
+                    self._reject(f"it executes {name}, which is set-user-id or set-group-id")
             elif kind == "INETSK" and (why := self._unfit(e.isk)):
-                self._no(f"a network socket: {why}")
+                self._reject(f"a network socket: {why}")
             elif kind == "UNIXSK" and e.usk.name.strip(b"\0") and (why := _misnamed(e.usk)):
-                self._no(f"a unix socket {e.usk.name!r}: {why}")
+                self._reject(f"a unix socket {e.usk.name!r}: {why}")
             for field_, message in e.ListFields():
                 if _has_owner(field_):
                     self._owner(message.fown)
 
     def _unfit(self, isk: Any) -> str:
-        """Why CRIU, which may make any socket, must not make this one; "" when it may."""
+        """Return why CRIU, which as root could create any socket, must not create this one, or "" if it may."""
         if (isk.type, isk.proto) not in _INET:
             return "neither TCP nor UDP"
         if isk.ifname or isk.opts.so_bound_dev:
@@ -220,21 +220,21 @@ class _Look:
         return "a mark or a priority that only root can give" if marked and not self.agreed.root_allowed else ""
 
     def _owner(self, fown: Any) -> None:
-        """Who gets the signals of a descriptor; the kernel checks them with these ids."""
+        """Check a descriptor's F_SETOWN credentials, which the kernel uses to authorize its signals."""
         if fown.pid and not self.agreed.root_allowed and not {fown.uid, fown.euid} <= self.agreed.uids:
-            self._no(f"signals of a descriptor in the name of user {fown.uid}")
+            self._reject(f"signals of a descriptor in the name of user {fown.uid}")
 
     def _ghost(self, name: str) -> None:
-        """A deleted file: CRIU makes it anew, as root, with the mode that the image says."""
+        """Check a ghost file, which CRIU recreates as root with the mode given in the image."""
         with (self.img / f"{name}.img").open("rb") as f:
             data = f.read(1 << 16)  # the entry; the file's content follows
         (n,) = struct.unpack_from("<I", data, 8)
         e = layout.image("ghost_file").ghost_file_entry()
         e.ParseFromString(data[12 : 12 + n])
         if stat.S_IFMT(e.mode) not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO):
-            self._no(f"{name}: a deleted file that is no plain file (mode {e.mode:o})")
+            self._reject(f"{name}: a deleted file that is no plain file (mode {e.mode:o})")
         if e.mode & _SET_ID:
-            self._no(f"{name}: a deleted file that is set-user-id or set-group-id")
+            self._reject(f"{name}: a deleted file that is set-user-id or set-group-id")
 
     def _terminals(self, names: list[str]) -> None:
         if "tty-info" in names:
@@ -242,13 +242,13 @@ class _Look:
             for e in self._entries("tty-info", "tty", "tty_info_entry"):
                 # EXT_TTY: one that the restore gives (as /dev/tty); CRIU opens nothing for it
                 if e.type not in (types.Value("PTY"), types.Value("CTTY"), types.Value("EXT_TTY")):
-                    self._no("a terminal that is not a pseudo terminal")
+                    self._reject("a terminal that is not a pseudo terminal")
 
     def _memfds(self, names: list[str]) -> None:
         if "memfd" in names:
             for e in self._entries("memfd", "memfd", "memfd_inode_entry"):
                 if e.mode & _SET_ID:
-                    self._no("a memory file that is set-user-id or set-group-id")
+                    self._reject("a memory file that is set-user-id or set-group-id")
 
 
 @cache
@@ -262,7 +262,7 @@ def _of_namespaces(ids: Any) -> list[str]:
 
 
 def _misnamed(usk: Any) -> str:
-    """Why CRIU, which removes what has this name and binds the socket to it, must not; "" when it may."""
+    """Return why CRIU must not unlink this Unix socket's path and bind to it, or "" if it may."""
     raw = usk.name.removesuffix(b"\0")
     if b"\0" in raw:
         return "a name of this node's network"
@@ -274,16 +274,15 @@ def _misnamed(usk: Any) -> str:
 
 
 def _plain(name: str) -> str:
-    """The same path without what leads nowhere: ``//proc/./x`` is ``/proc/x``."""
+    """Remove empty and ``.`` components from a path: ``//proc/./x`` becomes ``/proc/x``."""
     return "/" * name.startswith("/") + "/".join(part for part in name.split("/") if part not in ("", "."))
 
 
 def _foreign(name: str, flags: int, pids: set[int]) -> str:
-    """Why a path leads to something of this node instead of to home's files; "" when it does not.
+    """Return why a path refers to something of this node instead of to home's files, or "" if it does not.
 
-    On a host only /dev, /proc and /.cell are this node's own (mig.cell.namespaces.mounts).  A link among home's files may lead into /proc
-    without
-    being seen here: that is why the cell's /proc does not show what is dangerous to open as root.
+    On a host only /dev, /proc and /.cell are local (:mod:`mig.cell.namespaces.mounts`). A symlink among home's files can lead into /proc
+    without being detected here, which is why the cell's /proc masks what is dangerous to open as root.
     """
     name = _plain(name)
     parts = name.split("/")

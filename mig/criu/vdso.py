@@ -1,8 +1,8 @@
-"""Threads that stand in the vdso, the kernel's own code by which a program reads the clock without a system call.
+"""Detect threads that are frozen inside the vDSO, which cannot be moved to another kernel at that moment.
 
-Another kernel has another one.  CRIU then leaves the old code in its place, without the data that it reads and with jumps to the new code
-written over its beginnings: a thread that was in it takes 0 for the time, or ends by SIGSEGV.  The next dump leaves out the new code, and
-who stands in that has nothing to go on with.
+Each kernel has its own vDSO. CRIU keeps the old code without its data page, and patches its entry points to jump to the new code. A
+thread in the middle of the old code then reads time 0 or gets SIGSEGV. The next dump omits the new code, which strands a thread that is
+inside it.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ _AT_SYSINFO_EHDR = 33
 
 
 def _areas(pid: int) -> list[procfs.Mapping]:
-    """The kernel's, and that of the kernel on which the process has started, if it is another."""
+    """Return the mappings of the current kernel's vDSO and, if the process started on another kernel, of its original one."""
     try:
         auxv, maps = (procfs.read(f"/proc/{pid}/{name}") for name in ("auxv", "maps"))
     except FileNotFoundError:
         return []  # it has ended
-    told = [value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]) if kind == _AT_SYSINFO_EHDR]
+    starts = [value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]) if kind == _AT_SYSINFO_EHDR]
     maps = b"\n" + maps
-    found = {maps.find(mark) for mark in (b" [vdso]\n", *(b"\n%x-" % start for start in told))} - {-1}
+    found = {maps.find(mark) for mark in (b" [vdso]\n", *(b"\n%x-" % start for start in starts))} - {-1}
     lines = {maps[maps.rfind(b"\n", 0, at + 1) + 1 : maps.index(b"\n", at + 1)] for at in found}
     return [procfs.parse_mapping(os.fsdecode(line)) for line in lines]
 
 
 def foreign(pids: Iterable[int]) -> bool:
-    """Whether one of these processes has started on another kernel than it runs on."""
+    """Return whether one of these processes started on a different kernel than the current one."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             if len(_areas(pid)) > 1:
@@ -42,7 +42,7 @@ def foreign(pids: Iterable[int]) -> bool:
 
 
 def first(pids: Iterable[int]) -> int:
-    """The process of a frozen thread that stands there, 0: none."""
+    """Return the PID of a frozen process that has a thread inside a vDSO, or 0 if there is none."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             areas = _areas(pid)

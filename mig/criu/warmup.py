@@ -1,7 +1,7 @@
-"""Images of nobody, on which a helper rehearses what it will do while a process stands still.
+"""Dummy images on which a helper runs its image-handling code once before the pause.
 
-Helpers are forked, so code that runs in one for the first time takes a page fault for each object that it touches, and three times as long
-as the next time.
+Helpers are forked, so the first run of any code takes a page fault for each object that it touches, and is three times slower than the
+next.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _FILE = 1
 
 @contextlib.contextmanager
 def images(beside: str) -> Iterator[str]:
-    """A directory with them, within the directory ``beside``, for as long as the context lasts.  Raises ``OSError``."""
+    """Yield a temporary subdirectory of ``beside`` that contains the dummy images. Raises ``OSError``."""
     directory = f"{beside}/rehearsal-{os.urandom(4).hex()}"
     os.mkdir(directory, 0o700)
     try:
@@ -38,7 +38,7 @@ def images(beside: str) -> Iterator[str]:
 
 @cache
 def made() -> dict[str, bytes]:
-    """The contents of each.  Raises ``ImportError``."""
+    """Return the contents of each dummy image by name. Raises ``ImportError``."""
     of = layout.image
     entries = {
         "inventory": [of("inventory").inventory_entry(root_ids={})],
@@ -56,7 +56,7 @@ def made() -> dict[str, bytes]:
 
 
 def _whole(entry: Any) -> Any:
-    """The same entry, with anything in those fields without which it could not be written."""
+    """Fill an entry's missing required fields with defaults so that it can be serialized, and return it."""
     while missing := entry.FindInitializationErrors():
         for path in missing:
             *way, name = path.split(".")

@@ -1,7 +1,7 @@
-"""Names of home's files that lead to the same files as when the process was frozen.
+"""Detect that a path at home refers to another file than when the process was frozen.
 
-A restore opens files by their names.  If somebody at home gives such a name to another file meanwhile (a log is rotated, a program replaced
-by a new version), the copy has that one, and nothing else would tell.
+A restore opens files by path. If a file is replaced meanwhile (a rotated log, an upgraded program), the restored copy would silently get
+the new file.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ Key = tuple[int, int]
 
 
 class SameFiles:
-    """What these names lead to now."""
+    """A snapshot of the device and inode that each of these paths refers to."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._were = {name: _file(name) for name in names}
 
     def replaced(self) -> str:
-        """A name that leads to another file since then; "" for none.  One that leads nowhere could not be opened, or was before."""
+        """Return a path that now refers to another file, or "" if there is none. Missing paths are ignored: the restore reports those."""
         return next((name for name, was in self._were.items() if (now := _file(name)) is not None and now != was), "")
 
 

@@ -1,7 +1,7 @@
-"""flock(2) locks that processes on this node hold through home's own kernel, let go for a move and taken again if it is given up.
+"""Release the flock(2) locks of processes at home for a move, and retake them if the move is aborted.
 
-A frozen process cannot unlock, but the lock belongs to the open file description, of which ``pidfd_getfd`` gives us a duplicate.  Record
-locks (fcntl) belong to the process itself and cannot be dropped from outside: home's file server lets the guest inherit those.
+A frozen process cannot unlock, but the lock belongs to the open file description, which ``pidfd_getfd`` duplicates. Record locks (fcntl)
+belong to the process and cannot be released from outside, so home's file server lets the guest inherit those.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)", r
 
 @record()
 class Flock:
-    """A lock that was let go; ``fd`` is our duplicate of the description that held it."""
+    """A released lock. ``fd`` is our duplicate of the open file description that held it."""
 
     fd: int
     exclusive: bool
@@ -52,7 +52,7 @@ def check_record_locks(pids: Iterable[int]) -> None:
 
 
 def scan(pids: Iterable[int]) -> tuple[list[tuple[int, int, bool]], list[tuple[int, int]]]:
-    """(pid, fd, exclusive) for every flock, and (pid, fd) for every descriptor whose file has record locks of its process."""
+    """Return (pid, fd, exclusive) for every flock of these processes, and (pid, fd) for every descriptor with record locks."""
     flocks: list[tuple[int, int, bool]] = []
     records: list[tuple[int, int]] = []
     for p in pids:
@@ -73,7 +73,7 @@ def scan(pids: Iterable[int]) -> tuple[list[tuple[int, int, bool]], list[tuple[i
 
 
 def release(pids: Iterable[int], note: Callable[[list[tuple[int, int, bool]]], None] = lambda held: None) -> list[Flock]:
-    """Let go of every flock of the frozen processes ``pids``; ``note`` hears of all of them before."""
+    """Release every flock of the frozen processes ``pids``. ``note`` is called with the list first, for the journal."""
     out: list[Flock] = []
     held = scan(pids)[0]
     note(held)
@@ -85,7 +85,7 @@ def release(pids: Iterable[int], note: Callable[[list[tuple[int, int, bool]]], N
 
 
 def take_again(held: list[Flock]) -> None:
-    """The move was given up: as before, before the thaw.  A lock that somebody else has taken meanwhile is reported."""
+    """Retake the released locks after an aborted move, before the thaw. A lock that another process took meanwhile is logged as lost."""
     deadline = time.monotonic() + timeouts.LOCK_HOLDER()
     for h in held:
         while not _taken(h):
@@ -105,7 +105,7 @@ def _taken(h: Flock) -> bool:
 
 
 def found_again(held: Iterable[tuple[int, int, bool]]) -> list[Flock]:
-    """What a dead agent had let go of, from its notes; descriptors that are gone are left out."""
+    """Rebuild the released locks of a dead agent from its journal entries, skipping descriptors that no longer exist."""
     out = []
     for p, fd, exclusive in held:
         with contextlib.suppress(OSError):
@@ -114,7 +114,7 @@ def found_again(held: Iterable[tuple[int, int, bool]]) -> list[Flock]:
 
 
 def forget(held: list[Flock]) -> None:
-    """The guest holds them through home's file server from now on."""
+    """Close our duplicates of the released locks, which the guest now holds through home's file server."""
     for h in held:
         os.close(h.fd)
     held.clear()

@@ -1,11 +1,11 @@
 """The journal of a move: a few records on each side, each made durable before what it announces is done.
 
-It lies in the run-time directory (a tmpfs): a reboot ends journal and processes together, and the boot id tells the other side.
+The journal is in the run-time directory (a tmpfs), so a reboot removes it with the processes; the boot id tells the other side.
 Source records: BEGIN, at home CAPTURED, FROZEN, UNLOCKED and NAMED with what an undo needs to know, COMMIT, then ARRIVED or ROLLED-BACK.
-Destination records: PREPARED, then RUNNING or ABORTED (the tombstone: a copy
-that may never start).  The two sides of a move on one machine (home -> home) have files of their own.
+Destination records: PREPARED, then RUNNING or ABORTED (the tombstone, after which the copy may never start).
+The two sides of a move on one machine (home -> home) have separate files.
 
-A record ends with a CRC-32 of itself, as the last key of its data, which older versions neither write nor look at.  Nothing is concluded
+A record ends with a CRC-32 of itself, as the last key of its data, which older versions neither write nor check.  Nothing is concluded
 from what a damaged journal lacks.
 """
 
@@ -27,15 +27,15 @@ BEGIN, COMMIT, ARRIVED, ROLLED_BACK = "BEGIN", "COMMIT", "ARRIVED", "ROLLED-BACK
 CAPTURED, FROZEN, UNLOCKED, NAMED, ACCEPTED = "CAPTURED", "FROZEN", "UNLOCKED", "NAMED", "ACCEPTED"
 PREPARED, RUNNING, ABORTED = "PREPARED", "RUNNING", "ABORTED"
 DAMAGED = "DAMAGED"
-"""Is read in the place of what is not as it was written."""
+"""The name under which a torn or corrupted record is read."""
 LOST_STATUS = 10
-"""With which a helper exits that has resolved a dead agent's move by ending its process."""
+"""Exit status of a helper that resolved a dead agent's move by killing its process."""
 _SUM = "sum"
 
 
 @record(frozen=True)
 class Record:
-    """One line of a journal: its name and what was noted with it."""
+    """One journal record: its name and its data."""
 
     name: str
     data: dict[str, Any]
@@ -60,7 +60,7 @@ class Journal:
             try:
                 if os.write(fd, record) < len(record):
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
-            except OSError:  # nobody could read what comes after a part of it, or tell whose an empty journal is
+            except OSError:  # a partial record would hide later ones, and an empty journal has no owner
                 os.ftruncate(fd, size) if size else self.forget()
                 raise
             os.fsync(fd)
@@ -68,7 +68,7 @@ class Journal:
             os.close(fd)
 
     def read(self) -> list[Record]:
-        """All records, :data:`DAMAGED` for each that is torn or changed.  Empty when there is no journal."""
+        """Return all records, with :data:`DAMAGED` for each torn or corrupted one. Empty if there is no journal."""
         try:
             b = self.path.read_bytes()
         except FileNotFoundError:
@@ -81,17 +81,17 @@ class Journal:
         return out
 
     def names(self) -> list[str]:
-        """The names of all records, oldest first."""
+        """Return the names of all records, oldest first."""
         return [r.name for r in self.read()]
 
     def conclude(self, name: str) -> None:
-        """Note an outcome that holds without its record, too: the move must come to its end where there is no room."""
+        """Record a final outcome, ignoring write errors: the outcome holds without its record, and a full disk must not block the move."""
         with contextlib.suppress(OSError):
             if self.path.exists():
                 self.write(name)
 
     def forget(self) -> None:
-        """Remove the file; nothing happens when there is none."""
+        """Delete the journal file if it exists."""
         self.path.unlink(missing_ok=True)
 
 
@@ -108,15 +108,15 @@ def _record(line: bytes) -> Record:
 
 
 def keeper_lives(prepared: dict[str, Any]) -> bool:
-    """Whether the keeper may be there that wrote this PREPARED."""
+    """Return whether the keeper that wrote this PREPARED record may still be alive."""
     return "start" not in prepared or pidfd.still(ProcessId(int(prepared["keeper"]), int(prepared["start"]), str(prepared["boot"])))
 
 
 def verdict(mid: str, directory: Path | None = None) -> str:
-    """What this node, as a destination, says of the move ``mid``: ``running``, ``aborted``, or ``pending`` while a keeper decides.
+    """Return the outcome of move ``mid`` on this destination node: ``running``, ``aborted``, or ``pending`` while its keeper decides.
 
-    A move that this node knows nothing of is ``aborted``: its keeper never came to life, or the node has been rebooted since.  So is one
-    whose keeper died before it wrote RUNNING.  One whose journal is damaged stays ``pending``: the copy may have run.
+    An unknown move is ``aborted``: its keeper never started, or the node has rebooted since. So is a move whose keeper died before
+    writing RUNNING. A move with a damaged journal stays ``pending``, because the copy may have run.
     """
     records = {r.name: r.data for r in Journal(mid, "destination", directory).read()}
     if RUNNING in records:
@@ -129,7 +129,7 @@ def verdict(mid: str, directory: Path | None = None) -> str:
 
 
 def unfinished(directory: Path | None = None) -> list[str]:
-    """Ids of moves whose source began on this node and has no end in its journal."""
+    """Return the IDs of moves from this node whose journal has no final outcome."""
     out = []
     for f in sorted((directory or paths.JOURNAL).glob("*.source")):
         mid = f.name.removesuffix(".source")

@@ -1,4 +1,4 @@
-"""The source's connection to the destination of a move: ask, ship images, commit's GO, and the question when an answer was lost."""
+"""The source's connection to the destination of a move: request a cell, send the images, send GO, and query the outcome if in doubt."""
 
 from __future__ import annotations
 
@@ -41,24 +41,26 @@ M = TypeVar("M", bound=Message)
 CHUNK = 1 << 20
 MAX_IMAGES = 1 << 44
 _SO_SNDBUFFORCE, _BUFFER = 32, 4 << 20
-"""Bytes that may lie between us and the relay, so that images are sent without waiting for it."""
+"""Send buffer size in bytes, large enough that sending the images does not wait for the relay."""
 _AT_ONCE = 64 << 10
-"""Bytes of small images that go together."""
+"""Number of bytes of small images that are batched into one send."""
 _READ = 256 << 10
-"""Bytes that are received at a time."""
+"""Size of the receive buffer for images, in bytes."""
 MAX_FILES = 200_000
 
 RESTORES = 3
-"""How much the cells of a destination can restore, as it says itself; to be raised when processes may move that it could not restore
-until then.  Those of versions that do not say it can less."""
+"""The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
+
+Versions that advertise no level are below all of these.
+"""
 NEARBY = 3
-"""From here on: connections to an X server (:mod:`mig.cell.namespaces.mounts`), and sockets at ``::1``."""
+"""The lowest :data:`RESTORES` level that supports X server connections (:mod:`mig.cell.namespaces.mounts`) and sockets at ``::1``."""
 SERVICES = 2
-"""From here on: connections to services at home (:mod:`mig.channels.sockets`), and checkpoints of guests."""
+"""The lowest :data:`RESTORES` level that supports connections to services at home (:mod:`mig.channels.sockets`) and checkpoints."""
 
 
 class Contents(Protocol):
-    """Of an image that is no file."""
+    """The contents of an image that is generated in chunks instead of read from a file."""
 
     size: int
 
@@ -66,7 +68,7 @@ class Contents(Protocol):
 
 
 class PeerError(MigError):
-    """The destination reported a failure of its own; its words are quoted."""
+    """The destination failed or broke the protocol. The message quotes its error, if it sent one."""
 
 
 class Destination:
@@ -77,15 +79,15 @@ class Destination:
         self.sock: socket.socket | None = None
         self.restores = RESTORES
         self.shares = False
-        """Whether shared memory may go there before the images, which then lack it."""
+        """Whether the destination accepts shared memory ahead of the images, which then omit it."""
         self.rings: list[int] = []
-        """What it says of its io_uring: :func:`mig.criu.io_uring.places`."""
+        """The io_uring layout of the destination's kernel: see :func:`mig.criu.io_uring.places`."""
         self.looks_up = False
         self.device = -1
-        """The device number that files have there: :attr:`mig.model.ProcessFacts.device`; -1: it does not tell."""
+        """The device number of home's files at the destination (:attr:`mig.model.ProcessFacts.device`), or -1 if it did not report one."""
         self._saves = self._needs_pins = False
         self.connects = False
-        """Whether plain connections may go there before the images, which then lack them."""
+        """Whether the destination accepts plain TCP connections ahead of the images, which then omit them."""
 
     async def ask_for_cell(self, request: dict[str, Any]) -> None:
         """Connect, and send the prepare message; raises :class:`MoveFailed` when the node cannot be reached."""
@@ -116,7 +118,7 @@ class Destination:
         return m
 
     async def look_up(self, names: list[str], mapped: list[str]) -> None:
-        """Have it ask home for these names, and open those that are only ``mapped``; returns when it knows where they lead."""
+        """Have the destination look up ``names`` at home and open the ``mapped`` files, and wait until it has."""
         assert self.sock is not None
         await wire.asend(self.sock, **LookUp(names=names, mapped=mapped).to_map())
         await self._expect(LookedUp)
@@ -137,13 +139,13 @@ class Destination:
         raise PeerError(f"{self.node.name} answered {m.get('op')!r} where '{due.op}' was expected")
 
     def _failure(self, m: wire.Map) -> PeerError:
-        said = MigError.from_wire(Failed.from_map(m).error)
-        return PeerError(f"{self.node.name}: {said.message}", reasons=said.reasons, hint=said.hint)
+        reported = MigError.from_wire(Failed.from_map(m).error)
+        return PeerError(f"{self.node.name}: {reported.message}", reasons=reported.reasons, hint=reported.hint)
 
     async def ship(self, img_dir: str, pages: Mapping[str, Contents] | None = None, **head: Any) -> int:
-        """Send every file of ``img_dir`` in one message and a raw stream; returns the number of bytes.
+        """Send all images in ``img_dir`` as one header message and a raw stream. Return the number of bytes.
 
-        ``pages``: what is sent instead of the contents of some; ``head``: the other fields of :class:`mig.messages.migration.Images`.
+        ``pages`` replaces the contents of some images. ``head`` has the other fields of :class:`mig.messages.migration.Images`.
         """
         assert self.sock is not None
         loop = asyncio.get_running_loop()
@@ -180,7 +182,7 @@ class Destination:
         return total
 
     async def ready(self) -> None:
-        """Wait until the copy stands at the destination's barrier."""
+        """Wait until the destination has restored the copy up to its barrier."""
         try:
             await self._expect(Ready)
         except PeerError as e:
@@ -189,7 +191,7 @@ class Destination:
             raise
 
     async def tell(self, m: Message) -> None:
-        """Say something to which there is no answer."""
+        """Send a message that has no reply."""
         assert self.sock is not None
         await wire.asend(self.sock, **m.to_map())
 
@@ -200,17 +202,16 @@ class Destination:
         await self._expect(Filled)
 
     def verify(self) -> None:
-        """Raises :class:`PeerError` when the destination has already closed the connection."""
+        """Raise :class:`PeerError` if the destination has already closed the connection."""
         assert self.sock is not None
         if readable(self.sock, seconds=0):
-            # nothing is due before GO: readable means closed, or a last word
+            # no message is expected before GO, so a readable socket means EOF or an error report
             raise PeerError(f"{self.node.name} is gone")
 
     async def go(self) -> Running:
-        """GO, then wait for RUNNING; raises when the answer is lost.
+        """Send GO and wait for RUNNING. Raises if the reply is lost.
 
-        The connection is closed then: a destination that has not heard GO sees its end and drops its copy instead of waiting for a word
-        that does not come.
+        The connection is then closed, so that a destination that never received GO sees EOF and drops its copy.
         """
         assert self.sock is not None
         try:
@@ -227,7 +228,7 @@ class Destination:
             raise
 
     async def ask(self, mid: str) -> str:
-        """What the destination's node says of the move: ``running``, ``aborted`` or ``pending``.  On a fresh connection."""
+        """Query the destination's node on a new connection for the outcome of move ``mid``: ``running``, ``aborted`` or ``pending``."""
         return nodes.Verdict.from_map(await self._question(nodes.AskVerdict(mid=mid))).state
 
     async def _question(self, question: Message) -> wire.Map:
@@ -239,9 +240,9 @@ class Destination:
             s.close()
 
     async def known(self, mid: str) -> None:
-        """Tell the destination that its answer arrived: nobody will ask it about this move any more.
+        """Tell the destination that the outcome is known here, so that it can delete its journal.
 
-        By the move's connection, or on a fresh one after a doubt; a destination that does not hear it keeps a small journal.
+        Uses the move's connection, or a new one if that was lost. Errors are ignored: they only leave a small journal behind.
         """
         with contextlib.suppress(OSError, EOFError, TimeoutError):
             if self.sock is not None:
@@ -250,7 +251,7 @@ class Destination:
                 await self._question(nodes.Known(mid=mid))
 
     async def abort(self) -> None:
-        """Tell the destination to drop its copy, and wait a moment for its word; the end of the connection says the same."""
+        """Tell the destination to drop its copy, wait briefly for its confirmation, and close the connection, which also means abort."""
         if self.sock is None:
             return
         try:
@@ -269,9 +270,9 @@ class Destination:
 
 
 async def receive_images(s: socket.socket, files: list[Any], directory: str) -> int:
-    """The destination's end of :meth:`Destination.ship`: write the announced files; returns bytes.
+    """Receive the images that :meth:`Destination.ship` sends into ``directory``, and return the number of bytes.
 
-    Raises :class:`wire.WireError` for names or sizes that no honest source sends; nothing outside ``directory`` is ever touched.
+    Raises :class:`wire.WireError` for an invalid name or size. Nothing outside ``directory`` is ever touched.
     """
     loop = asyncio.get_running_loop()
     if len(files) > MAX_FILES:

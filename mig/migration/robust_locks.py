@@ -1,7 +1,7 @@
-"""Robust mutexes that the guest holds in a mapped file while it moves.
+"""Protect the robust mutexes that a guest holds in a mapped file while it moves.
 
-The frozen processes that it leaves behind map the same file.  Their end would mark each such mutex as abandoned, and the next waiter would
-enter the critical section beside its owner.
+The frozen originals map the same file. Their exit would mark each such mutex as abandoned, and the next waiter would enter the critical
+section alongside its owner.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ log = logging.getLogger(__name__)
 
 
 async def disown(pids: Iterable[int], carrier: Carrier) -> None:
-    """After the commit, before any of these frozen originals ends.  ``carrier`` still serves their memory as it was."""
+    """Empty the robust futex lists of the frozen originals. Call this after the commit, before any of them exits.
+
+    ``carrier`` keeps serving the affected pages with their original contents.
+    """
     for pid in pids:
         heads = robust.in_use(pid)
         try:

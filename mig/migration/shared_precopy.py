@@ -1,8 +1,7 @@
-"""Shared memory goes ahead of the pause, and CRIU leaves it out of its images.  The source's side; the other is
-:mod:`mig.cell.restore.shared_memory`.
+"""Pre-copy shared memory, so that CRIU can leave it out of its images. The receiving side is :mod:`mig.cell.restore.shared_memory`.
 
-Who writes to shared memory cannot be watched: other processes map it, write(2) and punched holes go past every mapping.  So nothing is
-watched.  When the processes stand still, each page is compared by its fingerprint with what was sent, and what differs goes in the pause.
+Dirty pages of shared memory cannot be tracked: other processes map it, and write(2) and hole punching bypass all mappings. So once the
+processes are frozen, each page's fingerprint is compared with that of the page sent, and the changed pages are sent during the pause.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from mig.messages.migration import Ahead
 
 CHUNK = 1 << 20
 SMALL = 4 << 20
-"""Bytes below which an area is left to CRIU."""
+"""Size in bytes below which an area is left to CRIU."""
 ROUNDS = 3
-"""Looks at memory that is written all the time."""
+"""Maximum number of pre-copy rounds for an area that keeps changing."""
 MOST = 200
-"""Areas: the destination hands their files on in one message, which holds 253."""
+"""Maximum number of areas. The destination passes their descriptors in one message, which holds 253."""
 _PART = 16 << 20
-"""Bytes that one thread compares."""
+"""Number of bytes that one thread compares."""
 _ANONYMOUS, _MEMORY, _DELETED = "/dev/zero", "/memfd:", " (deleted)"
 _FILES = (paths.SHM, paths.CELL_SHM)
 _TMPFS = 0x01021994
@@ -44,96 +43,96 @@ Ranges = list[tuple[int, int]]
 
 
 class _Area:
-    """One of them.  Its open file keeps its inode's number from being used for another."""
+    """One shared memory area. Keeping its file open prevents reuse of its inode number."""
 
     def __init__(self, number: int, fd: int, link: str) -> None:
         self.number, self.fd, self.file = number, fd, link.startswith(_FILES)
         self.name = link[len(_MEMORY) :].removesuffix(_DELETED) if link.startswith(_MEMORY) else ""
         found = os.fstat(fd)
         self.place = found.st_dev, found.st_ino
-        self.there: Ranges = []
-        """Pages of which the destination has something."""
-        self._seen: mmap.mmap | None = None
+        self.sent: Ranges = []
+        """The byte ranges that have been sent to the destination."""
+        self._mapping: mmap.mmap | None = None
 
-    def seen(self) -> mmap.mmap:
-        """All of it in our own memory: to read it from the file would copy it.  Only who has it may be able to make it shorter."""
-        if self._seen is None or len(self._seen) != self.size:
-            self._seen = mmap.mmap(self.fd, self.size, prot=mmap.PROT_READ)
-        return self._seen
+    def mapping(self) -> mmap.mmap:
+        """Return a read-only mapping of the whole area, which avoids copying. Use it only while no process can truncate the file."""
+        if self._mapping is None or len(self._mapping) != self.size:
+            self._mapping = mmap.mmap(self.fd, self.size, prot=mmap.PROT_READ)
+        return self._mapping
 
-    def get_ready(self) -> None:
-        """The kernel shall have no page to look up in the pause."""
+    def populate(self) -> None:
+        """Populate our mapping now, so that comparing it causes no page faults during the pause."""
         with contextlib.suppress(OSError, ValueError):  # it has an odd size, or an older kernel does not know how
-            seen = self.seen()
+            mapping = self.mapping()
             for start, end in _data(self.fd):
-                seen.madvise(_POPULATE_READ, start, end - start)
+                mapping.madvise(_POPULATE_READ, start, end - start)
 
     def close(self) -> None:
-        """Let it go."""
+        """Close the file and drop the mapping."""
         os.close(self.fd)
-        self._seen = None
+        self._mapping = None
 
     @property
     def size(self) -> int:
-        """Bytes."""
+        """The current size in bytes."""
         return os.fstat(self.fd).st_size
 
 
 class SharedAhead:
-    """The source's side of one move.  An exception while something is sent ends the connection: who receives it would wait for the rest."""
+    """The shared memory pre-copy of one move. An exception during a send shuts the connection down, or the receiver would wait forever."""
 
     def __init__(self) -> None:
         self.bytes = 0
-        """Sent."""
+        """Number of bytes sent so far."""
         self._known: Fingerprints | None = None
         self._areas: list[_Area] = []
 
     async def send(self, sock: socket.socket, pids: Iterable[int], limit_bps: int = 0) -> None:
-        """What these processes share, while they run on; ``limit_bps``: bits a second at most (0: no limit)."""
+        """Send the shared memory of these running processes, at no more than ``limit_bps`` bits per second (0: unlimited)."""
         self._areas = await asyncio.to_thread(_find, pids)
         self._known = Fingerprints() if self._areas else None
-        with _whole(sock):
+        with _shutdown_on_error(sock):
             for area in self._areas:
                 await wire.asend(sock, **Ahead(number=area.number, name=area.name, file=area.file).to_map())
                 for _ in range(ROUNDS):
                     if await self._round(sock, area, limit_bps) < SMALL:
                         break
-                await asyncio.to_thread(area.get_ready)
+                await asyncio.to_thread(area.populate)
 
     async def _round(self, sock: socket.socket, area: _Area, limit_bps: int) -> int:
-        """Everything, or what has changed; returns how much that was."""
+        """Send the pages of ``area`` that are new or changed since the last round, and return the number of bytes."""
         loop, before = asyncio.get_running_loop(), self.bytes
         began, parts, contents = loop.time(), Ranges(), b""
         for start, end in _data(area.fd):
             for at in range(start, end, CHUNK):
-                # while one is sent the next is looked at
-                look = asyncio.to_thread(self._look, area, at, min(CHUNK, end - at))
-                (parts, contents), _ = await asyncio.gather(look, self._tell(sock, area, parts, contents))
+                # read the next chunk while this one is sent
+                look = asyncio.to_thread(self._read_changed, area, at, min(CHUNK, end - at))
+                (parts, contents), _ = await asyncio.gather(look, self._send_parts(sock, area, parts, contents))
                 if limit_bps:
                     await asyncio.sleep(began + (self.bytes - before) * 8 / limit_bps - loop.time())
-        await self._tell(sock, area, parts, contents)
+        await self._send_parts(sock, area, parts, contents)
         return self.bytes - before
 
-    def _look(self, area: _Area, at: int, size: int) -> tuple[Ranges, bytes]:
-        """What has to be sent, and remember it."""
+    def _read_changed(self, area: _Area, at: int, size: int) -> tuple[Ranges, bytes]:
+        """Read one chunk, record its fingerprints, and return the ranges and contents that need sending."""
         assert self._known is not None
         contents = _read(area.fd, at, size)
         parts = [(a, b) for part, a, b in self._known.split(area.number, at, contents, keep=True) if part is Part.SEND]
         return [(at + a, at + b) for a, b in parts], b"".join([contents[a:b] for a, b in parts])
 
-    async def _tell(self, sock: socket.socket, area: _Area, parts: Ranges, contents: bytes) -> None:
+    async def _send_parts(self, sock: socket.socket, area: _Area, parts: Ranges, contents: bytes) -> None:
         if parts:
-            area.there += parts
+            area.sent += parts
             await wire.asend(sock, **Ahead(number=area.number, parts=parts).to_map())
             await asyncio.get_running_loop().sock_sendall(sock, contents)
             self.bytes += len(contents)
 
-    # -- the processes stand still -----------------------------------------------------------------------------------------------------
+    # -- while the processes are frozen -----------------------------------------------------------------------------------------
 
     def left_out(self) -> list[tuple[int, int]]:
-        """Device and inode of the areas that the images are to lack.
+        """Return the device and inode of each area that CRIU is to omit from the images.
 
-        Where the last page is not whole CRIU has all of it: read(2) does not tell what lies behind the end.
+        An area that ends in a partial page is left to CRIU, because read(2) cannot see the bytes past the end of the file.
         """
         whole = [a for a in self._areas if a.size and not a.size % PAGE]
         for area in self._areas:
@@ -143,30 +142,30 @@ class SharedAhead:
         return [a.place for a in whole]
 
     async def rest(self, sock: socket.socket) -> None:
-        """Send what is not as it was sent."""
-        with _whole(sock):
+        """Send the pages that have changed since the pre-copy. The processes must be frozen."""
+        with _shutdown_on_error(sock):
             for area in self._areas:
                 changed, zeros = await self._changed(area)
                 for i in range(0, len(zeros), PIECES):
                     await wire.asend(sock, **Ahead(number=area.number, zeros=zeros[i : i + PIECES]).to_map())
                 for parts in batches(changed, CHUNK):
-                    await self._tell(sock, area, parts, await asyncio.to_thread(_read_all, area.fd, parts))
+                    await self._send_parts(sock, area, parts, await asyncio.to_thread(_read_all, area.fd, parts))
 
     async def _changed(self, area: _Area) -> tuple[Ranges, Ranges]:
-        """What the destination has not as it is, and what it has though nothing is there any more."""
-        data, seen = list(_data(area.fd)), memoryview(area.seen())
+        """Return the ranges that differ from what was sent, and the sent ranges that have since become zeros or holes."""
+        data, mapping = list(_data(area.fd)), memoryview(area.mapping())
         pieces = [(at, min(at + _PART, end)) for start, end in data for at in range(start, end, _PART)]
-        found = await asyncio.gather(*(asyncio.to_thread(self._compare, area, seen, *piece) for piece in pieces))
+        found = await asyncio.gather(*(asyncio.to_thread(self._compare, area, mapping, *piece) for piece in pieces))
         zeros = subtract([(0, area.size)], data) + [(a, b) for runs in found for part, a, b in runs if part is Part.ZERO]
-        return [(a, b) for runs in found for part, a, b in runs if part is Part.SEND], intersect(join(area.there), join(zeros))
+        return [(a, b) for runs in found for part, a, b in runs if part is Part.SEND], intersect(join(area.sent), join(zeros))
 
-    def _compare(self, area: _Area, seen: memoryview, start: int, end: int) -> list[tuple[Part, int, int]]:
+    def _compare(self, area: _Area, mapping: memoryview, start: int, end: int) -> list[tuple[Part, int, int]]:
         assert self._known is not None
-        found = [(part, start + a, start + b) for part, a, b in self._known.split(area.number, start, seen[start:end])]
+        found = [(part, start + a, start + b) for part, a, b in self._known.split(area.number, start, mapping[start:end])]
         return [run for run in found if run[0] is not Part.SAME]
 
     def lacking(self, img_dir: str) -> list[tuple[str, int, int]]:
-        """As :attr:`mig.messages.migration.Images.shared`: those areas that the dump has still found."""
+        """Return the pre-copied areas that the dump still found, in the format of :attr:`mig.messages.migration.Images.shared`."""
         deleted = {}
         for name in os.listdir(img_dir):
             if name.startswith(layout.LEFT_OUT):
@@ -180,14 +179,14 @@ class SharedAhead:
         return found
 
     def close(self) -> None:
-        """Let the memory go.  Idempotent."""
+        """Close all areas. Idempotent."""
         for area in self._areas:
             area.close()
         self._areas = []
 
 
 @contextlib.contextmanager
-def _whole(sock: socket.socket) -> Iterator[None]:
+def _shutdown_on_error(sock: socket.socket) -> Iterator[None]:
     try:
         yield
     except BaseException:
@@ -197,7 +196,7 @@ def _whole(sock: socket.socket) -> Iterator[None]:
 
 
 def _find(pids: Iterable[int]) -> list[_Area]:
-    """All that is worth it, opened.  What is unmapped or closed meanwhile is left out."""
+    """Open and return the shared memory areas of ``pids`` that are worth pre-copying, skipping any that vanish meanwhile."""
     links: dict[tuple[int, int], str] = {}
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -227,7 +226,7 @@ def _fits(path: str) -> bool:
 
 
 def _data(fd: int) -> Iterator[tuple[int, int]]:
-    """Where there are pages."""
+    """Yield the ranges of the file that are not holes."""
     end = 0
     while True:
         try:
@@ -241,7 +240,7 @@ def _data(fd: int) -> Iterator[tuple[int, int]]:
 
 
 def _read(fd: int, at: int, size: int) -> bytes:
-    """Whole pages; less where it is shorter by now."""
+    """Read ``size`` bytes, padded to whole pages. Returns less if the file has shrunk."""
     contents = pread_all(fd, size, at)
     return contents.ljust((len(contents) + PAGE - 1) // PAGE * PAGE, b"\0")
 

@@ -1,4 +1,4 @@
-"""What every source of a move has and does alike: its journal, image directory, dump helper, carrier and connection to the destination.
+"""The base of all move sources: the journal, image directory, dump helper, memory carrier and connection to the destination.
 
 The home agent (:mod:`mig.agent.move.home_source`) and a host's keeper (:mod:`mig.cell.host_source`) add the steps.
 """
@@ -51,18 +51,18 @@ from mig.tasks import all_of
 log = logging.getLogger(__name__)
 
 _CONNECTIONS = 32
-"""In one message, which has to fit into a packet to the cell."""
+"""Maximum number of connections in one message, which has to fit into one packet to the cell."""
 
 
 class Changed(MoveFailed):
-    """What the process has, or shares with others, changed in the middle of the move; trying again helps."""
+    """The process's resources changed in the middle of the move. Retrying the move helps."""
 
 
 class SourceBase:
-    """The common half of :class:`mig.migration.runner.Actions`.  ``pid``: the root of the tree, as ``node``, this one, numbers it."""
+    """The shared part of :class:`mig.migration.runner.Actions`. ``pid`` is the PID of the tree's root on ``node``, which is this node."""
 
     lazy = LazyMemory
-    """What carries memory that is not in the images."""
+    """The carrier class for memory that is not in the images."""
 
     def __init__(self, mid: str, dest: Destination, group: Cgroup, facts: ProcessFacts, pid: int, node: NodeInfo) -> None:
         self.mid, self.dest, self.group, self.facts, self.pid, self.node = mid, dest, group, facts, pid, node
@@ -72,47 +72,47 @@ class SourceBase:
         self.work: Path | None = None
         self.img_fd = -1
         self.settings = Settings()
-        """What it brought with it."""
+        """The process attributes that the guest arrived with on this node."""
         self.at_home = True
         self.sealed: set[int] = set()
         self.forgotten: list[Setting] = []
-        """What CRIU does not carry."""
+        """The process attributes that CRIU does not save, read during the dump."""
         self.started: dict[int, int] = {}
-        """When processes were started that have come from elsewhere: of those CRIU's dump does not tell."""
+        """The original start times of processes that were restored on this node, which the dump cannot see."""
         self.used: dict[int, str] = {}
-        """What each process may use of a CPU, as text."""
+        """The CPU features that each process may be using, in text form."""
         self.dumper: Dumper | None = None
         self.shared = SharedAhead()
         self._links = 0
         self._takes_calls = False
         self.external_files: Collection[str] = ()
-        """CRIU's names of open files whose mounts it would not find."""
+        """CRIU ``--external`` keys of open files whose mounts it would not find."""
         self._renumbered = False
         self.minds_device = True
-        """Whether it may have seen a device number, and is to run at the destination."""
+        """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
         self._other_vdso = False
         self._builds: dict[str, list[int]] = {}
         self._mapped: dict[str, bool] = {}
         self._dumped: Dumped | None = None
         self.targets: procfs.Targets = {}
-        """Where its descriptors lead while it stands still."""
+        """The link targets of the frozen tree's descriptors."""
         self._files: SameFiles | None = None
         self.calls: list[restart_syscalls.Call] = []
         self.flocks: list[home_locks.Flock] = []
         self.inet: dict[int, inet.Inet] = {}
-        """Its sockets of TCP and UDP, as they were seen last."""
+        """The tree's TCP and UDP sockets at the last scan, by inode."""
         self._plain: dict[int, list[plain.Watch]] = {}
-        """Those of them that are not CRIU's."""
+        """The epoll watches of the plain connections, which are moved without CRIU, by socket inode."""
         self._shim = False
         self.lent = False
-        """Whether home's end of its network has taken them over."""
+        """Whether home's side of the guest's network has taken over the sockets in ``inet``."""
         self.rests: list[tuple[inet.Inet, socket_state.Rest]] = []
-        """What CRIU forgets of them."""
+        """The socket state that CRIU does not save."""
         self.rings: dict[int, list[procfs.Descriptor]] = {}
-        """Its io_uring, by process."""
+        """The tree's io_uring descriptors, by PID."""
         self.names: list[str] = []
-        """Of its unix sockets, which the copy's restore takes away."""
-        self._heard = False
+        """The paths of the tree's Unix sockets, which the restore unlinks and binds again."""
+        self._copy_accepted = False
         self.bytes = 0
         self.rounds = 0
         self.cpu_before = 0.0
@@ -126,7 +126,9 @@ class SourceBase:
         return str(self.work / "img")
 
     async def choose_carrier(self, node: NodeInfo, members: Members, *, record_locks: bool) -> None:
-        """The way that memory goes.  ``members``: gives those whose memory may be hidden, see :class:`LazyMemory`."""
+        """Choose how memory is transferred. ``members`` returns the processes whose memory may be hidden from CRIU
+        (:class:`LazyMemory`).
+        """
         able = await asyncio.to_thread(features.probe)
         hideable, self.sealed = await asyncio.to_thread(hide_memory.survey, pids := members())
         situation = Situation(
@@ -138,11 +140,11 @@ class SourceBase:
         self.carrier = FullDump(why) if mode == "full" else self.lazy(node, members, mode=mode, why=why, limit_bps=self.wanted[1])
 
     def uses(self) -> dict[int, Abilities]:
-        """What each process may use of a CPU by now, by its number in the images; empty where there is no more to say than at first."""
+        """Return the CPU features that each process may be using, by its PID in the images. Empty if the original facts still hold."""
         raise NotImplementedError
 
     def unfit(self) -> str:
-        """Why it cannot go on with the destination's CPU after what it has started or loaded by now; "" when it can."""
+        """Return why the destination's CPU cannot run the programs and libraries that the tree has loaded by now, or "" if it can."""
         if not (each := self.uses()):
             return ""
         self.used, now = {p: a.text for p, a in each.items()}, programs.together(each)
@@ -150,9 +152,9 @@ class SourceBase:
         return compatibility.against(now, self.dest.node, self.node, f"{self.facts.comm} ({self.facts.pid})")
 
     async def prepare(self, request: dict[str, Any], used: Pieces, cell_init: int | None = None) -> None:
-        """Have a cell made at the destination; what this side will need starts meanwhile.  Raises :class:`mig.errors.MigError`.
+        """Have the destination prepare a cell, and start the dump helper meanwhile. Raises :class:`mig.errors.MigError`.
 
-        ``request``: the home agent's part of the prepare message; ``used``: what the process uses of mapped files.
+        ``request`` is the home agent's part of the prepare message. ``used`` lists the parts of mapped files to prefetch.
         """
         memory = await self.carrier.prepare()
         ours = SourcesPart(facts=self.facts, used=used, memory_source=dataclasses.asdict(memory) if memory else {})
@@ -175,9 +177,9 @@ class SourceBase:
                 what = f"{self.facts.comm} ({self.facts.pid}) has network connections, and there it would not have its home's network"
                 raise CannotMove(f"{self.dest.node.name} cannot take it", reasons=[f"{what}: {answer.network}"])
             if not answer.shm and self.dest.node.id != request["home"]["id"]:
-                await self._needs_no_shm()
+                await self._refuse_shm_users()
             self._renumbered = self.minds_device and self.dest.device != self.facts.device
-            await self._let_walks_end()
+            await self._wait_for_device_users()
             if self.carrier.mode != "full" and (why := answer.no_pager):
                 await self.carrier.close()
                 self.carrier = FullDump(f"{self.dest.node.name}: {why}")
@@ -186,16 +188,16 @@ class SourceBase:
             await asyncio.gather(helper, return_exceptions=True)  # it ends what it has started
             raise
 
-    async def _needs_no_shm(self) -> None:
-        """Raises :class:`CannotMove`."""
+    async def _refuse_shm_users(self) -> None:
+        """Raise :class:`CannotMove` if the tree uses a name in /dev/shm, which an older destination cannot provide."""
         # a guest's age counts from its last arrival
         since = time.time() - self.facts.age_s if not self.settings.starts() and self.at_home else 0.0
         if name := await asyncio.to_thread(shm.name_in_use, self.pid, self.facts.uid, since):
             why = f"{self.dest.node.name} runs an older version, where it would not find {name}"
             raise CannotMove(why, hint="update it, or take another node")
 
-    async def _let_walks_end(self) -> None:
-        """Wait, for a while, until it does not depend on the device number of its files.  Raises :class:`CannotMove`."""
+    async def _wait_for_device_users(self) -> None:
+        """Wait until the tree no longer depends on the device number of its files. Raises :class:`CannotMove` on timeout."""
         deadline, reasons = time.monotonic() + timeouts.BETWEEN(), self.facts.compares
         while self._renumbered and reasons:
             if time.monotonic() > deadline:
@@ -204,14 +206,14 @@ class SourceBase:
             reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(procfs.tree(self.pid))))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
-        """The dump helper stands ready, everything is imported that the freeze will need."""
+        """Create the work directory, start the dump helper, and import everything that is needed during the pause."""
         self.work = workdir.make(self.mid, "source", self.facts.rss)
         self.img_fd = os.open(self.img, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         layout.image("core")  # imported here: 0.1 s that would otherwise fall into the freeze
         self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init)
 
     async def precopy(self) -> None:
-        """What goes before the freeze; what is slow to read is read now."""
+        """Do everything that can precede the freeze: send memory, read what is slow to read, and warm up caches."""
         assert self.dumper is not None
         await short_writes.wait_for_large(self.group.procs())  # write tracking begins with a stop
         moved = await self.carrier.precopy()
@@ -222,24 +224,24 @@ class SourceBase:
             self.bytes += self.shared.bytes
         self._takes_calls = faulted.takes_calls(self.group.procs())
         self._builds = await asyncio.to_thread(build_ids.of_processes, self.group.procs())
-        # of one that is stored nobody knows yet on which kernel it will go on
+        # the next kernel of a stored guest is not known yet
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
         await short_writes.wait_for_large(self.group.procs())
         # last, because names are trusted for a second
-        await all_of(self._look_up_there(), self._rehearse())
+        await all_of(self._look_up_at_destination(), self._warm_up())
 
-    async def _look_up_there(self) -> None:
+    async def _look_up_at_destination(self) -> None:
         if self.dest.looks_up:
             targets = procfs.targets(self.group.procs())
             held = {name for its in targets.values() for name in its.values()}
             only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
             await self.dest.look_up([*prefetch.opened(targets), *self._mapped], only_mapped)
 
-    async def _rehearse(self) -> None:
-        """See :mod:`mig.criu.warmup`."""
+    async def _warm_up(self) -> None:
+        """Run the pause's code on dummy images so that it is fast later. See :mod:`mig.criu.warmup`."""
         with contextlib.suppress(OSError), warmup.images(self.img) as img:  # it still runs: the steps themselves will tell
             images.carry_files(img)
             images.pending_signals(img, warmup.PID)
@@ -252,7 +254,7 @@ class SourceBase:
                 diag.unaccepted()
 
     async def dump(self, pid: int, freezer: str) -> Dumped:
-        """CRIU's dump of the tree under ``pid`` (numbered as CRIU sees it) into the images."""
+        """Have CRIU dump the tree under ``pid`` (in CRIU's PID namespace), and collect the state that CRIU does not save."""
         assert self.dumper is not None
         if self.rings:  # it may have made one since it was asked for
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
@@ -270,7 +272,7 @@ class SourceBase:
         asyncio.get_running_loop().call_soon(self._choose_plain, chosen)  # when the helper has its order, and before all that follows
         rest = asyncio.ensure_future(self._send_rest())
         try:
-            result, _, found = await all_of(dumped, self.meanwhile(), self._forgotten())
+            result, _, found = await all_of(dumped, self.meanwhile(), self._read_unsaved_state())
             await rest
         finally:
             if not rest.done():
@@ -299,10 +301,10 @@ class SourceBase:
         self.names = images.carry_files(self.img, self._builds)
 
     async def meanwhile(self) -> None:
-        """What else is to be done while CRIU dumps."""
+        """Do a subclass's additional work while CRIU dumps. The default does nothing."""
 
-    async def _forgotten(self) -> list[Setting]:
-        """Read what CRIU forgets."""
+    async def _read_unsaved_state(self) -> list[Setting]:
+        """Read the socket state and process attributes that CRIU does not save."""
 
         def read() -> list[Setting]:
             others = [s for ino, s in self.inet.items() if ino not in self._plain]
@@ -312,7 +314,7 @@ class SourceBase:
         return await asyncio.to_thread(read)
 
     async def _send_rest(self) -> None:
-        """Plain connections, and what has changed of shared memory that went ahead."""
+        """Send the plain connections, and the shared memory that has changed since its pre-copy."""
         if self.dest.sock is not None:
             await asyncio.sleep(0)  # CRIU is told first
             saved = plain.save((self.inet[ino], watches) for ino, watches in self._plain.items())
@@ -327,7 +329,7 @@ class SourceBase:
             self.bytes += self.shared.bytes - before
 
     async def undo_dump(self) -> None:
-        """The names that it has made are removed, and what was read of sockets is back there."""
+        """Undo the dump's side effects: remove the links that it created, and put back the data read from sockets."""
         if self._dumped is None:
             await self.stop_dumper()  # a CRIU that is still at work leaves the tree frozen: nobody may thaw it before
         socket_state.give_back(self.rests)
@@ -342,27 +344,29 @@ class SourceBase:
                 links.remove(self.img)
 
     async def stop_dumper(self) -> None:
-        """End the dump helper; idempotent."""
+        """Stop the dump helper. Idempotent."""
         if self.dumper is not None:
             await self.dumper.close()
             self.dumper = None
 
     def listening(self) -> list[int]:
-        """The ports at which it takes connections."""
+        """Return the ports on which the tree listens."""
         self.inet = inet.among(procfs.targets(self.group.procs()), self.inet)
         return inet.listening(self.inet.values())
 
     async def let_connect(self, ports: list[int]) -> None:
-        """New connections to these ports wait: those that are just being made are given a moment.  Their other end may be gone for good."""
+        """Wait briefly for handshakes in progress on these ports, where new connections are already held back. Their peers may never
+        reply.
+        """
         await reach(Fault.AT_GATE)
         deadline = time.monotonic() + timeouts.BETWEEN()
         while ports and time.monotonic() < deadline and await asyncio.to_thread(inet.half_open, self.pid, ports):
             await asyncio.sleep(POLL)
 
     async def freeze(self) -> None:
-        """The tree stands still; what its threads wait in is noted, because CRIU will break it off.
+        """Freeze the tree, and record the system calls that CRIU will interrupt.
 
-        What CRIU cannot carry and is over in a moment, it is given that moment for.  Raises ``MoveFailed`` when it does not end.
+        If the tree is in a transient state that CRIU cannot dump, thaw it and retry. Raises ``MoveFailed`` if that state persists.
         """
         priority.group_high()
         limit = timeouts.BETWEEN()
@@ -378,10 +382,12 @@ class SourceBase:
                 self.group.thaw()
                 if time.monotonic() > deadline:
                     raise MoveFailed(f"for {limit:g} s {why}")
-                await asyncio.sleep(random.uniform(0.001, 0.005))  # not in step with what it does
+                await asyncio.sleep(random.uniform(0.001, 0.005))  # random, to avoid locking step with the program
 
     def _not_now(self, waiting: list[restart_syscalls.Call], diag: sockets.UnixDiag) -> str:
-        """Why it stands where CRIU cannot dump it; "" if it does not.  A thread between vfork and its child's exec comes to no stop."""
+        """Return why CRIU cannot dump the frozen tree in its current state, or "" if it can. For example, a vfork parent cannot be
+        stopped.
+        """
         if parent := restart_syscalls.in_vfork(waiting):
             return f"process {parent} has waited in vfork for its child's exec"
         in_calls = set() if self._takes_calls else {c.tid for c in waiting if c.nr >= 0}
@@ -411,7 +417,9 @@ class SourceBase:
         return f"it has had {what}" if what else ""
 
     def _wait_for_exiting(self) -> None:
-        """Members that were just ending are no members any more and do not freeze; CRIU takes them as soon as they are zombies."""
+        """Wait until exiting processes have become zombies. They have left the cgroup and do not freeze, and CRIU can only dump them
+        then.
+        """
         deadline = time.monotonic() + timeouts.EXITING()
         members = set(self.group.procs())
         while time.monotonic() < deadline:
@@ -420,14 +428,14 @@ class SourceBase:
             time.sleep(POLL)
 
     def thaw(self) -> None:
-        """The tree goes on, with the system calls that CRIU broke off mended."""
+        """Resume the tree, restarting the system calls that CRIU interrupted."""
         if self.calls:
             restart_syscalls.mend_running(self.calls, self.group.thaw)
         else:
             self.group.thaw()
 
     async def ship(self, rest: dict[int, bytes]) -> None:
-        """Images to the destination."""
+        """Send the images to the destination, with the unread input ``rest`` and the state that CRIU does not save."""
         shared = self.shared.lacking(self.img)
         self.shared.close()
         self.bytes += await self.dest.ship(
@@ -443,16 +451,16 @@ class SourceBase:
         )
 
     async def fill(self) -> None:
-        """The destination fetches all that is missing, where nothing may stay here."""
+        """Have the destination fetch all missing memory before the commit, if none may stay on this node."""
         if self.carrier.to_the_end:
             await self.dest.fill()
 
     def ahead(self) -> float:
-        """CPU seconds of who sends memory before the freeze, and looks what is slow to read."""
+        """Return the pre-copy's progress counter: the CPU seconds of its helpers, plus the gigabytes of shared memory sent."""
         return self.carrier.ahead() + self.shared.bytes / 1e9 + (progress.used(self.dumper.pid) if self.dumper is not None else 0.0)
 
     def verify(self) -> None:
-        """The last look before the commit; raises :class:`mig.errors.MigError`."""
+        """Do the last checks before the commit. Raises :class:`mig.errors.MigError`."""
         if procfs.state(self.pid) in (None, "Z"):
             raise MoveFailed("it was killed while it stood frozen")
         if not self.group.is_frozen():
@@ -462,25 +470,25 @@ class SourceBase:
         self.dest.verify()
 
     async def write_commit(self) -> None:
-        """The commit: from here on the destination's copy may run."""
+        """Write the commit record, after which the destination's copy may run."""
         self.journal.write(COMMIT)
 
     async def send_go(self) -> None:
-        """GO and the wait for RUNNING."""
+        """Send GO and wait for the destination's RUNNING."""
         self.cpu_there = (await self.dest.go()).cpu_ms / 1000
 
     async def ask_destination(self) -> str:
-        """What the destination's node says of this move."""
-        said = await self.dest.ask(self.mid)
-        # a node that lost power has lost its journal too, but home has heard of the copy, which is lost with it
-        return "running" if self._heard else said
+        """Ask the destination's node for the outcome of this move."""
+        answer = await self.dest.ask(self.mid)
+        # A node that lost power has lost its journal too, but home knows that the copy was accepted and is lost with the node.
+        return "running" if self._copy_accepted else answer
 
     def hear_of_copy(self) -> None:
-        """Home has heard that the copy is about to run."""
-        self._heard = True
+        """Record that the destination has told home that its copy is about to run."""
+        self._copy_accepted = True
 
     def moved(self) -> MoveResult:
-        """What is reported of an arrived move, beside its times."""
+        """Return the statistics of the completed move, other than its timings."""
         cpu = self.cpu_used() - self.cpu_before + self.cpu_there
         moved: MoveResult = {"bytes": self.bytes, "rounds": self.rounds, "mode": self.carrier.mode, "cpu_ms": round(cpu * 1e3)}
         if self.carrier.why:
@@ -488,14 +496,14 @@ class SourceBase:
         return moved
 
     def cpu_used(self) -> float:
-        """CPU seconds of this process and its helpers so far."""
+        """Return the CPU seconds that this process and its helpers have used so far."""
         return procfs.cpu_s(os.getpid())
 
     async def settled(self, outcome: Outcome) -> None:
-        """The outcome is known here, and all that had to be done about it is done: the journal has served."""
+        """Record the final outcome, confirm an arrival to the destination, and delete the journal. Call this after all cleanup."""
         if self._dumped is not None:
-            said = "dump: %s ms, %d bytes of memory in the images, %d connections beside them"
-            log.info(said, self._dumped.ms, self._dumped.pages_bytes, len(self._plain))
+            summary = "dump: %s ms, %d bytes of memory in the images, %d connections beside them"
+            log.info(summary, self._dumped.ms, self._dumped.pages_bytes, len(self._plain))
         if outcome is Outcome.ARRIVED:
             self.journal.conclude(ARRIVED)
             await self.dest.known(self.mid)

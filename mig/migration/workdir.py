@@ -14,20 +14,20 @@ from mig.kernel import pidfd
 from mig.model import ProcessId
 
 CANDIDATES = (paths.WORK, Path("/dev/shm/mig"), paths.STATE / "work")
-"""In order of preference: /run and /dev/shm are memory; the disk is slower and larger."""
+"""Base directories for images, in order of preference: /run and /dev/shm are in memory; the disk is slower but larger."""
 _LEGACY = Path("/var/tmp/mig")
-"""Used by helpers of version 0.1.0, which outlive an upgrade."""
+"""The base directory used by helpers of version 0.1.0, which outlive an upgrade."""
 DISK = paths.STATE / "stored"
-"""Where the images of stored guests are put; of no use after a boot, since the home agent and the process at home are gone then."""
+"""The directory for the images of stored guests. They are useless after a reboot, which ends the home agent and the deputy."""
 LEFT_ON_DISK = 0.05
-"""Part of that file system that must stay free."""
+"""Fraction of the disk that must stay free after storing images."""
 MARGIN = 64 << 20
-"""Bytes beside the memory itself: everything that CRIU writes but pages, ghost files included."""
+"""Headroom in bytes for everything that CRIU writes other than pages, including ghost files."""
 _OWNER = "owner"
 
 
 def make(mid: str, side: str, need: int) -> Path:
-    """A new directory for ``need`` bytes of images; raises :class:`MoveFailed` when no place has the room."""
+    """Create a work directory for ``need`` bytes of images. Raises :class:`MoveFailed` if no base directory has enough space."""
     tried = []
     for base in CANDIDATES:
         try:
@@ -42,14 +42,14 @@ def make(mid: str, side: str, need: int) -> Path:
             continue
         v = os.statvfs(base)
         if v.f_bavail * v.f_frsize >= need + MARGIN:
-            return _made(base / f"{mid}.{side}")
+            return _create(base / f"{mid}.{side}")
         tried.append(str(base))
     hint = "free some memory, or enlarge /run (mount -o remount,size=...)"
     raise MoveFailed(f"no room for {need >> 20} MiB of images in any of {', '.join(tried)}", hint=hint)
 
 
 def existing() -> list[Path]:
-    """All work directories of this node, of living and of dead helpers."""
+    """Return all work directories on this node, whether or not their owner is alive."""
     return [d for base in (*CANDIDATES, _LEGACY, DISK) if _trusted(base) for d in sorted(base.iterdir())]
 
 
@@ -66,20 +66,20 @@ def _trusted(base: Path) -> bool:
 
 
 def make_on_disk(mid: str, need: int) -> Path:
-    """A new directory for images that may lie for days; raises :class:`MoveFailed` when the disk has not the room."""
+    """Create a work directory on disk, for images that may be kept for days. Raises :class:`MoveFailed` if there is not enough space."""
     DISK.mkdir(mode=0o700, parents=True, exist_ok=True)
     room_on_disk(DISK, need)
-    return _made(DISK / f"{mid}.destination")
+    return _create(DISK / f"{mid}.destination")
 
 
 def room_on_disk(place: Path, need: int) -> None:
-    """Raises :class:`MoveFailed` where the disk has not the room for ``need`` bytes of images."""
+    """Raise :class:`MoveFailed` if the file system of ``place`` has no space for ``need`` bytes of images plus headroom."""
     v = os.statvfs(place)
     if v.f_bavail * v.f_frsize < need + MARGIN + LEFT_ON_DISK * v.f_blocks * v.f_frsize:
         raise MoveFailed(f"no room for {need >> 20} MiB of images in {place}", hint="free some space on that disk")
 
 
-def _made(d: Path) -> Path:
+def _create(d: Path) -> Path:
     shutil.rmtree(d, ignore_errors=True)
     d.mkdir(mode=0o700)  # CRIU writes its images with mode 0644
     (d / "img").mkdir()
@@ -89,7 +89,7 @@ def _made(d: Path) -> Path:
 
 
 def owner(d: Path) -> ProcessId | None:
-    """The process that made this directory; None while it is just being made or removed."""
+    """Return the process that created the work directory ``d``, or None while it is being created or removed."""
     try:
         pid, start, boot = (d / _OWNER).read_text().split()
     except (OSError, ValueError):
