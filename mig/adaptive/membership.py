@@ -1,10 +1,12 @@
-"""The node's membership in the pool, as its owner's presence decides: facts in, instructions out.
+"""The state machine that decides, from the owner's presence, whether a node is in the pool. It takes facts and returns instructions.
 
-States: ``in-pool`` (guests are welcome) · ``lingering`` (an option: no new guests, those that are here run at idle priority and stay as
-long as the owner does not feel them, after Ryu & Hollingsworth, "Exploiting Fine-Grained Idle Periods in Networks of Workstations", IEEE
-TPDS 11(7), 2000) · ``leaving`` (guests are being sent away) · ``out`` (no guest runs here).
+* ``in-pool``: guests are accepted.
+* ``lingering`` (optional): no new guests are accepted; present ones run at idle priority as long as they do not disturb the owner. After
+  Ryu & Hollingsworth, "Exploiting Fine-Grained Idle Periods in Networks of Workstations", IEEE TPDS 11(7), 2000.
+* ``leaving``: guests are being evicted.
+* ``out``: no guest runs here.
 
-Pure: no clock, no I/O.  ``now`` is any monotonic time in seconds.
+It reads no clock and does no I/O. ``now`` is any monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -18,14 +20,14 @@ from mig.adaptive.sessions import Session
 from mig.records import record
 
 FRESH = 15.0
-"""Seconds for which a touch of a key counts as somebody being there now.  The kernel notes a terminal's input only every 8 s."""
+"""Seconds after the last input for which a user counts as present. The kernel updates a terminal's access time only every 8 s."""
 
 LATELY = "its owner was here lately"
-"""Why it waits to be in the pool again, in public and in private."""
+"""The reason shown, locally and to the pool, while the node waits to rejoin."""
 
 
 class State(StrEnum):
-    """Where the node stands."""
+    """A node's membership state in the pool."""
 
     IN = "in-pool"
     LINGERING = "lingering"
@@ -35,11 +37,11 @@ class State(StrEnum):
 
 @record(frozen=True)
 class Facts:
-    """What is seen at ``now``.
+    """The observations of a node at time ``now``.
 
-    ``idle_s``: since anybody touched keyboard, mouse or terminal, logged in or out; inf where nothing is known.  ``owner_load``: runnable
-    threads of local people's own processes (no guests, no managed jobs).  ``guests``: other nodes' that run here, frozen ones not
-    counted.  ``felt``: by what the owner feels them in spite of their idle priority; "" when not.
+    ``idle_s`` is the time since the last input, login or logout (infinity if unknown). ``owner_load`` counts the runnable threads of
+    local users' own processes, without guests and jobs. ``guests`` counts other nodes' guests here that are not frozen. ``felt`` says
+    how they disturb the owner despite idle priority, or is "".
     """
 
     now: float
@@ -55,31 +57,31 @@ class Facts:
 
 @record(frozen=True)
 class Shut:
-    """No new guests; ``why`` goes to the pool and names nobody."""
+    """Instruction to refuse new guests. ``why`` is advertised to the pool, and names no user."""
 
     why: str
 
 
 @record(frozen=True)
 class Vacate:
-    """Send all guests away, and those that come late."""
+    """Instruction to evict all guests, including late arrivals."""
 
     why: str
 
 
 @record(frozen=True)
 class Lower:
-    """Guests run only when nobody else wants the CPU."""
+    """Instruction to run guests at idle priority."""
 
 
 @record(frozen=True)
 class Admit:
-    """Guests are welcome: end sending them away, let frozen ones go on, give them their usual priority."""
+    """Instruction to accept guests again: stop evicting, resume frozen guests, and restore their priority."""
 
 
 @record(frozen=True)
 class Changed:
-    """For the log and ``mosctl events``; ``why`` names people of this machine."""
+    """A state change to report in the log and in ``mosctl events``. ``why`` may name local users."""
 
     state: State
     before: State
@@ -91,45 +93,45 @@ Instruction = Shut | Vacate | Lower | Admit | Changed
 
 @record()
 class Membership:
-    """One node's; ``step`` takes the facts and returns what is to be done.  The first step always says which of the two it is."""
+    """One node's membership state machine. The first :meth:`step` always returns instructions, to join the pool or to leave it."""
 
     rules: Rules
     state: State = State.OUT
     why: str = ""
-    """Why it is not in the pool, in words that name people; "" when it is."""
+    """Why the node is not in the pool, naming users; "" while it is in the pool."""
     public: str = ""
-    """The same for the pool, naming nobody."""
+    """Why the node is not in the pool, without user names, as advertised to other nodes."""
     since: float = 0.0
     """When the state was entered."""
     last_sign: float = -math.inf
-    """When the owner was last seen to be there."""
+    """Time of the last sign of the owner's presence."""
     _begun: bool = field(default=False, repr=False)
-    _there: bool = field(default=False, repr=False)
+    _present: bool = field(default=False, repr=False)
 
     def counted(self, sessions: tuple[Session, ...]) -> list[Session]:
-        """The sessions that matter to the rules."""
+        """Return the sessions that count as the owner's presence under the rules."""
         if self.rules.leave_on == "never":
             return []
         mine = [s for s in sessions if s.person and s.service not in self.rules.ignored]
         return [s for s in mine if s.console] if self.rules.leave_on == "console-login" else mine
 
     def step(self, f: Facts) -> list[Instruction]:
-        """The facts of a moment; call it whenever something may have changed, and each second."""
-        private, public = self._sign(f)
+        """Advance the state machine with the facts ``f``, and return the instructions. Call it every second and at every change."""
+        private, public = self._presence(f)
         first, self._begun = not self._begun, True
-        was_there, self._there = self._there, bool(private)
+        was_present, self._present = self._present, bool(private)
         if first:
             self.since = f.now
         if first or self.state is State.IN:
-            return self._leave(f, private, public) if private else self._return(f) if first else []
+            return self._leave(f, private, public) if private else self._rejoin(f) if first else []
         if not private and f.now - self.last_sign >= self.rules.rejoin.seconds:
-            return self._return(f)
-        news: list[Instruction] = []
-        if private or was_there:
+            return self._rejoin(f)
+        instructions: list[Instruction] = []
+        if private or was_present:
             self.why = private or LATELY
             if (public := public or LATELY) != self.public:
                 self.public = public
-                news = [Shut(self._for_the_pool())]
+                instructions = [Shut(self._advertised_reason())]
         match self.state:
             case State.LINGERING if f.felt:
                 self.why += f"; its owner feels the guests: {f.felt}"
@@ -137,20 +139,20 @@ class Membership:
             case State.LEAVING if not f.guests:
                 return self._enter(State.OUT, f)
             case State.OUT if f.guests:
-                # one that was on its way here while the door was shut
+                # a guest that was in transit when the node was blocked
                 return [*self._enter(State.LEAVING, f), Vacate(self.public)]
-        return news
+        return instructions
 
     def rejoins_in(self, now: float) -> float | None:
-        """Seconds until it is back if nobody shows up; None when it is in the pool, or when somebody is there now."""
-        if self.state is State.IN or self._there:
+        """Return the seconds until the node rejoins if nobody appears. Return None if it is in the pool or somebody is present."""
+        if self.state is State.IN or self._present:
             return None
         return max(0.0, self.last_sign + self.rules.rejoin.seconds - now)
 
     # -- inside -------------------------------------------------------------------------------------------------------------------
 
-    def _sign(self, f: Facts) -> tuple[str, str]:
-        """Why the owner counts as being there now, in private and in public words; "" when not.  Notes the last sign."""
+    def _presence(self, f: Facts) -> tuple[str, str]:
+        """Return why the owner counts as present, with and without user names ("" if absent), and update ``last_sign``."""
         sessions = self.counted(f.sessions)
         active = self.rules.leave_on == "active-user"
         watching = self.rules.rejoin.idle or active
@@ -180,7 +182,7 @@ class Membership:
         # priority first: the owner must not wait for the guests to have gone
         return [*self._enter(State.LEAVING, f), Lower(), Vacate(public)]
 
-    def _return(self, f: Facts) -> list[Instruction]:
+    def _rejoin(self, f: Facts) -> list[Instruction]:
         before, self.state, self.why, self.public = self.state, State.IN, "", ""
         seen = "nobody is seen" if self.last_sign == -math.inf else f"nobody has been here for {f.now - self.last_sign:.0f} s"
         self.since = f.now
@@ -188,7 +190,7 @@ class Membership:
 
     def _enter(self, state: State, f: Facts) -> list[Instruction]:
         before, self.state, self.since = self.state, state, f.now
-        return [Shut(self._for_the_pool()), Changed(state, before, self.why)]
+        return [Shut(self._advertised_reason()), Changed(state, before, self.why)]
 
-    def _for_the_pool(self) -> str:
+    def _advertised_reason(self) -> str:
         return f"{self.state}: {self.public}"

@@ -1,8 +1,8 @@
-"""Who is logged in here: what PAM's notes, utmp and logind say, put together so that each session counts once.
+"""Parses login sessions from mospam's records, utmp and logind, and merges them so that each session counts once. No I/O.
 
-Pure: texts and bytes in, sessions out.  None of the sources is complete.  PAM's notes come at once, but only where its line is installed;
-utmp knows sessions with a terminal; logind only runs on systemd.  A session counts that any of them knows and whose process lives, so a
-lost message, a crashed login program and an omdiscd that was not there all heal by themselves.
+No source is complete. mospam's records are immediate, but exist only where its PAM line is installed; utmp has only sessions with a
+terminal; logind needs systemd. A session counts if any source lists it and its process is alive. So a lost notification, a crashed login
+program or a stopped omdiscd needs no special handling.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _TEXT = 200
 
 @record(frozen=True)
 class Session:
-    """One session.  ``pid``: the process that stands for it; ``start``: its start in clock ticks, 0: unknown; ``since``: boot time, s."""
+    """One login session, represented by process ``pid``.
+
+    ``start`` is that process's start time in clock ticks (0 if unknown); ``since`` is the login time in seconds since boot.
+    """
 
     pid: int
     user: str
@@ -41,29 +44,29 @@ class Session:
 
     @property
     def person(self) -> bool:
-        """Whether a person may be behind it: not behind a login screen, or a session that its program declares as background."""
+        """Return whether the session may belong to a person, that is, it is neither a login screen nor declared as background."""
         return self.service not in _GREETERS and (self.kind or _PEOPLE).startswith(_PEOPLE)
 
     @property
     def console(self) -> bool:
-        """Whether the person sits at this machine: on a virtual console, or before a display of it."""
+        """Return whether the user sits at this machine, on a virtual console or a local display."""
         if self.host not in ("", "localhost") and not self.host.startswith(":"):
             return False
         tty = self.tty.removeprefix("/dev/")
         return bool(self.seat) or tty.startswith(":") or tty == "console" or (tty.startswith("tty") and tty[3:].isdigit())
 
     def words(self) -> str:
-        """For people of this machine: who, how, where from."""
+        """Describe the session for local display: user, service, terminal and remote host."""
         how = ", ".join(x for x in (self.service, self.tty if self.tty != self.service else "", self.host and f"from {self.host}") if x)
         return f"{self.user} ({how})" if how else self.user
 
     def public(self) -> str:
-        """For the pool: that somebody is here, not who."""
+        """Describe the session for other nodes, without naming the user."""
         return f"somebody is logged in{f' by {self.service}' if self.service else ''}"
 
 
 def note(pid: int, text: str) -> Session:
-    """A note of ``mospam``; raises ``ValueError`` when it is not one."""
+    """Parse the record that ``mospam`` wrote for session process ``pid``. Raises ``ValueError`` if it is malformed."""
     f = dict(line.partition("=")[::2] for line in text.splitlines() if line)
     if not {"start", "since", "service", "user"} <= f.keys() or any(len(v) > _TEXT for v in f.values()) or not f["user"]:
         raise ValueError("not a note of mospam")
@@ -72,7 +75,7 @@ def note(pid: int, text: str) -> Session:
 
 
 def utmp(data: bytes, *, boot: float = 0.0) -> list[Session]:
-    """The users' records of a utmp file.  ``boot``: wall time minus boot time, s.  A torn last record is left out."""
+    """Parse the user sessions in a utmp file, ignoring a truncated last record. ``boot`` is the wall time of the boot."""
     out = []
     for at in range(0, len(data) - _UTMP.size + 1, _UTMP.size):
         kind, pid, line, _, user, host, _, _, _, seconds, _, _ = _UTMP.unpack_from(data, at)
@@ -88,7 +91,7 @@ def _text(b: bytes) -> str:
 
 
 def logind(ident: str, text: str) -> Session | None:
-    """A file of /run/systemd/sessions, as libsystemd reads it; None for one behind which there is no person (greeter, closing)."""
+    """Parse a file of /run/systemd/sessions as libsystemd does. Return None for a session without a person (greeter, closing)."""
     f = dict(line.partition("=")[::2] for line in text.splitlines() if "=" in line and not line.startswith("#"))
     leader = f.get("LEADER", "")
     if not f.get("CLASS", _PEOPLE).startswith(_PEOPLE) or f.get("STATE") == "closing" or not leader.isdigit() or not f.get("USER"):
@@ -102,8 +105,11 @@ def logind(ident: str, text: str) -> Session | None:
 
 
 def merge(sources: Iterable[Iterable[Session]], ancestors: dict[int, list[int]]) -> list[Session]:
-    """One session of all that mean the same: same process, or one below the other's, or the same terminal.  Earlier sources are kept,
-    and learn the terminal, seat and logind's id from later ones.  ``ancestors``: of each session's pid."""
+    """Merge duplicate sessions: those of one user with the same process, a process and its descendant, or the same terminal.
+
+    Earlier sources win, and are completed with the terminal, seat and logind id from later ones. ``ancestors`` has the ancestors of each
+    session's PID.
+    """
     out: list[Session] = []
     for source in sources:
         known = len(out)
@@ -122,7 +128,7 @@ def merge(sources: Iterable[Iterable[Session]], ancestors: dict[int, list[int]])
 
 
 def _real(tty: str) -> bool:
-    """sshd calls its sessions' terminal "ssh" before they have one."""
+    """Return whether ``tty`` names a real terminal or display. sshd reports "ssh" before a session has one."""
     return tty.startswith(("pts/", "tty", ":"))
 
 

@@ -1,4 +1,4 @@
-"""How well a pool is balanced, as openMosix's monitor showed it: 100 % means as equal as whole processes allow."""
+"""The pool's load-balancing efficiency, as openMosix's monitor showed it: 100 % means as even as whole processes allow."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mig.economy.price import NodeView
 
 
 def best_peak(powers: Sequence[float], threads: int) -> float:
-    """The least highest load, in threads per standard CPU, with which ``threads`` can be spread over nodes of these powers."""
+    """Return the lowest achievable peak load, in threads per standard CPU, when ``threads`` are spread over nodes with these powers."""
     counts = [0] * len(powers)
     for _ in range(threads):
         i = min(range(len(powers)), key=lambda j: ((counts[j] + 1) / powers[j], -powers[j]))
@@ -17,7 +17,7 @@ def best_peak(powers: Sequence[float], threads: int) -> float:
 
 
 def efficiency(nodes: Iterable[NodeView]) -> float:
-    """The least possible highest load over the real one, 0 to 1; 1 where nothing runs."""
+    """Return the lowest achievable peak load divided by the actual one, from 0 to 1. An idle pool scores 1."""
     views = [n for n in nodes if n.power > 0]
     threads = min(1000, round(sum(n.k for n in views)))
     if not views or not threads:

@@ -1,7 +1,7 @@
-"""For how long each other node has been the better place: what a move can gain is bounded by how long the difference will last.
+"""Tracks how long each other node has been cheaper than this one. A move gains only for as long as that load gap lasts.
 
-A process that will run for an hour gains nothing for an hour where the other node is idle for an instant.  How long an imbalance lasts is
-not known; one that has lasted T seconds is expected to last T more, as with the lives of processes, but not less than :data:`HORIZON_S`.
+A process with an hour to run does not gain for an hour on a node that is idle for an instant. As with process lifetimes, a gap that has
+lasted T seconds is expected to last T more, but at least :data:`HORIZON_S`.
 """
 
 from __future__ import annotations
@@ -11,23 +11,26 @@ from collections.abc import Iterable
 from mig.economy.price import NodeView, added, saved
 
 HORIZON_S = 8.0
-"""Seconds for which any difference is believed to last: as long as what nodes tell of their load remembers, ``(7 old + new) / 8`` a second
-(:mod:`mig.economy.load`).  A shorter one cannot be told from an instant's."""
+"""Minimum expected duration of a load gap in seconds. It matches the smoothing of the advertised load, ``(7 old + new) / 8`` each second
+(:mod:`mig.economy.load`), which hides shorter gaps.
+"""
 
 
 def lasts(lasted_s: float) -> float:
-    """Seconds for which a difference that has lasted ``lasted_s`` seconds is expected to go on."""
+    """Return the expected remaining duration of a load gap that has lasted ``lasted_s`` seconds."""
     return max(HORIZON_S, lasted_s)
 
 
 class Gaps:
-    """Since when each other node has been better for one thread more than this one."""
+    """A record of the time since which each other node has been cheaper than this one for one more thread."""
 
     def __init__(self) -> None:
         self._since: dict[int, float] = {}
 
     def look(self, now: float, me: NodeView, others: Iterable[NodeView]) -> dict[int, float]:
-        """As :meth:`lasted`, by what is known now: before a decision; ``now``: seconds of any clock that goes on."""
+        """Update the record from the current loads before a decision, and return :meth:`lasted`. ``now`` is any monotonic time in
+        seconds.
+        """
         views = list(others)
         here = saved(me, 1.0, 0, len(views) + 1) if me.k > 0 else 0.0
         better = {v.id for v in views if added(v, 1.0, 0, len(views) + 1) < here}
@@ -35,9 +38,9 @@ class Gaps:
         return self.lasted(now, (v.id for v in views))
 
     def forget(self) -> None:
-        """Nobody has looked for a while: what has been better since then is not known."""
+        """Discard all recorded gaps, because they are stale after a period without updates."""
         self._since.clear()
 
     def lasted(self, now: float, others: Iterable[int]) -> dict[int, float]:
-        """Seconds for which each of ``others`` had been better when we looked last, 0 where it was not; changes nothing."""
+        """Return for how many seconds each of the node ids ``others`` has been cheaper, or 0 if it was not at the last update."""
         return {i: now - self._since.get(i, now) for i in others}

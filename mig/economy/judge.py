@@ -1,14 +1,13 @@
-"""One process, one target: what a move would gain, what it costs, and whether it pays, with the figures in words.
+"""The cost-benefit test for moving one process to one target.
 
-A process moves if the pool gains: ``saved > added * (1 + epsilon)``, both being differences of the price, and what that comes to over the
-rest of its life is more than the move costs.  By what its age alone shows it must also be worth the time for which the helpers of the move
-hold up the others at both ends.  What the process itself gains is a part of that and no test of its own: one of five on a fast machine with
-four CPUs may go to an idle one that is a little slower for it, because the other four gain more.  With such a test, crowded fast machines
-stayed crowded.
+A process moves if the pool gains: ``saved > added * (1 + epsilon)``, where both are price differences, and the gain over the process's
+remaining life exceeds the cost of the move. The gain that its age alone supports must also exceed the delay that the move's helpers
+cause at both ends. The process's own speed is part of the sum, not a separate test: one of five processes on four fast CPUs may move to
+an idle node that is slightly slower for it, because the other four gain more. A separate test would leave fast machines crowded.
 
-The time that a process will still run is not known; one that has used t seconds of CPU is expected to need t more (Harchol-Balter & Downey,
-*Exploiting process lifetime distributions for dynamic load balancing*, ACM TOCS 15(3), 1997), and :data:`NEW_S` of which its age says
-nothing.  Nor does a difference between two nodes last for ever (:mod:`mig.economy.gaps`): the gain is that of the shorter time.
+A process that has used t seconds of CPU is expected to need t more (Harchol-Balter & Downey, *Exploiting process lifetime distributions
+for dynamic load balancing*, ACM TOCS 15(3), 1997), plus :data:`NEW_S` regardless of its age. A load gap does not last forever either
+(:mod:`mig.economy.gaps`), so the gain is computed over the shorter of the two times.
 """
 
 from __future__ import annotations
@@ -20,18 +19,20 @@ from mig.economy.gaps import lasts
 from mig.economy.price import NodeView, price_at, rate_at
 
 LINE = 2.0
-"""Process-seconds that a second of sending costs others: one for the line, for which another process may wait, one for the memory, which is
-taken at both ends.  It shows on slow lines: without it some mixes of large jobs ended later at 100 Mbit/s than if nothing had moved."""
+"""Process-seconds that one second of transfer costs other processes: one for the network, and one for the memory occupied at both ends.
+Without this term, some mixes of large jobs finished later at 100 Mbit/s than with no moves at all.
+"""
 NEW_S = 4.0
-"""CPU seconds that a job is expected to need of which nothing is known.  It is where shares by age begin to fall, too
-(:data:`mig.economy.shares.YOUNG_S`)."""
+"""CPU seconds that a new job is expected to need. CPU shares by age begin to fall at the same point
+(:data:`mig.economy.shares.YOUNG_S`).
+"""
 DRAG_MAX = 0.9
-"""No process is taken to lose more than this of its time to I/O that goes home."""
+"""Upper bound on the fraction of its time that a process is assumed to lose to I/O with home."""
 
 
 @dataclass(frozen=True, slots=True)
 class Knobs:
-    """The economy's part of :class:`mig.config.Config`; see there for each."""
+    """The settings of :class:`mig.config.Config` that tune the cost model; they are documented there."""
 
     epsilon_home: float = 0.5
     epsilon_placed: float = 1.0
@@ -62,19 +63,21 @@ class Candidate:
 
     @property
     def k(self) -> float:
-        """Threads as they count in the price: a CPU-bound one is a whole one, even where it was caught starting."""
+        """Return the thread count used in prices: rounded, and at least 1, even for a process that was sampled while starting."""
         return float(round(self.threads)) if self.threads >= 1.5 else 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Whether a move pays, with all figures.
+    """The result of the cost-benefit test of one move.
 
-    ``gain``: process-seconds of the pool after all costs; ``sure``: the same, reckoned with as much rest as its age shows and no more;
-    ``cost``: process-seconds that the move costs; ``send_s``: seconds of the transfer; ``saved``, ``added``: by how much the price falls
-    here and rises there; ``held_up``: process-seconds that the helpers' work costs all processes of both nodes; ``r_here``, ``r_there``:
-    standard CPU seconds a second that each of its threads gets; ``why_not``: "" when it pays, else what speaks against it: room | gain |
-    price | helpers.
+    * ``gain``: the pool's net gain in process-seconds; ``sure``: the same, counting only the remaining life that the process's age
+      supports.
+    * ``cost``: the move's cost in process-seconds; ``send_s``: its transfer time.
+    * ``saved``, ``added``: how much the price falls here and rises on the target.
+    * ``held_up``: the process-seconds by which the move's helpers delay both nodes.
+    * ``r_here``, ``r_there``: the speed of each of the process's threads, in standard CPUs.
+    * ``why_not``: "" if the move pays, else the test that failed: room | gain | price | helpers.
     """
 
     pays: bool
@@ -92,22 +95,23 @@ class Verdict:
 
 
 def expected_rest(c: Candidate) -> float:
-    """CPU seconds that each of its threads will probably still need: as many as it has used (Harchol-Balter & Downey), and
-    :data:`NEW_S`."""
+    """Return the CPU seconds that each thread of ``c`` is expected to need still: its share of the time used so far plus :data:`NEW_S`."""
     return (c.cpu_s + NEW_S) / c.k
 
 
 def drag_at(c: Candidate, node: str) -> float:
-    """The share of its time that it loses to I/O on this node: none at home."""
+    """Return the fraction of its time that ``c`` would lose to I/O with home when running on ``node``; 0 at home."""
     return 0.0 if not c.drag or node == c.home else min(c.drag, DRAG_MAX)
 
 
 def judge(me: NodeView, target: NodeView, c: Candidate, knobs: Knobs, nodes: int, *, active: int = 0, lasted: float = math.inf) -> Verdict:
-    """Test one pair; ``nodes`` is the size of the pool, ``active`` the number of transfers that share our line now, ``lasted`` the seconds
-    for which the target has been better (infinite: let the difference last).
+    """Decide whether moving process ``c`` from ``me`` to ``target`` pays.
 
-    ``P`` sums, over the processes of a node, the time that each needs for a unit of work.  One that waits for I/O from home gets less done
-    in its share of the CPU, so it counts more where it is a guest: that is what draws it home.
+    ``nodes`` is the size of the pool, ``active`` the number of transfers that share this node's link, and ``lasted`` the seconds for
+    which the target has been cheaper (infinity assumes a permanent gap).
+
+    The price sums the time that each process on a node needs for a unit of work. A guest that waits for I/O from home gets less done
+    with its CPU share, so it costs more away from home, which pulls it back.
     """
     k, mem = c.k, c.rss
     k_here = max(me.k, k)  # our smoothed load lags behind what we know: the process itself runs here
@@ -121,7 +125,7 @@ def judge(me: NodeView, target: NodeView, c: Candidate, knobs: Knobs, nodes: int
         r_here, r_there = r_here * slow_here, r_there * slow_there
     send_s = mem * c.dirty / (knobs.bandwidth / (active + 1))
     cost = knobs.freeze_s + knobs.setup_s + (2 * knobs.transfer_cpu + LINE) * send_s
-    most, sent = r_there * lasts(lasted), r_here * send_s  # work that it can do there while it is better there; work done meanwhile
+    most, sent = r_there * lasts(lasted), r_here * send_s  # work possible on the target during the gap; work done here during the transfer
     rest, shown = (max(0.0, min(x - sent, most)) for x in (expected_rest(c), c.cpu_s / k))
     gain = rest * (s - a) - cost
     held_up = hold_up(me, k_here, target, target.k + k, knobs)
@@ -144,6 +148,5 @@ def hold_up(me: NodeView, k_here: float, target: NodeView, k_there: float, knobs
 
 
 def _crowd(m: NodeView, k: float) -> float:
-    """By how many seconds a second of the helpers' CPU time delays the ``k`` threads of a node, all together: each waits for its part of it
-    where all CPUs are taken."""
+    """Return the total delay, in seconds, that one CPU second of helpers causes the ``k`` threads of node ``m``; 0 if a CPU is free."""
     return k / m.cpus if k + 1 > m.cpus else 0.0

@@ -1,9 +1,9 @@
-"""MOSIX's two loads: what a node believes of itself, and what it tells others.
+"""MOSIX's two smoothed loads: the local one on which a node decides, and the one that it advertises.
 
-The local load rises slowly, ``(5 old + 3 new) / 8``, and falls at once, so that a node does not send a process away because of a short
-burst; the advertised one rises at once and falls slowly, ``(7 old + new) / 8``, so that others do not rush to a node that was idle for an
-instant.  A process that arrives counts more than one until the next samples have seen it.  (Barak, Shiloh, *A distributed load-balancing
-policy for a multicomputer*, Software: Practice and Experience 15(9), 1985; the constants are those of MOSIX for Linux.)
+The local load rises slowly, ``(5 old + 3 new) / 8``, and falls at once, so that a short burst does not push a process away. The
+advertised load rises at once and falls slowly, ``(7 old + new) / 8``, so that others do not rush to a node that was idle for an instant.
+An arriving process counts as more than one until samples have seen it. (Barak, Shiloh, *A distributed load-balancing policy for a
+multicomputer*, Software: Practice and Experience 15(9), 1985; the constants are those of MOSIX for Linux.)
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from __future__ import annotations
 from mig.records import record
 
 ARRIVAL = 1.30
-"""MOSIX's stability factor: what a process that just arrived counts.  It brings work that the samples do not show yet."""
+"""MOSIX's stability factor: the load counted for a process that has just arrived, whose work the samples do not show yet."""
 
 
 @record()
 class TwoLoads:
-    """Runnable threads of one node, smoothed both ways.
+    """One node's local and advertised load, in runnable threads.
 
-    ``decay`` scales the memory of both: 1 is MOSIX's, 0 believes every sample at once, 2 weighs the past twice as much.
+    ``decay`` scales the smoothing of both: 1 is MOSIX's, 0 turns it off, and 2 weighs the past twice as much.
     """
 
     local: float = 0.0
@@ -33,10 +33,10 @@ class TwoLoads:
         self.advertised = runnable if runnable > self.advertised else (7 * d * self.advertised + runnable) / (7 * d + 1)
 
     def arrived(self, threads: float = 1.0) -> None:
-        """A guest with so many runnable threads has just come in."""
+        """Add a newly arrived guest with ``threads`` runnable threads to both loads."""
         self.local += self.stability * threads
         self.advertised += self.stability * threads
 
     def left(self, threads: float = 1.0) -> None:
-        """A process with so many runnable threads has just been sent away; the advertised load falls by itself."""
+        """Subtract a departed process's ``threads`` from the local load. The advertised load decays by itself."""
         self.local = max(0.0, self.local - threads)

@@ -1,7 +1,7 @@
-"""Between a policy and the world: prices what it suggests, caps what is done at once, and lets targets answer before anything moves.
+"""Runs a policy: prices its suggestions, limits concurrent moves, and has each target confirm its state before anything moves.
 
-Both generators yield what they need to know or to have done and get the answer sent back, so that the daemon (over sockets) and the
-simulator (at once) run the same decisions.
+:func:`moves` and :func:`start` are generators that yield requests and are sent the answers. So the daemon, over sockets, and the
+simulator, directly, make the same decisions.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from mig.economy.policies.base import Policy, Situation, Suggestion
 from mig.economy.price import NodeView
 
 MOVES = 2
-"""Moves of one decision: more of them only share the line."""
+"""Maximum number of moves per decision; more would only share the same link."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Tell the live state of node ``node``, places promised to others than ``candidate`` included; None: no answer, or it takes nobody."""
+    """A request for the live state of node ``node``, counting all reservations except that of ``candidate``.
+
+    The answer is None if the node is silent or accepts no guests.
+    """
 
     node: int
     candidate: Candidate
@@ -28,7 +31,9 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Enact:
-    """Reserve the place and begin the move; answer whether it began.  ``target``: live where it was asked."""
+    """A request to reserve capacity and start a move; the answer is whether it started. ``target`` is the live state, if that was
+    queried.
+    """
 
     candidate: Candidate
     target: NodeView
@@ -37,7 +42,7 @@ class Enact:
 
 
 AWAY = 0.1
-"""Process-seconds per unit of work that another node must be better by: nodes that differ in free memory alone are not worth a journey."""
+"""Price margin by which another node must beat home for a new job, so that a difference in free memory alone causes no remote start."""
 
 S = TypeVar("S")
 A = TypeVar("A")
@@ -45,9 +50,9 @@ R = TypeVar("R")
 
 
 class Dialogue(Generic[S, A, R]):
-    """A decision that is under way: ``step`` is what it wants next, None once it is over and ``result`` stands.
+    """The driver of a decision generator. ``step`` is the pending request, or None once the decision is made and ``result`` is set.
 
-    Whoever can ask, over sockets or at once, does so and says the answer.
+    The caller carries out each step and passes the outcome to :meth:`answer`.
     """
 
     def __init__(self, decision: Generator[S, A | None, R]) -> None:
@@ -57,7 +62,7 @@ class Dialogue(Generic[S, A, R]):
         self.answer(None)
 
     def answer(self, answer: A | None) -> None:
-        """The answer to ``step``; the next one stands then."""
+        """Send the answer to the pending ``step``, and advance to the next one."""
         try:
             self.step = self._decision.send(answer)
         except StopIteration as e:
@@ -112,7 +117,7 @@ def _wanted(policy: Policy, x: Suggestion, t: NodeView, v: Verdict, s: Situation
 
 
 def _after(s: Situation, done: Enact) -> Situation:
-    """The situation once ``done`` is under way."""
+    """Return situation ``s`` as it is once the move ``done`` has started."""
     k, mem = done.candidate.k, done.candidate.rss
     others = [t.plus(k, mem) if t.id == done.target.id else t for t in s.others]
     candidates = [c for c in s.candidates if c.pid != done.candidate.pid]
@@ -121,10 +126,9 @@ def _after(s: Situation, done: Enact) -> Situation:
 
 
 def start(policy: Policy, job: Candidate, s: Situation) -> Start:
-    """Where a job that has not begun may start, the best first, judged by the live state of those that were asked; home is always among
-    them."""
+    """Rank the nodes on which a new job may start, best first, by the live state of those queried. The list always includes home."""
     answers: list[tuple[float, int, NodeView]] = []
-    if policy.asks > 1:  # home is known for nothing
+    if policy.asks > 1:  # home's state is known without a query
         answers.append((policy.cost(job, s.me, s), 0, s.me))
     for n in policy.start(job, s):
         if n.id == s.me.id:

@@ -1,8 +1,7 @@
-"""What moves really cost here, learnt from those that ended: the line, the pause, the start of the helpers and their CPU time, the bytes
-for each byte of memory.
+"""Estimates the cost of moves from completed ones: bandwidth, pause, helper startup and CPU time, and bytes sent per byte of memory.
 
-Each is an exponential mean with weight 1/4 for the newest, begun with what the configuration guesses and kept within sane bounds, so that
-one odd move does not keep everything at home.
+Each is an exponential moving average with weight 1/4, initialized from the configuration. Samples are clamped, so that one outlier does
+not keep every process at home.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from mig.economy.judge import Knobs
 
 _WEIGHT = 0.25
 _LARGE = 32 << 20
-"""Bytes: only moves of at least this much tell something of the line, only smaller ones of the start of the helpers."""
+"""Threshold in bytes sent: moves of at least this size update the bandwidth, smaller ones the helpers' startup time."""
 
 
 @dataclass
 class Measured:
-    """``knobs`` is what to reckon with now; ``dirty``: bytes sent for each byte of memory."""
+    """The current estimates of move costs. ``guess`` has the configured values; ``dirty`` is the bytes sent per byte of memory."""
 
     guess: Knobs
     freeze_s: float = 0.0
@@ -34,13 +33,15 @@ class Measured:
 
     @property
     def knobs(self) -> Knobs:
-        """The configuration's knobs with the measured costs in their place."""
+        """Return the configured parameters with the measured costs substituted."""
         return replace(
             self.guess, freeze_s=self.freeze_s, setup_s=self.setup_s, move_cpu_s=self.move_cpu_s, bandwidth=self.bandwidth
         )  # fmt: skip
 
     def learn(self, *, pause_s: float, total_s: float, sent: int, rss: int, cpu_s: float = 0.0) -> None:
-        """A move has ended: its pause and whole duration in seconds, bytes sent, bytes of memory, the helpers' CPU seconds (0: unknown)."""
+        """Update the estimates from a completed move: pause and duration, bytes sent, memory size, and the helpers' CPU seconds (0 if
+        unknown).
+        """
         if not 0 < total_s < 3600 or pause_s < 0 or sent < 0:
             return
         self.moves += 1

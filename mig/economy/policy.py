@@ -1,4 +1,4 @@
-"""Answers for people and for those who must find a place: which node is best for a process, and what each would cost it."""
+"""Price queries outside the balancer: which node is best for a process, and what each node would cost it."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ __all__ = ["Candidate", "Knobs", "Verdict", "judge", "order_for_start", "prices"
 
 
 def order_for_start(nodes: Iterable[NodeView], k: float, mem: int) -> list[NodeView]:
-    """Nodes by what a new job of ``k`` threads and ``mem`` bytes would cost there, the cheapest first."""
+    """Sort ``nodes`` by what a new job with ``k`` threads and ``mem`` bytes would cost on each, cheapest first."""
     views = list(nodes)
     return sorted(views, key=lambda n: (not n.fits(mem), added(n, k, mem, len(views)), -n.speed, n.id))
 
 
 def prices(views: Iterable[NodeView], k: float, mem: int, here: int) -> list[Price]:
-    """For ``mosctl why``: per node its price, what the process adds (here: what it would save by leaving), its CPU rate."""
+    """Return the rows of ``mosctl why``: each node's price, what the process adds there (or saves by leaving node ``here``), and its
+    speed.
+    """
     rows: list[Price] = []
     all_views = list(views)
     n = len(all_views)

@@ -10,9 +10,9 @@ from __future__ import annotations
 YOUNG_S = 4.0
 """CPU seconds up to which a job has its full share; twice as old, half the share."""
 LEAST = 0.02
-"""No job's share falls below this part of a young one's: even the oldest gets on."""
+"""The smallest share of any job, as a fraction of a new job's, so that old jobs do not starve."""
 
 
 def share(cpu_s: float, young_s: float = YOUNG_S, least: float = LEAST) -> float:
-    """The share of a job that has used ``cpu_s`` CPU seconds, as a part of a new one's: ``clip(young_s / cpu_s, least, 1)``."""
+    """Return the CPU share of a job that has used ``cpu_s`` CPU seconds, relative to a new job: ``clip(young_s / cpu_s, least, 1)``."""
     return 1.0 if cpu_s <= young_s else max(least, young_s / cpu_s)

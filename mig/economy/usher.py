@@ -12,27 +12,30 @@ from mig.economy.judge import Candidate
 from mig.economy.price import NodeView, added
 
 LONG_S = 5.0
-"""Seconds of sending beyond which a process must gain by the move too: while it is sent it takes memory at both ends, which on a slow line
-makes a shortage worse."""
+"""Transfer time in seconds above which a move for memory must also pay. A process in transit occupies memory at both ends, which on a
+slow link makes a shortage worse.
+"""
 TRIED = 4
-"""Processes for which a place is sought in one decision."""
+"""Maximum number of processes for which a target is sought in one decision."""
 
 
 def shortage(me: NodeView, reserve: int) -> int:
-    """Bytes by which the memory in use passes what the node may give; 0 when it does not."""
+    """Return the bytes that node ``me`` must free to keep ``reserve`` bytes of headroom, or 0."""
     return max(0, me.used + reserve - me.total) if me.total else 0
 
 
 def order(candidates: Iterable[Candidate], need: int) -> list[Candidate]:
-    """The smallest sufficient process first; where none suffices, the largest."""
+    """Sort ``candidates`` for eviction: first those that free ``need`` bytes, smallest first, then the others, largest first."""
     return sorted(candidates, key=lambda c: (c.rss < need, c.rss if c.rss >= need else -c.rss, c.pid))
 
 
 def places(
     me: NodeView, others: Iterable[NodeView], candidates: Iterable[Candidate], reserve: int, nodes: int
 ) -> Iterator[tuple[Candidate, NodeView]]:
-    """Pairs to try, the best first; none while there is no shortage.  A target keeps ``reserve`` bytes free and is the one whose price
-    rises least."""
+    """Yield (process, target) pairs that would relieve a memory shortage, best first; none if there is no shortage.
+
+    Targets must keep ``reserve`` bytes free, and are ordered by how little their price rises.
+    """
     need = shortage(me, reserve)
     if not need:
         return

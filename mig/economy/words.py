@@ -1,4 +1,4 @@
-"""The economy's figures as sentences, for events and ``mosctl why``."""
+"""Formats the cost model's verdicts as text, for events and ``mosctl why``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mig.messages.rows import Figures
 
 
 def reason(c: Candidate, target: NodeView, v: Verdict) -> str:
-    """Why it goes to ``target``, or stays, in one sentence."""
+    """Explain in one sentence why process ``c`` moves to ``target`` or stays."""
     rates = f"{v.r_there:.2f} CPU a thread on {target.name}, {v.r_here:.2f} here; saves {v.saved:.2f}, costs there {v.added:.2f}"
     if v.pays:
         return f"{rates}; the pool is expected to gain {v.gain:.1f} s after {c.cpu_s:.1f} s of CPU, {_mib(c.rss)} to send"
@@ -23,7 +23,7 @@ def reason(c: Candidate, target: NodeView, v: Verdict) -> str:
 
 
 def moved(x: Enact, here: str) -> str:
-    """Why a move was ordered, in one sentence."""
+    """Explain in one sentence why the move ``x`` was ordered on node ``here``."""
     if x.kind == "memory":
         return f"{here} is short of memory; {reason(x.candidate, x.target, x.verdict).removeprefix('stays: ')}"
     if x.kind == "home":
@@ -32,7 +32,7 @@ def moved(x: Enact, here: str) -> str:
 
 
 def verdict(v: Verdict) -> str:
-    """The verdict on one target in a few words."""
+    """Summarize verdict ``v`` in a few words, for a table cell."""
     if v.pays:
         return f"gains {seconds(v.gain)}"
     if v.why_not == "room":
@@ -45,19 +45,19 @@ def verdict(v: Verdict) -> str:
 
 
 def seconds(s: float) -> str:
-    """A time of the economy: 0.35 s, 12 s."""
+    """Format a duration, such as 0.35 s or 12 s."""
     return f"{s:.2f} s" if abs(s) < 10 else f"{s:.0f} s"
 
 
 def expectation(c: Candidate) -> str:
-    """What is expected of a process, and why."""
+    """Describe the CPU time that process ``c`` has used and is expected to need, with its memory and threads."""
     times = f"{c.k:.0f} threads that want a CPU" if c.k > 1 else "one thread that wants a CPU"
     tail = f"; {100 * c.drag:.0f} % of its time elsewhere goes into I/O with home" if c.drag >= 0.01 else ""
     return f"{c.cpu_s:.1f} s of CPU used, so about {expected_rest(c) * c.k:.1f} s more expected; {_mib(c.rss)}, {times}{tail}"
 
 
 def figures(v: Verdict) -> Figures:
-    """All figures of a verdict as plain values, for events and JSON; times in seconds."""
+    """Return the numbers of a verdict as a plain map, for events and JSON. Times are in seconds."""
     return {
         "pays": v.pays, "gain_s": round(v.gain, 3), "cost_s": round(v.cost, 3), "send_s": round(v.send_s, 3),
         "saved": round(v.saved, 3), "added": round(v.added, 3), "held_up": round(v.held_up, 3),

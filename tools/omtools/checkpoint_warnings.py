@@ -1,4 +1,4 @@
-"""What checkpoints cannot cover of a job, as far as the descriptors tell with which it is about to start."""
+"""Warns about the descriptors that a new job inherits and that checkpoints cannot fully cover."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _HARMLESS = {os.makedev(1, minor) for minor in (3, 5, 7)}  # null, zero, full
 
 
 def inherited() -> Iterator[str]:
-    """A line for each descriptor of this process about which there is something to say."""
+    """Yield a warning for each inheritable descriptor of this process that checkpoints cannot fully cover."""
     parents = {(st.st_dev, st.st_ino) for _, st in _descriptors(os.getppid())}
-    told = set[tuple[int, int]]()
+    reported = set[tuple[int, int]]()
     for fd, st in _descriptors(os.getpid()):
         key = st.st_dev, st.st_ino
-        if key not in told and os.get_inheritable(fd) and (what := _of(fd, st, shared=key in parents)):
-            told.add(key)
+        if key not in reported and os.get_inheritable(fd) and (what := _limitation(fd, st, shared=key in parents)):
+            reported.add(key)
             yield f"{_NAMES.get(fd, f'its descriptor {fd}')} is {what}"
 
 
@@ -30,7 +30,7 @@ def _descriptors(pid: int) -> Iterator[tuple[int, os.stat_result]]:
                 yield fd, os.stat(f"/proc/{pid}/fd/{fd}")
 
 
-def _of(fd: int, st: os.stat_result, *, shared: bool) -> str:
+def _limitation(fd: int, st: os.stat_result, *, shared: bool) -> str:
     path, access = os.readlink(f"/proc/self/fd/{fd}"), fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
     match stat.S_IFMT(st.st_mode):
         case stat.S_IFSOCK:

@@ -31,7 +31,7 @@ GREETING = b"\xff" + bytes(8) + b"\x7f" + bytes([3, 0]) + b"NULL".ljust(20, b"\0
 
 
 class Lost(Exception):
-    """The daemon went away while we waited for an answer: what we asked for may or may not have been done."""
+    """The connection to omdiscd broke before its answer arrived, so the request may or may not have been carried out."""
 
 
 class Client:
@@ -69,9 +69,9 @@ class Client:
         self._sock.close()
 
     def call(self, op: str, *, wait: float | None = None, **args: Any) -> Any:
-        """Ask for something that has one answer, a typed map.
+        """Send a request and return its final answer, a typed map.
 
-        Raises the daemon's :class:`MigError`, or :class:`NoDaemon` when it stays silent.
+        Raises the daemon's :class:`MigError`, or :class:`NoDaemon` if it does not answer within ``wait`` seconds.
         """
         wait = wait or timeouts.ANSWERED()
         for reply in self.stream(op, wait=wait, **args):
@@ -80,10 +80,10 @@ class Client:
         raise NoDaemon(f"omdiscd did not answer within {wait:g} s", hint=_BUSY)
 
     def stream(self, op: str, *, wait: float | None = None, tick: float | None = None, **args: Any) -> Iterator[dict[str, Any] | None]:
-        """Ask, and yield every item and at last the answer (the one without ``more``).
+        """Send a request, and yield each item and then the final answer (the one without ``more``).
 
-        ``tick`` seconds without an item yield None, so that a caller can show that time passes.  Ends without an answer after
-        ``wait`` seconds.  Raises the daemon's :class:`MigError`, and :class:`Lost` when the connection breaks.
+        Yield None after ``tick`` seconds without an item, so that the caller can show progress. Stop without an answer after ``wait``
+        seconds. Raises the daemon's :class:`MigError`, or :class:`Lost` if the connection breaks.
         """
         self._ids += 1
         self._send(0, wire.dumps({"v": VERSION, "id": self._ids, "op": op, **args}))
@@ -131,7 +131,7 @@ class Client:
             pass  # the next read finds omdiscd's refusal, or raises Lost
 
     def _peek(self, n: int, until: float | None) -> bytes:
-        """The next ``n`` bytes, which stay in the buffer: a ``TimeoutError`` loses nothing."""
+        """Return the next ``n`` bytes without consuming them, so that a ``TimeoutError`` loses nothing."""
         while len(self._buffer) < n:
             left = None if until is None else until - time.monotonic()
             if left is not None and left <= 0:

@@ -1,4 +1,4 @@
-"""What this machine can and cannot do for migration, each finding with its remedy: the library behind ``mosctl doctor``."""
+"""The machine checks of ``mosctl doctor``: whether everything that migration needs is present, with a remedy for each problem."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from omtools.setup import criu_origin
 
 @dataclass(frozen=True)
 class Check:
-    """One finding.  ``ok``: True works; False does not, and moves will fail; None works, with less comfort or speed."""
+    """One finding. ``ok`` is True if the feature works, False if moves will fail, and None if they work with limitations."""
 
     name: str
     ok: bool | None
@@ -27,13 +27,13 @@ class Check:
     remedy: str = ""
 
     def line(self) -> str:
-        """As one line of text: sign, name, detail, remedy."""
+        """Format the finding as one line: status, name, detail and remedy."""
         sign = {True: "ok  ", False: "FAIL", None: "note"}[self.ok]
         return f"{sign} {self.name}: {self.detail}" + (f" ({self.remedy})" if self.remedy else "")
 
 
 def diagnose() -> list[Check]:
-    """Look at everything that migration needs; never raises, changes nothing but CRIU's own caches."""
+    """Check everything that migration needs on this machine. Never raises, and changes nothing but CRIU's own caches."""
     root = os.geteuid() == 0
     found = features.probe()
     return [
@@ -160,7 +160,7 @@ def _cgroup_cpu() -> Check:
 
 
 def _weights(root: bool) -> Check:
-    """Whether guests can be less urgent than this machine's own work (``guest_nice``)."""
+    """Check whether guests can get a lower CPU weight than this machine's own work (``guest_nice``)."""
     name = "guests' share of the CPU"
     try:
         if mounts.v1_cpu() or cpu_control.given(cgroup.root()):
@@ -193,13 +193,13 @@ def _namespaces(root: bool) -> Check:
         text=True,
     )
     if done.returncode:
-        said = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
-        return Check("namespaces", False, said[0], "this container may not make any: run on the machine itself")
+        last_line = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
+        return Check("namespaces", False, last_line[0], "this container may not make any: run on the machine itself")
     return Check("namespaces", True, ", ".join(kinds))
 
 
 def _network(root: bool) -> Check:
-    """Whether guests can have their home's network."""
+    """Check whether the kernel supports tunneling a guest's connections through its home."""
     name = "home's network for guests"
     if not root:
         return Check(name, None, "not tried", "run it as root")
@@ -213,7 +213,7 @@ def _network(root: bool) -> Check:
 
 
 def _program(name: str, without: str = "") -> Check:
-    """One of our own compiled programs.  ``without``: what is missed where moves do not need it."""
+    """Check one of the compiled helpers. For an optional one, ``without`` says what is lost without it."""
     if problem := binaries.problem(name):
         return Check(name, None if without else False, f"{problem}{without and f': {without}'}", installation.remedy("helpers"))
     return Check(name, True, str(paths.libexec() / name))
@@ -228,18 +228,18 @@ def _memory() -> Check:
 
 
 def _port() -> list[Check]:
-    """Whether omdiscd, which does not run, could have its port."""
+    """Check that omdiscd's port is free, unless omdiscd is running."""
     try:
         port = config.load().port
     except MigError as e:
         return [Check("configuration", False, e.message, e.hint)]
     if f" {paths.CONTROL}\n" in Path("/proc/net/unix").read_text():
-        return []  # it runs; a connection without a request would be a stranger in its log
+        return []  # omdiscd is running; connecting just to test would cause a warning in its log
     if who := ", ".join(ports.holders(port)):
         return [Check("port", False, f"{who} has port {port}", "end that, or set another `port` on all nodes of the pool")]
     return []
 
 
 def _filesystem(path: str) -> str:
-    """Type of the file system mounted at ``path`` itself, "" where none is."""
+    """Return the type of the file system mounted exactly at ``path``, or ""."""
     return next((m.kind for m in reversed(mounts.mounted()) if m.where == path), "")

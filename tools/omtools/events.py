@@ -1,4 +1,4 @@
-"""``mosctl events``: what happened, a line an event."""
+"""``mosctl events``: prints the event log, one line per event."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from omtools import output
 
 
 def show(*, follow: bool, pool: bool, since: float | None, json: bool) -> int:
-    """Print them; ``since``: only those of the last seconds.  With ``follow`` until Ctrl-C."""
+    """Print the events of the last ``since`` seconds, or all. With ``follow``, keep printing new ones until Ctrl-C."""
     from omtools.client import Client
 
     args: dict[str, Any] = {"follow": follow}
@@ -30,7 +30,7 @@ def show(*, follow: bool, pool: bool, since: float | None, json: bool) -> int:
 
 
 def line(e: dict[str, Any]) -> str:
-    """An event as a line: when, on which node (of the pool's), what, who, from where to where, and how it ended."""
+    """Format an event as one line: time, node, kind, process, source and destination, and outcome."""
     words = [time.strftime("%H:%M:%S", time.localtime(float(e.get("t", 0))))]
     if e.get("node"):
         words.append(f"{e['node']}:")

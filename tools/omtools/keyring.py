@@ -1,4 +1,4 @@
-"""``mosctl key``: make, show and install the cluster's key, and change it without stopping the pool."""
+"""``mosctl key``: creates, shows and installs the cluster key, and rotates it without stopping the pool."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _LARGEST = 64 << 10
 
 
 def key(a: argparse.Namespace) -> int:
-    """Do ``a.action``."""
+    """Run ``mosctl key`` with the action ``a.action``, and return the exit status."""
     if os.geteuid() != 0:
         raise NotPermitted("only root may see or change the cluster key")
     if a.file is not None and a.action != "install":
         raise BadInput(f"key {a.action} takes no file")
     have = keys.load()
     if a.action == "show":
-        return _show(_some(have), json=a.json)
+        return _show(_require_keys(have), json=a.json)
     if a.action == "install":
         fresh = _read(a.file)
     elif a.action == "new":
@@ -42,24 +42,24 @@ def key(a: argparse.Namespace) -> int:
         if len(fresh) > keys.MOST:
             raise BadInput(f"there are {len(have)} keys already", hint="mosctl key drop")
     elif a.action == "use":
-        fresh = [_some(have)[-1], *have[:-1]]
+        fresh = [_require_keys(have)[-1], *have[:-1]]
     else:
-        fresh = _some(have)[:1]
+        fresh = _require_keys(have)[:1]
     changed = fresh != have
     if changed:
         keys.write(fresh)
-    told = _tell_daemon() if changed else ""
+    reloaded = _reload_daemon() if changed else ""
     if a.json:
         output.print_json({"keys": [keys.name(k) for k in fresh], "changed": changed})
         return 0
     print(f"{paths.KEY}: {_sentence(fresh)}{'' if changed else ' (unchanged)'}")
-    for line in (_advice(a.action, have, fresh), told):
+    for line in (_advice(a.action, have, fresh), reloaded):
         if line:
             print(line)
     return 0
 
 
-def _some(have: list[bytes]) -> list[bytes]:
+def _require_keys(have: list[bytes]) -> list[bytes]:
     if not have:
         hint = "mosctl join takes that of a pool, mosctl invite or mosctl key new makes one"
         raise BadInput(f"there is no cluster key {paths.KEY}", hint=hint)
@@ -97,7 +97,7 @@ def _advice(action: str, have: list[bytes], fresh: list[bytes]) -> str:
     return ""
 
 
-def _tell_daemon() -> str:
+def _reload_daemon() -> str:
     from omtools.client import Client
 
     try:

@@ -14,15 +14,15 @@ from omtools import output
 if TYPE_CHECKING:
     import argparse
 
-PATIENCE = 0.3
+PROGRESS_DELAY_S = 0.3
 """Seconds before a progress line appears."""
-SAVED = 3600.0
-"""Seconds until a checkpoint is on the disk at the latest."""
+CHECKPOINT_TIMEOUT_S = 3600.0
+"""Timeout in seconds for writing a checkpoint to disk."""
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
-    p = output.parser("migrate", "Move a running process to another node of the pool; it goes on there and does not notice.")
+    """Build the argument parser."""
+    p = output.parser("migrate", "Move a running process to another node of the pool, where it continues without noticing.")
     p.add_argument(
         "pid", metavar="PID", type=output.process_number, help="a process of this machine, or a guest from here that runs elsewhere"
     )
@@ -31,26 +31,26 @@ def parser() -> argparse.ArgumentParser:
     )
     p.add_argument(
         "--checkpoint", action="store_true",
-        help="stay, but save it to this machine's disk: if the node on which it runs dies, it is started again from there",
+        help="checkpoint the process to this machine's disk instead of moving it; it is restarted if its node dies",
     )  # fmt: skip
-    p.add_argument("--dry-run", action="store_true", help="say what would be done, and every reason against it; touch nothing")
+    p.add_argument("--dry-run", action="store_true", help="show what would be done and every obstacle, without changing anything")
     p.add_argument("--json", action="store_true", help="print pid, from, to, pause_ms, total_ms, bytes, rounds, mode as JSON")
-    p.add_argument("--timeout", metavar="S", type=float, help="give up, and roll back, after so many seconds")
+    p.add_argument("--timeout", metavar="S", type=float, help="abort and roll back the move after S seconds")
     p.add_argument(
         "--mode", choices=MODES, default="auto",
-        help="how its memory travels: pre-copy, pre-copy-only (nothing after the pause), post-copy, full (all in the pause); default: auto",
+        help="memory transfer: pre-copy, pre-copy-only (nothing after the pause), post-copy, full (all in the pause); default: auto",
     )  # fmt: skip
-    p.add_argument("--free", action="store_true", help="the balancer may move it on at once, not only after hand_hold_s (omdiscd.toml)")
+    p.add_argument("--free", action="store_true", help="the balancer may move it again at once, not only after hand_hold_s (omdiscd.toml)")
     p.add_argument(
         "--own-sockets", action="store_true",
-        help="the named unix sockets that it listens on are for its own processes alone: they go along (once said, always)",
+        help="declare, permanently, that only its own processes use its named unix sockets, so these move too",
     )  # fmt: skip
-    p.add_argument("--limit", metavar="MBIT", type=float, help="megabits a second at the most for what is sent before the pause")
+    p.add_argument("--limit", metavar="MBIT", type=float, help="limit the transfer before the pause to MBIT megabits per second")
     return p
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point."""
+    """Run the ``migrate`` command and return its exit status."""
     p = parser()
     a = p.parse_args(argv)
     if a.checkpoint:
@@ -73,17 +73,17 @@ def _migrate(pid: int, to: str, dry_run: bool, json: bool, timeout: float | None
     if options.get("limit_bps", 1) <= 0:
         raise BadInput("--limit must be more than 0 Mbit/s")
     if pid <= 0:
-        raise BadInput(f"{pid} is not the number of a process")
+        raise BadInput(f"{pid} is not a process ID")
     if timeout is not None and timeout <= 0:
         raise BadInput("--timeout must be more than 0 seconds")
     answer = _ask(pid, to, dry_run, timeout, options, show=sys.stderr.isatty() and not json)
     if dry_run:
-        return _tell_plan(pid, to, answer, json)
+        return _print_plan(pid, to, answer, json)
     result = answer.get("result", {})
     if json:
         output.print_json(result)
     else:
-        print(told(result))
+        print(describe_move(result))
     return 0
 
 
@@ -91,7 +91,7 @@ def _save(pid: int, json: bool) -> int:
     from omtools.client import Client
 
     with Client() as client:
-        r = client.call("save", wait=SAVED, pid=pid)["result"]
+        r = client.call("save", wait=CHECKPOINT_TIMEOUT_S, pid=pid)["result"]
     if json:
         output.print_json(r)
     else:
@@ -120,17 +120,17 @@ def _ask(pid: int, to: str, dry_run: bool, timeout: float | None, options: dict[
             raise
         raise OutcomeUnknown(
             f"omdiscd went away while process {pid} was moving to {to}: {e}",
-            hint="the move goes on without it; mosps shows where the process is when omdiscd runs again",
+            hint="the move continues without it; mosps shows where the process is when omdiscd runs again",
         ) from e
     except KeyboardInterrupt:
         if line is not None:
             line.clear()
-        print(f"migrate: interrupted; a move of {pid} that has begun goes on: see mosps", file=sys.stderr)
+        print(f"migrate: interrupted; a move of {pid} that has begun continues: see mosps", file=sys.stderr)
         raise
     finally:
         if line is not None:
             line.clear()
-    raise OutcomeUnknown(f"omdiscd has not told the outcome of moving process {pid} to {to}", hint="mosps shows where it is")
+    raise OutcomeUnknown(f"omdiscd has not reported the outcome of moving process {pid} to {to}", hint="mosps shows where it is")
 
 
 class _ProgressLine:
@@ -145,7 +145,7 @@ class _ProgressLine:
         if item is not None:
             self._text = output.plain(str(item.get("text") or item.get("step") or self._text))
         passed = time.monotonic() - self._start
-        if passed >= PATIENCE:
+        if passed >= PROGRESS_DELAY_S:
             self._shown = True
             sys.stderr.write(f"\r\x1b[K{self._text} … {passed:.1f} s")
             sys.stderr.flush()
@@ -157,8 +157,8 @@ class _ProgressLine:
             sys.stderr.flush()
 
 
-def told(r: dict[str, Any]) -> str:
-    """A finished move in a sentence."""
+def describe_move(r: dict[str, Any]) -> str:
+    """Describe the result ``r`` of a completed move in one sentence."""
     parts = [f"{r.get('pid')} moved from {r.get('from')} to {r.get('to')}"]
     if r.get("was") == "stored":
         parts = [f"{r.get('pid')} runs again, on {r.get('to')}; it was stored on {r.get('from')}"]
@@ -175,7 +175,7 @@ def told(r: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def _tell_plan(pid: int, to: str, answer: dict[str, Any], json: bool) -> int:
+def _print_plan(pid: int, to: str, answer: dict[str, Any], json: bool) -> int:
     plan = answer.get("result", answer)
     reasons = [str(r) for r in plan.get("reasons") or ()]
     error: MigError | None = CannotMove(f"process {pid} cannot move to {to}", reasons=reasons) if reasons else None

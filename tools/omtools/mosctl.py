@@ -1,4 +1,4 @@
-"""``mosctl``: look at the pool and steer this node."""
+"""``mosctl``: inspects the pool and controls its nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXIT_CODES = """exit status:
 
 STATUS_KEYS = ("id", "name", "addr", "state", "speed", "cpus", "load", "mem_total", "mem_free", "guests", "accepting", "age_s", "version")
 MACHINE_KEYS = ("mem_unused", "why_not", "pool", "psi_cpu", "psi_mem", "swap_total", "kernel", "cpu", "criu")
-"""What --json has beside them: pressures in per cent of the last 10 s, -1 where the kernel counts none; -1 for memory that is not told."""
+"""Additional keys of ``status --json``. Pressures are percentages of the last 10 s; -1 marks a pressure or memory size that is unknown."""
 
 STATUS_COLUMNS: tuple[output.Column, ...] = (
     ("NAME", "<", lambda n: f"{n['name']}{'*' if n.get('self') else ''}"),
@@ -41,8 +41,8 @@ Verb = Callable[["argparse.Namespace"], int]
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
-    p = output.parser("mosctl", "Look at the pool and steer its nodes.", EXIT_CODES)
+    """Build the argument parser with all verbs."""
+    p = output.parser("mosctl", "Inspect the pool and control its nodes.", EXIT_CODES)
     verbs = p.add_subparsers(dest="verb", metavar="VERB", required=True)
 
     def verb(name: str, run: Verb, text: str, *arguments: tuple[str, dict[str, Any]]) -> None:
@@ -56,53 +56,53 @@ def parser() -> argparse.ArgumentParser:
     one = ("node", {"metavar": "NODE", "nargs": "?", "help": "a node's name, id or address (default: all nodes)"})
     pid = ("pid", {"metavar": "PID", "type": output.process_number, "help": "a process of this machine"})
     verb("status", _status, "show every node of the pool, or one", one)
-    verb("whois", _whois, "tell id, name and address of a node", node)
-    verb("isup", _isup, "tell whether a node is up: prints yes or no; exit status 0 or 1", node)
+    verb("whois", _whois, "print a node's id, name and address", node)
+    verb("isup", _isup, "check whether a node is up: prints yes or no; exit status 0 or 1", node)
     verb("getload", _getload, "print a node's load, in processes per standard CPU", node)
     verb("getspeed", _getspeed, "print a node's speed, relative to a standard CPU", node)
-    verb("getmem", _getmem, "print the bytes that a node can give to programs", node)
-    verb("getfree", _getfree, "print the bytes of a node's memory that nothing uses, not even caches; -1: it does not tell", node)
+    verb("getmem", _getmem, "print a node's memory available to programs, in bytes", node)
+    verb("getfree", _getfree, "print a node's unused memory in bytes, not counting caches; -1 if unknown", node)
     verb("getutil", _getutil, "print a node's utilizability: per cent of the last 10 s not lost to waiting for memory", node)
-    verb("block", _block, "let no more guests come to a node; those that are there stay", node)
-    verb("noblock", _noblock, "let guests come to a node again", node)
-    verb("lock", _lock, "let a process not be moved by itself; migrate still moves it", pid)
-    verb("unlock", _unlock, "let a process be moved again", pid)
+    verb("block", _block, "make a node refuse new guests; its current guests stay", node)
+    verb("noblock", _noblock, "let a node accept guests again", node)
+    verb("lock", _lock, "keep the balancer from moving a process; migrate still moves it", pid)
+    verb("unlock", _unlock, "let the balancer move a process again", pid)
     mosctl_economy.add_verbs(verb)
     verb(
-        "events", _events, "show what moved where and why, the latest last",
-        ("--follow", {"action": "store_true", "help": "(-f) go on and print events as they happen"}),
-        ("--pool", {"action": "store_true", "help": "those of all nodes, each with the name of its node"}),
-        ("--since", {"metavar": "S", "type": float, "help": "only those of the last S seconds"}),
+        "events", _events, "show what moved where and why, oldest first",
+        ("--follow", {"action": "store_true", "help": "(-f) keep printing events as they happen"}),
+        ("--pool", {"action": "store_true", "help": "show the events of all nodes, each with its node's name"}),
+        ("--since", {"metavar": "S", "type": float, "help": "show only the last S seconds"}),
     )  # fmt: skip
     mosctl_checkpoints.add_verbs(verb)
     mosctl_pool.add_verbs(verb)
     mosctl_setup.add_verbs(verb)
-    verb("doctor", _doctor, "tell what this machine can and cannot do, each line with its remedy; exit status 1 if something fails")
+    verb("doctor", _doctor, "check this machine and suggest a remedy for each problem; exit status 1 if a check fails")
     verb(
-        "key", _key, "make, show, install or change the cluster's key; the manual tells how a pool changes its key without a stop",
+        "key", _key, "create, show, install or rotate the cluster key; the manual explains rotation without downtime",
         ("action", {"metavar": "new|show|install|use|drop", "choices": ("new", "show", "install", "use", "drop"), "help": "what to do"}),
         ("file", {"metavar": "FILE", "nargs": "?", "help": "install: the keys (default: standard input)"}),
     )  # fmt: skip
     verb(
-        "invite", _invite, "print the line that is typed on other machines to have them join the pool; begins a pool where there is none",
-        ("action", {"metavar": "list|withdraw", "nargs": "?", "choices": ("list", "withdraw"), "help": "show or end invitations"}),
-        ("name", {"metavar": "NAME", "nargs": "?", "help": "withdraw: the one of that name (default: all)"}),
-        ("--minutes", {"metavar": "N", "type": int, "default": 15, "help": "how long the line can be used (default: 15)"}),
+        "invite", _invite, "print the command that joins other machines to the pool; creates a pool if there is none",
+        ("action", {"metavar": "list|withdraw", "nargs": "?", "choices": ("list", "withdraw"), "help": "list or revoke invitations"}),
+        ("name", {"metavar": "NAME", "nargs": "?", "help": "the invitation to withdraw (default: all)"}),
+        ("--minutes", {"metavar": "N", "type": int, "default": 15, "help": "how long the invitation is valid (default: 15)"}),
         ("--uses", {"metavar": "N", "type": int, "help": "how many machines may join with it (default: any number)"}),
     )  # fmt: skip
     verb(
-        "join", _join, "have this machine join a pool, with the line that mosctl invite has printed there",
+        "join", _join, "join this machine to a pool, using the command that mosctl invite printed there",
         ("address", {"metavar": "ADDR[:PORT]", "help": "a node of the pool"}),
         ("token", {"metavar": "TOKEN", "help": "the invitation"}),
         ("--force", {"action": "store_true", "help": "leave the pool that this machine is in; its key is kept"}),
     )  # fmt: skip
-    verb("reload", _reload, "let omdiscd read its configuration and keys again; it says what changed, and what needs a restart")
+    verb("reload", _reload, "reload omdiscd's configuration and keys; prints what changed and what needs a restart")
     mosctl_completion.add_verbs(verb)
     return p
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point."""
+    """Run the ``mosctl`` command and return its exit status."""
     # -f is what everybody types, as with tail
     args = ["--follow" if word == "-f" else word for word in (sys.argv[1:] if argv is None else argv)]
     a = parser().parse_args(args)
@@ -117,7 +117,9 @@ def _call(op: str, **args: Any) -> Any:
 
 
 def _nodes(name: str | None, *, here: bool = False) -> list[dict[str, Any]]:
-    """Every node, or those of that name; ``here``: no name means this node.  Raises :class:`BadInput` for an unknown one."""
+    """Return the nodes that match ``name``. Without a name, return all, or this node if ``here``. Raises :class:`BadInput` if none
+    matches.
+    """
     answer: Nodes = _call("status")
     nodes = answer["nodes"]
     me = answer.get("self", "")
@@ -183,21 +185,21 @@ def _number(a: argparse.Namespace, value: Callable[[dict[str, Any]], float]) -> 
     return 0
 
 
-def _switch(a: argparse.Namespace, op: str, said: str, **args: Any) -> int:
+def _switch(a: argparse.Namespace, op: str, text: str, **args: Any) -> int:
     answer = _call(op, **args)
     if a.json:
         output.print_json({k: v for k, v in answer.items() if k not in ("v", "id", "more")})
     else:
-        print(said)
+        print(text)
     return 0
 
 
 def _block(a: argparse.Namespace) -> int:
-    return _switch(a, "block", f"no more guests come to {a.node or 'this node'}", **_there(a))
+    return _switch(a, "block", f"no more guests come to {a.node or 'this node'}", **_node_argument(a))
 
 
 def _noblock(a: argparse.Namespace) -> int:
-    answer = _call("noblock", **_there(a))
+    answer = _call("noblock", **_node_argument(a))
     if a.json:
         output.print_json({"accepting": answer.get("accepting", True), "why_not": answer.get("why_not", "")})
     else:
@@ -207,7 +209,7 @@ def _noblock(a: argparse.Namespace) -> int:
     return 0
 
 
-def _there(a: argparse.Namespace) -> dict[str, str]:
+def _node_argument(a: argparse.Namespace) -> dict[str, str]:
     return {"node": a.node} if a.node else {}
 
 
@@ -221,7 +223,7 @@ def _unlock(a: argparse.Namespace) -> int:
 
 def _pid(a: argparse.Namespace) -> int:
     if a.pid <= 0:
-        raise BadInput(f"{a.pid} is not the number of a process")
+        raise BadInput(f"{a.pid} is not a process ID")
     return int(a.pid)
 
 
@@ -250,8 +252,8 @@ def _join(a: argparse.Namespace) -> int:
 
 
 def _reload(a: argparse.Namespace) -> int:
-    said = _call("reload")["said"]
-    output.print_json(said) if a.json else print("\n".join(said))
+    text = _call("reload")["said"]
+    output.print_json(text) if a.json else print("\n".join(text))
     return 0
 
 

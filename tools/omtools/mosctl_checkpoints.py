@@ -33,15 +33,15 @@ def _job(c: dict[str, Any]) -> str:
 
 
 def add_verbs(verb: Add) -> None:
-    """Add them to mosctl's parser by its ``verb``."""
+    """Register ``checkpoints`` and ``recover`` through mosctl's ``verb`` function."""
     verb(
         "checkpoints", _checkpoints, "show the checkpoints on this machine's disk, or remove those of a job that is gone",
         ("action", {"metavar": "drop", "nargs": "?", "choices": ("drop",), "help": "remove them"}),
-        ("name", {"metavar": "CHECKPOINT", "nargs": "?", "help": "of which job"}),
+        ("name", {"metavar": "CHECKPOINT", "nargs": "?", "help": "the job whose checkpoints are removed"}),
     )  # fmt: skip
     verb(
-        "recover", _recover, "let a job go on from its checkpoint, after this machine was restarted; its exit status is the job's",
-        ("name", {"metavar": "CHECKPOINT", "help": "as mosctl checkpoints shows it; without /NUMBER the last one of that job"}),
+        "recover", _recover, "restart a job from its checkpoint, for example after a reboot; exits with the job's status",
+        ("name", {"metavar": "CHECKPOINT", "help": "as mosctl checkpoints shows it; without /NUMBER, the job's latest"}),
         ("--force", {"action": "store_true", "help": "even after a power failure, with changed inputs, or if a silent node may run it"}),
     )  # fmt: skip
 

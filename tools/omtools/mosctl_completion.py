@@ -1,4 +1,4 @@
-"""mosctl's verb ``completion``: the scripts by which shells complete the words of all commands, and the words that these ask for."""
+"""``mosctl completion``: prints the shell completion scripts, and the node and process lists that those scripts request."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ SCRIPTS = {"bash": "mig.bash", "zsh": "mig.zsh", "fish": "mig.fish"}
 
 
 def add_verbs(verb: Callable[..., None]) -> None:
-    """Add it to mosctl's parser by its ``verb``."""
+    """Register ``completion`` through mosctl's ``verb`` function."""
     verb(
-        "completion", _completion, "print the script by which a shell completes the words of all commands",
+        "completion", _completion, "print a shell's completion script for all commands",
         ("what", {"metavar": "bash|zsh|fish|nodes|processes", "choices": (*SCRIPTS, "nodes", "processes"),
-                  "help": "the shell; nodes and processes: the words that the scripts ask for, one a line"}),
+                  "help": "the shell; nodes and processes print candidates for the scripts, one per line"}),
     )  # fmt: skip
 
 
@@ -35,7 +35,7 @@ def _completion(a: argparse.Namespace) -> int:
     try:
         rows = _nodes() if a.what == "nodes" else _processes()
     except MigError:
-        rows = []  # a shell that completes a word has no use for a complaint
+        rows = []  # an error message would disturb the shell's completion
     if a.json:
         output.print_json([word for word, _ in rows])
     else:

@@ -1,4 +1,4 @@
-"""``mosctl``'s verbs of the economy: why a process stays or goes, who may leave, how fast a node is."""
+"""mosctl's verbs for load balancing: ``why``, ``setspeed``, ``mask`` and the switches."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 AddVerb = Callable[..., None]
 
 SWITCHES = {
-    "stay": ("let nothing leave this node by itself", "nothing leaves this node by itself"),
-    "nostay": ("let processes leave this node by themselves again", "processes may leave this node by themselves"),
-    "lstay": ("let none of this node's own processes leave by themselves; guests may", "this node's own processes stay"),
-    "nolstay": ("let this node's own processes leave by themselves again", "this node's own processes may leave by themselves"),
-    "quiet": ("tell no new load and decide nothing here", "this node tells no new load and decides nothing"),
-    "noquiet": ("tell the load and decide again", "this node tells its load and decides again"),
+    "stay": ("disable automatic moves away from this node", "nothing leaves this node by itself"),
+    "nostay": ("enable automatic moves from this node again", "processes may leave this node by themselves"),
+    "lstay": ("disable automatic moves of this node's own processes; guests may still leave", "this node's own processes stay"),
+    "nolstay": ("enable automatic moves of this node's own processes", "this node's own processes may leave by themselves"),
+    "quiet": ("freeze the advertised load and stop balancing", "this node tells no new load and decides nothing"),
+    "noquiet": ("resume advertising the load and balancing", "this node tells its load and decides again"),
 }
-"""Help, and what is said when it is done."""
+"""The help text and the confirmation message of each switch verb."""
 
 COLUMNS: tuple[output.Column, ...] = (
     ("NODE", "<", lambda n: f"{n['node']}{'*' if n['here'] else ''}"),
@@ -44,9 +44,9 @@ LEGEND = (
 
 
 def add_verbs(verb: AddVerb) -> None:
-    """Add them to the parser of ``mosctl``."""
+    """Register the load-balancing verbs through mosctl's ``verb`` function."""
     pid = ("pid", {"metavar": "PID", "type": output.process_number, "help": "a process of this machine"})
-    verb("why", _why, "tell what each node would cost a process, and why it stays or goes", pid)
+    verb("why", _why, "show what each node would cost a process, and why it stays or goes", pid)
     verb(
         "setspeed", _setspeed, "set this node's speed until the next boot, relative to a standard CPU; 0: as measured",
         ("speed", {"metavar": "SPEED", "type": float, "help": "1 is a standard CPU"}),
@@ -54,13 +54,13 @@ def add_verbs(verb: AddVerb) -> None:
     for name, (text, _) in SWITCHES.items():
         verb(name, _switch, text)
     verb(
-        "mask", _mask, "name the only nodes on which a process may run; it is not moved now",
+        "mask", _mask, "restrict a process to the given nodes; does not move it now",
         pid, ("nodes", {"metavar": "NODES", "help": "n1,n2,… or any"}),
     )  # fmt: skip
 
 
 def balance_line(nodes: Sequence[dict[str, Any]]) -> None:
-    """What ``mosctl status`` says below its table: how well the pool is balanced, who decides, what is switched."""
+    """Print the summary below the ``mosctl status`` table: balancing efficiency, policy and active switches."""
     pool = nodes[0]["answer"] if nodes else {}
     if "efficiency" not in pool:
         return
@@ -129,5 +129,5 @@ def _mask(a: argparse.Namespace) -> int:
 
 def _pid(a: argparse.Namespace) -> int:
     if a.pid <= 0:
-        raise BadInput(f"{a.pid} is not the number of a process")
+        raise BadInput(f"{a.pid} is not a process ID")
     return int(a.pid)

@@ -1,4 +1,4 @@
-"""``mosctl invite``: make this machine one of a pool if it is in none, and let others in by a line that is typed there."""
+"""``mosctl invite``: creates a pool if this machine is in none, and prints the command with which other machines join it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ COLUMNS: tuple[output.Column, ...] = (
 
 
 def invite(a: argparse.Namespace) -> int:
-    """Do ``a.action``."""
+    """Run ``mosctl invite``: create, list or withdraw invitations. Return the exit status."""
     if os.geteuid() != 0:
         raise NotPermitted("only root may invite machines into the pool")
     if a.name is not None and a.action != "withdraw":
@@ -64,7 +64,7 @@ def _make(minutes: int, uses: int, *, json: bool) -> int:
     except NoDaemon:
         answer = None
     if answer is None:
-        if not pool_daemon.read_again():
+        if not pool_daemon.reload_or_start():
             raise NoDaemon(
                 "omdiscd does not run here, and it is what lets the others in", hint=f"start {pool_daemon.command()}, then try again"
             )
@@ -113,5 +113,5 @@ def _withdraw(gone: list[str], *, json: bool) -> int:
 
 
 def written(addr: str, port: int) -> str:
-    """``ADDR:PORT`` for a command line."""
+    """Format ``ADDR:PORT`` for a shell command line, with brackets and quotes for IPv6."""
     return f"'[{addr}]:{port}'" if ":" in addr else f"{addr}:{port}"

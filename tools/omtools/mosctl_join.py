@@ -1,4 +1,4 @@
-"""``mosctl join``: become one of the pool of the node that has made an invitation."""
+"""``mosctl join``: joins this machine to the pool of the node that issued an invitation."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ if TYPE_CHECKING:
     import argparse
 
 _MESSAGE = 16 << 10
-"""Bytes of an answer."""
+"""Maximum size of an answer in bytes."""
 _CLOCK = 10.0
-"""Seconds by which two clocks may differ without a word."""
+"""Clock skew in seconds above which a warning is printed."""
 DROP_IN = "50-joined.toml"
 _ANOTHER = "mosctl invite on that node makes another invitation"
 
 
 @dataclass(frozen=True)
 class Welcome:
-    """What the other node says of itself and of its pool before it gives the key."""
+    """The inviting node's description of itself and its pool, sent before the cluster key."""
 
     node: str
     id: int
     port: int
     keys: list[str]
     ahead: float
-    """Seconds by which its clock is ahead of ours."""
+    """Seconds by which the inviting node's clock is ahead of this machine's."""
 
 
 def join(a: argparse.Namespace) -> int:
-    """Join."""
+    """Run ``mosctl join``: fetch and install the pool's key, and wait until omdiscd sees the pool. Return the exit status."""
     if os.geteuid() != 0:
         raise NotPermitted("only root may have this machine join a pool")
     token, config, have = Token.parse(a.token), load(), keys.load()
@@ -52,29 +52,29 @@ def join(a: argparse.Namespace) -> int:
         welcome = _introduce(s, addr, token)
         names = [keys.name(k) for k in have]
         if have and set(welcome.keys) <= set(names):
-            return _told(a, welcome, changed=False)
-        strange = [n for n in names if n not in welcome.keys]
-        if strange and not a.force:
+            return _report_joined(a, welcome, changed=False)
+        foreign = [n for n in names if n not in welcome.keys]
+        if foreign and not a.force:
             raise BadInput(
-                f"this machine is in another pool: {welcome.node} does not know its key {', '.join(strange)}; nothing was changed",
+                f"this machine is in another pool: {welcome.node} does not know its key {', '.join(foreign)}; nothing was changed",
                 hint=f"mosctl join --force leaves that pool, and keeps its key beside {paths.KEY}",
             )
-        _ready(config, welcome, s.getsockname()[0], leaves=bool(strange))
-        fresh = _take(s, welcome)
-    if strange:
+        _preflight(config, welcome, s.getsockname()[0], leaves=bool(foreign))
+        fresh = _fetch_keys(s, welcome)
+    if foreign:
         kept = paths.KEY.with_name(f"{paths.KEY.name}.{names[0]}")
         keys.write(have, kept)
         print(f"the key of the other pool is kept in {kept}", file=sys.stderr)
-    _note(config, welcome, f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}")
+    _write_drop_in(config, welcome, f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}")
     keys.write(fresh)
-    if not pool_daemon.read_again():
+    if not pool_daemon.reload_or_start():
         print(f"{paths.KEY}: the key of {welcome.node}'s pool.  Now start omdiscd here: {pool_daemon.command()}")
         return 0
-    return _told(a, welcome, changed=True)
+    return _report_joined(a, welcome, changed=True)
 
 
 def _resolve(text: str, port: int) -> tuple[str, int]:
-    """ADDR or NAME, with or without :PORT."""
+    """Resolve ``ADDR[:PORT]`` or ``NAME[:PORT]`` to an address and a port; ``port`` is the default."""
     try:
         return split_address(text, port)
     except ValueError:
@@ -92,7 +92,7 @@ def _resolve(text: str, port: int) -> tuple[str, int]:
 
 
 def _connect(addr: str, port: int, token: Token) -> socket.socket:
-    """An encrypted connection to the node that made the token, and no other."""
+    """Open a TLS connection, and verify that the peer is the node that issued ``token``."""
     import ssl
 
     where = f"{addr} port {port}"
@@ -132,21 +132,21 @@ def _connect(addr: str, port: int, token: Token) -> socket.socket:
 
 def _introduce(s: socket.socket, addr: str, token: Token) -> Welcome:
     began = time.time()
-    m = _asked(s, addr, joining.Join(secret=token.secret, name=socket.gethostname()))
+    m = _request(s, addr, joining.Join(secret=token.secret, name=socket.gethostname()))
     now = (began + time.time()) / 2
     try:
-        said = joining.Welcome.from_map(m)
-        return Welcome(said.node, said.id, said.port, said.keys, said.time - now)
+        reply = joining.Welcome.from_map(m)
+        return Welcome(reply.node, reply.id, reply.port, reply.keys, reply.time - now)
     except TypeError as e:
         raise MigError(f"{addr} answers what this mosctl does not understand; nothing was changed", hint="are both of one version?") from e
 
 
-def _take(s: socket.socket, welcome: Welcome) -> list[bytes]:
-    m = _asked(s, welcome.node, joining.Take())
+def _fetch_keys(s: socket.socket, welcome: Welcome) -> list[bytes]:
+    m = _request(s, welcome.node, joining.Take())
     return keys.parse("\n".join(k.hex() for k in m.get("keys", ()) if isinstance(k, bytes)).encode(), f"the answer of {welcome.node}")
 
 
-def _asked(s: socket.socket, who: str, question: Message) -> wire.Map:
+def _request(s: socket.socket, who: str, question: Message) -> wire.Map:
     try:
         wire.send(s, **question.to_map())
         m = wire.recv(s, _MESSAGE)
@@ -163,8 +163,8 @@ def _asked(s: socket.socket, who: str, question: Message) -> wire.Map:
 # -- here -------------------------------------------------------------------------------------------------------------------------
 
 
-def _ready(config: Config, welcome: Welcome, ours: str, *, leaves: bool) -> None:
-    """Raise for what would fail when the invitation has been used."""
+def _preflight(config: Config, welcome: Welcome, ours: str, *, leaves: bool) -> None:
+    """Raise :class:`MigError` for anything that would make the join fail, before the invitation is used up."""
     from omtools.client import Client
 
     paths.KEY.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -186,8 +186,8 @@ def _ready(config: Config, welcome: Welcome, ours: str, *, leaves: bool) -> None
         pool_daemon.check_port(config, welcome.port, ours)
 
 
-def _note(config: Config, welcome: Welcome, address: str) -> None:
-    """Write what this node must know of the pool beside its key, into a file of its own."""
+def _write_drop_in(config: Config, welcome: Welcome, address: str) -> None:
+    """Write the inviting node's address and the pool's port to a configuration drop-in file."""
     directory = config_sources.drop_ins(paths.CONFIG)
     directory.mkdir(mode=0o755, parents=True, exist_ok=True)
     lines = ["# Written by mosctl join: the node that let this one into the pool.", f"joined = {toml(address)}"]
@@ -200,16 +200,16 @@ def _note(config: Config, welcome: Welcome, address: str) -> None:
 
 
 def members(rows: list[dict[str, Any]], other: int) -> list[str] | None:
-    """Who is alive in the pool of the node ``other``; None while we do not see that one.
+    """Return the names of the live nodes in the status ``rows``, or None while node ``other`` is not among them.
 
-    An omdiscd that has not started anew yet knows itself only, on loopback, perhaps by the same id.
+    Loopback entries are ignored: an omdiscd that has not restarted yet lists only itself there, possibly with the same id.
     """
     up = {int(n["id"]): str(n["name"]) for n in rows if n["state"] == "alive" and not str(n["addr"]).startswith("127.")}
     return sorted(up.values()) if other in up else None
 
 
-def _told(a: argparse.Namespace, welcome: Welcome, *, changed: bool) -> int:
-    """Wait until we see the other node, and say who is there."""
+def _report_joined(a: argparse.Namespace, welcome: Welcome, *, changed: bool) -> int:
+    """Wait until omdiscd sees the inviting node, then print the pool's members."""
     if abs(welcome.ahead) > _CLOCK:
         apart = f"{_span(abs(welcome.ahead))} {'ahead of' if welcome.ahead > 0 else 'behind'}"
         print(
@@ -229,7 +229,7 @@ def _told(a: argparse.Namespace, welcome: Welcome, *, changed: bool) -> int:
         return 0
     shown = ", ".join(nodes[:8]) + (f" and {len(nodes) - 8} more" if len(nodes) > 8 else "")
     print(output.plain(f"this machine {'is' if changed else 'was already'} in the pool of {welcome.node}: {shown}"))
-    if not pool_daemon.starts_with_the_machine():
+    if not pool_daemon.starts_at_boot():
         print("omdiscd does not start with the machine yet: systemctl enable omdiscd", file=sys.stderr)
     return 0
 

@@ -28,16 +28,16 @@ SESSION_COLUMNS: tuple[output.Column, ...] = (
 
 
 def add_verbs(verb: Add) -> None:
-    """Add them to mosctl's parser by its ``verb``."""
-    verb("pool", _pool, "tell whether this node is in the pool, why not, who is logged in, and when it is back")
+    """Register ``pool``, ``expel``, ``bring`` and ``pam`` through mosctl's ``verb`` function."""
+    verb("pool", _pool, "show whether this node is in the pool, why not, who is logged in, and when it rejoins")
     verb(
-        "expel", _expel, "let no more guests come to a node, and wait until all that are there have left",
+        "expel", _expel, "block a node, evict its guests, and wait until all have left",
         ("node", {"metavar": "NODE", "nargs": "?", "help": "a node's name, id or address (default: this node)"}),
-        ("--fast", {"action": "store_true", "help": "all home at once, without asking who would be best: the machine is about to go down"}),
+        ("--fast", {"action": "store_true", "help": "send all guests straight home, for a machine that is about to go down"}),
     )  # fmt: skip
     verb("bring", _bring, "bring all guests whose home is this node back home, and wait for them")
     verb(
-        "pam", _pam, "install, remove or show the line by which PAM tells omdiscd of logins",
+        "pam", _pam, "install, remove or show the PAM line that reports logins to omdiscd",
         ("action", {"choices": ("install", "remove", "show"), "help": "show changes nothing"}),
         ("file", {"metavar": "FILE", "nargs": "*", "help": "files of /etc/pam.d (default: what suits this distribution)"}),
     )  # fmt: skip
@@ -67,20 +67,20 @@ def _pool(a: argparse.Namespace) -> int:
 
 
 class _Progress:
-    """One line that is written anew on a terminal, a line an item elsewhere."""
+    """A progress display on stderr: a line per item, plus a live counter on a terminal."""
 
     def __init__(self, quiet: bool) -> None:
         self.quiet, self.live = quiet, sys.stderr.isatty()
         self.shown = False
 
     def count(self, left: int) -> None:
-        """How many are still to go."""
+        """Show how many guests are left."""
         if self.live and not self.quiet:
             print(f"\r\033[K{left} to go" if left else "\r\033[K", end="", file=sys.stderr, flush=True)
             self.shown = bool(left)
 
     def line(self, text: str) -> None:
-        """Something happened."""
+        """Print one item's message in place of the counter."""
         if not self.quiet:
             text = output.plain(text)
             print(f"\r\033[K{text}" if self.live else text, file=sys.stderr, flush=True)
@@ -92,7 +92,7 @@ class _Progress:
 
 
 def _follow(op: str, words: Callable[[dict[str, Any]], str], left_behind: str, *, json: bool, **args: Any) -> int:
-    """Stream an operation; Ctrl-C says what state is left."""
+    """Run the streaming operation ``op``, printing each item with ``words``. On Ctrl-C, print ``left_behind``, the state that remains."""
     from omtools.client import Client
 
     progress, items = _Progress(json), list[dict[str, Any]]()

@@ -1,7 +1,7 @@
-"""``mosctl recover CHECKPOINT``: a job goes on here whose process is gone, because this machine was restarted.
+"""``mosctl recover CHECKPOINT``: restarts a job whose process is gone, for example after a reboot.
 
-A child of ours gets the number that the job's process had, and stands for the job: it becomes the job's deputy.  So the job is in the
-foreground of this terminal, and its exit status is ours.
+mosctl forks a child with the job's original PID, and that child becomes the job's deputy. So the job runs in the foreground of this
+terminal, and its exit status becomes mosctl's.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from mig.errors import MigError
 from omtools.client import Client
 
 TRIES = 200
-"""Somebody else may start a process in the same moment, and get the number."""
-STARTED = 3600.0
-"""Seconds until home's files are put back."""
+"""Attempts to fork with the job's PID, which a concurrent fork elsewhere may take first."""
+WAIT_S = 3600.0
+"""Timeout in seconds for a recovery request, which includes rolling back the job's files at home."""
 
 
 def recover(name: str, *, force: bool = False) -> int:
-    """Have the job go on, and wait for its end; returns its exit status.  Raises :class:`MigError`."""
+    """Restart the job of checkpoint ``name``, wait for it to exit, and return its exit status. Raises :class:`MigError`."""
     with Client() as client:
-        job = client.call("recover", wait=STARTED, checkpoint=name, force=force)
+        job = client.call("recover", wait=WAIT_S, checkpoint=name, force=force)
         if job.get("runs"):
             print(f"{job['comm']} ({job['pid']}) goes on where it was started", file=sys.stderr)
             return 0
         ends, pumps, terminal = _ends(job["needs"])
-        pid = _child(lambda: client.call("recover", wait=STARTED, checkpoint=name, force=force), int(job["pid"]), ends, terminal)
+        pid = _fork_placeholder(lambda: client.call("recover", wait=WAIT_S, checkpoint=name, force=force), int(job["pid"]), ends, terminal)
         try:
-            client.call("recover", wait=STARTED, checkpoint=name, pid=pid, ends=ends, force=force)
+            client.call("recover", wait=WAIT_S, checkpoint=name, pid=pid, ends=ends, force=force)
         except BaseException:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
@@ -52,12 +52,12 @@ def recover(name: str, *, force: bool = False) -> int:
     return _wait(pid, [p for p in pumps if not p.daemon])
 
 
-def _child(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> int:
-    """A process of that number (0: any); it waits for ever.  ``again`` has the next one get it."""
+def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> int:
+    """Fork a placeholder process with PID ``wanted`` (0: any), and return its PID. ``again`` resets the next PID before each retry."""
     for _ in range(TRIES):
         pid = os.fork()
         if not pid:
-            _stand(ends, terminal)
+            _run_placeholder(ends, terminal)
         if wanted in (pid, 0):
             return pid
         os.kill(pid, signal.SIGKILL)
@@ -66,13 +66,13 @@ def _child(again: Callable[[], object], wanted: int, ends: dict[int, int], termi
     raise MigError(f"no process could get the number {wanted}, because others are started all the time", hint="try again")
 
 
-def _stand(ends: dict[int, int], terminal: int) -> NoReturn:
+def _run_placeholder(ends: dict[int, int], terminal: int) -> NoReturn:
     for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2, *ends.values()}:
         with contextlib.suppress(OSError):  # that of the listing
             os.close(fd)  # with our end of a pipe open here too, the job would never find it closed
     for fd in ends.values():
         os.set_inheritable(fd, True)
-    if terminal >= 0:  # one of our own making: the job has it for itself
+    if terminal >= 0:  # a pty created for the job becomes its controlling terminal
         os.setsid()
         fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
     with contextlib.suppress(BaseException):
@@ -82,8 +82,11 @@ def _stand(ends: dict[int, int], terminal: int) -> NoReturn:
 
 
 def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.Thread], int]:
-    """A descriptor of ours for each pipe and terminal that the job had, who carries data where ours are of another kind, and the terminal
-    that was made because we have none (-1: none was)."""
+    """Create a replacement descriptor for each pipe and terminal that the job had.
+
+    Return the descriptors by id, the threads that copy data between them and mosctl's own, and the pty that was created because mosctl
+    has no terminal (-1 if none).
+    """
     ends: dict[int, int] = {}
     terminal = -1
     pumps: list[threading.Thread] = []
@@ -101,7 +104,7 @@ def _ends(needs: list[dict[str, Any]]) -> tuple[dict[int, int], list[threading.T
         if need["dir"] == "r":
             ends[int(need["id"])] = r
             if not need.get("ended") and (own is None or os.path.samestat(os.fstat(own), os.stat(os.devnull))):
-                continue  # our end stays open: the job would take a part of its input for all of it
+                continue  # keep the write end open: EOF would make the job mistake partial input for all of it
             source = os.dup(own) if own is not None else os.open(os.devnull, os.O_RDONLY)
             pumps.append(threading.Thread(target=_pump, args=(source, w), daemon=True))
         else:
@@ -120,7 +123,9 @@ def _pump(source: int, to: int) -> None:
 
 
 def _wait(pid: int, pumps: list[threading.Thread]) -> int:
-    """Until the job has ended.  Ctrl-C and Ctrl-Z are the job's; who stops it has us stop, too."""
+    """Wait for the job to exit, and return its status as a shell would. Ctrl-C and Ctrl-Z go to the job; mosctl stops when the job
+    stops.
+    """
     for sig in (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP):
         signal.signal(sig, signal.SIG_IGN)
     while True:

@@ -1,4 +1,4 @@
-"""mosctl's verb ``setup``: bring this machine into the shape that this installation needs."""
+"""``mosctl setup``: installs what this installation needs on this machine."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 def add_verbs(verb: Callable[..., None]) -> None:
-    """Add it to mosctl's parser by its ``verb``."""
+    """Register ``setup`` through mosctl's ``verb`` function."""
     verb(
-        "setup", _setup, "compile the helpers, find a CRIU that suits the kernel and install the packages for that, where they are missing",
-        ("--check", {"action": "store_true", "help": "only tell what is missing; exit status 1 if something is"}),
+        "setup", _setup, "install whatever is missing: compiled helpers, a CRIU that suits the kernel, and the packages they need",
+        ("--check", {"action": "store_true", "help": "only list what is missing; exit status 1 if anything is"}),
         ("--update", {"action": "store_true", "help": "also fetch updates of the private CRIU and its libraries"}),
     )  # fmt: skip
 

@@ -1,4 +1,6 @@
-"""``mospam``: what PAM runs when a session opens or closes.  Hands over to the compiled helper, which is what a line of PAM should name."""
+"""``mospam``: reports the opening and closing of PAM sessions. This script only execs the compiled helper, which PAM should call
+directly.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +9,11 @@ import sys
 
 TEXT = """usage: mospam [--run DIR] [--help] [--version]
 
-Tells omdiscd that a session of a person has opened or closed. PAM runs it, by a line of /etc/pam.d:
+Notifies omdiscd that a login session has opened or closed. PAM runs it through this line in /etc/pam.d:
 
     {line}
 
-`mosctl pam install` puts it there, `mosctl pam show` shows it. By hand there is nothing to do with it: it refuses to be run
+`mosctl pam install` adds the line, and `mosctl pam show` shows it. mospam is not meant to be run by hand, and refuses to run
 outside of PAM. See mospam(8).
 
 exit status: 0 done, or nothing to do (a login is never refused)   2 not called by PAM   6 not root
@@ -19,7 +21,7 @@ exit status: 0 done, or nothing to do (a login is never refused)   2 not called 
 
 
 def main() -> int:
-    """The console script."""
+    """Print the help or version, or exec the compiled ``mospam`` helper."""
     args = sys.argv[1:]
     if args in (["--help"], ["-h"], ["--version"]):
         from mig import __version__

@@ -1,4 +1,4 @@
-"""``mosps``: the jobs and guests of this node, a row each."""
+"""``mosps``: lists the jobs and guests of this node, one per row."""
 
 from __future__ import annotations
 
@@ -37,29 +37,29 @@ COLUMNS: tuple[output.Column, ...] = (
 )
 STANDS = "stands still"
 _WAITS = {
-    "stored": "it lies on the disk of {home}, until a node on which it may run has the memory and the CPU features for it",
-    "frozen": "{where} has left the pool and no other node could take it; it goes on when one can, or {where} is back",
+    "stored": "it stays on the disk of {home} until a node on which it may run has the memory and the CPU features for it",
+    "frozen": "{where} has left the pool and no other node could take it; it resumes when one can, or {where} is back",
     "unreachable": "{where} is silent; it waits there as soon as it needs its home, and is lost if that lasts for orphan_grace",
     "in-doubt": "the destination of its move does not say whether it runs there; it waits for that answer",
 }
 """Why a guest in one of these states makes no progress."""
-SOMETIMES = (("ARRIVING", "arriving"), ("PORTS", "ports"), ("CANNOT MOVE", "cantmove"))
-"""Columns that are only there when some row has something for them, and its key."""
+OPTIONAL_COLUMNS = (("ARRIVING", "arriving"), ("PORTS", "ports"), ("CANNOT MOVE", "cantmove"))
+"""The header and row key of each column that is shown only if some row has a value for it."""
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the argument parser."""
     p = output.parser(
-        "mosps", "Show the processes of the pool that this node knows: its own jobs and guests, and guests from elsewhere.", EXIT_CODES
+        "mosps", "List this node's jobs and guests, wherever they run, and the guests that it hosts for other nodes.", EXIT_CODES
     )
-    p.add_argument("-a", "--all", action="store_true", help="those of all users (root sees them anyway)")
+    p.add_argument("-a", "--all", action="store_true", help="show all users' processes (the default for root)")
     p.add_argument("--pool", action="store_true", help="list the processes of all nodes")
     p.add_argument("--json", action="store_true", help=f"print a list of objects: {', '.join(JSON_KEYS)}")
     return p
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point."""
+    """Run the ``mosps`` command and return its exit status."""
     a = parser().parse_args(argv)
     return output.run(lambda: _show(a.all, a.pool, a.json), "mosps", json=a.json)
 
@@ -73,7 +73,7 @@ def _show(everything: bool, pool: bool, json: bool) -> int:
     if json:
         output.print_json(rows)
         return 0
-    unused = {name for name, key in SOMETIMES if not any(r[key] for r in rows)}
+    unused = {name for name, key in OPTIONAL_COLUMNS if not any(r[key] for r in rows)}
     output.table(rows, [c for c in COLUMNS if c[0] not in unused])
     for r in rows:
         if why := why_stalled(r):
@@ -92,7 +92,7 @@ def _of_pool(client: Client, everything: bool) -> list[dict[str, Any]]:
 
 
 def row(guest: dict[str, Any]) -> dict[str, Any]:
-    """The documented keys of a guest's state, each present."""
+    """Reduce a guest's state to the documented JSON keys, with defaults for missing ones."""
     empty = {"pid": 0, "home": "", "where": "", "state": "", "nmigs": 0, "locked": False, "cantmove": [],
              "cpu_s": 0.0, "rss": 0, "uid": 0, "comm": "", "arriving": 0, "holder": 0,
              "waiting_for": "", "waiting_s": 0.0, "ports": [], "stands": ""}  # fmt: skip
@@ -100,7 +100,7 @@ def row(guest: dict[str, Any]) -> dict[str, Any]:
 
 
 def state(r: dict[str, Any]) -> str:
-    """Its state, or what it waits for: threads that need a page which is not here stand still, the others run."""
+    """Return the STATE column for row ``r``: the guest's state, or that it is stalled or waiting for memory pages."""
     if r.get("stands"):
         return STANDS
     return f"waiting for memory from {r['waiting_for']}, {r['waiting_s']:.0f} s" if r["waiting_for"] else str(r["state"])
@@ -112,7 +112,7 @@ def why_stalled(r: dict[str, Any]) -> str:
 
 
 def user(uid: int) -> str:
-    """The user's name here, or the number."""
+    """Return the local name of user ``uid``, or the number if it has none."""
     import pwd
 
     try:

@@ -29,18 +29,18 @@ status, input, output, terminal and signals are those of CMD started without
 mosrun.
 
   -b          on the best node at once, before its first instruction
-  -h          at home: it is never moved by itself
+  -h          at home: the balancer never moves it
   -N NODE     on this node at once
   -j NODES    on the best of these nodes, given as n1,n2,…
   -L          locked: it stays where it starts; migrate still moves it
-  -S          its named unix sockets are for its own processes: they go along
-  -A MINUTES  survive the death of machines: a checkpoint this often (30s, 1h),
-              from which it is started again
+  -S          only its own processes use its named unix sockets: they move too
+  -A MINUTES  survive node failures: take a checkpoint this often (30s, 1h),
+              from which it is restarted
   -q          quiet: do not warn when no omdiscd answers, or options do nothing
-  --anywhere  it can go to every node: it uses only what all their CPUs have
-  --strict    with -A: end it if, started again, it writes something else
+  --anywhere  use only CPU features that all nodes have, so it can move to any
+  --strict    with -A: kill it if its output differs after a restart
   --keep N    with -A: keep the last N checkpoints (2), also if it fails
-  --guard NODE  with -A: NODE goes on with it if this machine stays away
+  --guard NODE  with -A: NODE takes the job over if this machine is lost
   --help, --version
 
 exit status: that of CMD; 127 CMD not found, 126 not executable, and before CMD
@@ -55,13 +55,13 @@ VALUED = {"N": "NODE", "j": "NODES", "A": "MINUTES"}
 GUARD, KEEP = "--guard", "--keep"
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 SHORTEST, LONGEST = 5, 7 * 86400
-"""Seconds from one checkpoint to the next."""
+"""Minimum and maximum checkpoint interval in seconds."""
 WITHOUT_RINGS = (b"UV_USE_IO_URING", b"0")  # some versions of libuv (Julia) use rings in a way that cannot move
 SEARCH_PATH = b"/usr/local/bin:/usr/bin:/bin"  # what execvp(3) takes when there is no PATH
 
 
 class Options(NamedTuple):
-    """The command line, taken apart.  (A dataclass would double the time that this module takes to import.)"""
+    """The parsed command line. It is a NamedTuple because a dataclass would double this module's import time."""
 
     command: list[str]
     best: bool = False
@@ -78,7 +78,7 @@ class Options(NamedTuple):
     keep: int = 0
 
     def flags(self) -> dict[str, Any]:
-        """As they travel in the ``job`` message."""
+        """Return the options as the ``flags`` map of the ``job`` request."""
         f: dict[str, Any] = {"best": self.best, "home": self.home, "locked": self.locked, "quiet": self.quiet}
         if self.node:
             f["node"] = self.node
@@ -98,7 +98,9 @@ class Options(NamedTuple):
 
     @property
     def program(self) -> str:
-        """What omdiscd remembers of how long such jobs run; a shell's is another job each time."""
+        """Return the key under which omdiscd tracks this program's run times. It is "" for a shell, which runs something different each
+        time.
+        """
         name = os.path.basename(self.command[0])[:15]
         return "" if name.endswith("sh") else " ".join([name, *(a[:15] for a in self.command[1:2])])
 
@@ -109,7 +111,7 @@ class Options(NamedTuple):
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point; does not return when the command could be started."""
+    """Run the ``mosrun`` command. On success it execs the user's command and does not return."""
     args = sys.argv[1:] if argv is None else argv
     if args[:1] == ["--help"]:
         sys.stdout.write(HELP)
@@ -148,7 +150,7 @@ def _start(o: Options) -> int:
 
 
 def parse(args: list[str]) -> Options:
-    """Options end at the first word that is none, or at ``--``.  Raises :class:`BadInput`."""
+    """Parse mosrun's arguments. Options end at the first non-option or at ``--``. Raises :class:`BadInput`."""
     given: dict[str, Any] = {}
     rest = list(args)
     while rest and rest[0].startswith("-") and rest[0] != "-":
@@ -195,7 +197,7 @@ def parse(args: list[str]) -> Options:
 
 
 def option_texts() -> dict[str, str]:
-    """What the help says of each option of one letter."""
+    """Return the first line of help for each single-letter option."""
     lines = [line for line in HELP.splitlines() if line.startswith("  -") and line[3] != "-"]
     return {line[2:4]: line[14:].strip() for line in lines}
 
@@ -218,7 +220,7 @@ def _count(text: str) -> int:
 
 
 def _seconds(text: str) -> float:
-    """Of ``5`` (minutes), ``30s``, ``5m`` or ``1h``; raises :class:`BadInput`."""
+    """Parse a checkpoint interval such as ``5`` (minutes), ``30s``, ``5m`` or ``1h`` into seconds. Raises :class:`BadInput`."""
     number, unit = (text[:-1], text[-1]) if text[-1] in UNITS else (text, "m")
     try:
         seconds = float(number) * UNITS[unit]
@@ -230,7 +232,7 @@ def _seconds(text: str) -> float:
 
 
 def find(command: bytes, path: bytes) -> bytes:
-    """The file that execvp(3) would start; raises ``FileNotFoundError`` (a shell says 127) or ``PermissionError`` (126)."""
+    """Return the file that execvp(3) would run for ``command``. Raises ``FileNotFoundError`` (status 127) or ``PermissionError`` (126)."""
     candidates = [command] if b"/" in command else [os.path.join(d or b".", command) for d in path.split(b":")]
     seen = errno.ENOENT
     for file in candidates:
@@ -250,7 +252,7 @@ def find(command: bytes, path: bytes) -> bytes:
 
 
 def _environment() -> dict[bytes, bytes]:
-    """The environment as it was given to us: Python adds LC_CTYPE to its own in the C locale (PEP 538), the kernel keeps the first."""
+    """Return the original environment from /proc, without the LC_CTYPE that Python adds in the C locale (PEP 538)."""
     with open("/proc/self/environ", "rb") as f:
         pairs = (entry.partition(b"=") for entry in f.read().split(b"\0") if entry)
         return {k: v for k, _, v in pairs if k}
@@ -265,11 +267,11 @@ def _set(environment: dict[bytes, bytes], name: str, value: str) -> None:
 
 
 def _register(o: Options) -> dict[str, str]:
-    """Become a job; returns variables for the environment of the command."""
+    """Register this process with omdiscd as a job, and return the variables to add to the command's environment."""
     from omtools.client import Client, Lost
 
     if in_cell():
-        _goes_along(o)
+        _check_nested(o)
         return {}
     try:
         with Client() as client:
@@ -295,8 +297,8 @@ def _register(o: Options) -> dict[str, str]:
     return dict(answer.get("environment") or {})
 
 
-def _goes_along(o: Options) -> None:
-    """A job that was moved starts a part of itself.  Raises :class:`BadInput` when that must run on certain nodes."""
+def _check_nested(o: Options) -> None:
+    """Handle mosrun inside a guest, where the command moves with that guest. Raises :class:`BadInput` if specific nodes were requested."""
     cmd = o.command[0]
     if o.node or o.nodes:
         why = f"this is part of a job that was moved, and goes where that goes; {cmd} was not started"

@@ -1,4 +1,4 @@
-"""What all tools have in common: exit codes, errors on stderr, JSON, tables that fit the terminal."""
+"""Output helpers that all commands share: exit codes, errors on stderr, JSON, and tables that fit the terminal."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ EXIT_CODES = """exit status:
   6 not permitted   7 no omdiscd answers on this machine"""
 
 Column = tuple[str, str, Callable[[Any], str]]
-"""Header, alignment (``<`` or ``>``), and the text of a row."""
+"""A table column: its header, its alignment (``<`` or ``>``), and a function that gives a row's text."""
 
 
 def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.ArgumentParser:
-    """An argument parser with --version and, as the end of its help, what the exit status means; wrong usage exits with 2."""
+    """Create an argument parser with --version, and with the exit codes ``status`` at the end of its help. Wrong usage exits with 2."""
     import argparse
 
     from mig import __version__
 
     class Formatter(argparse.RawDescriptionHelpFormatter):
         def __init__(self, prog: str) -> None:
-            """With the width, which argparse would import shutil for, with each argument that is added."""
+            """Pass the width explicitly, because argparse would import shutil to find it."""
             super().__init__(prog, width=(int(os.environ.get("COLUMNS") or 0) or _terminal_width() or 80) - 2)
 
         def _fill_text(self, text: str, width: int, indent: str) -> str:
-            """Lines stay lines, those that are too long become several."""
+            """Keep the line breaks in ``text``, and wrap only the lines that are too long."""
             import textwrap
 
             lines = [textwrap.wrap(x, width, subsequent_indent=" " * (len(x) - len(x.lstrip()))) or [""] for x in text.splitlines()]
@@ -58,7 +58,7 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
 
 
 def _shorter(message: str) -> str:
-    """argparse lists all choices of which a word is none; of many, the nearest are named."""
+    """Replace a long list of choices in argparse's "invalid choice" error with the closest matches."""
     import difflib
     import re
 
@@ -71,14 +71,14 @@ def _shorter(message: str) -> str:
 
 
 def process_number(text: str) -> int:
-    """The type of a PID on the command line; 0 and less are left to the tool, which says it in JSON too."""
+    """Parse a PID argument for argparse. Values of 0 and below pass, so that the command can report them in JSON too."""
     import argparse
 
     try:
         return int(text)
     except ValueError:
         job = f"; for a job of the shell: $(jobs -p {text})" if text.startswith("%") else ""
-        raise argparse.ArgumentTypeError(f"'{escaping.shown(text)}' is not the number of a process{job}") from None
+        raise argparse.ArgumentTypeError(f"'{escaping.shown(text)}' is not a process ID{job}") from None
 
 
 def run(tool: Callable[[], int], prog: str, *, json: bool = False) -> int:
@@ -108,21 +108,22 @@ def run(tool: Callable[[], int], prog: str, *, json: bool = False) -> int:
 
 
 def complain(e: MigError, prog: str) -> None:
-    """An error as the user reads it."""
+    """Print error ``e`` on stderr, prefixed with the command's name."""
     lines = [plain(line) for line in e.lines()]
     print(f"{prog}: {lines[0]}", *lines[1:], sep="\n", file=sys.stderr)
 
 
 def print_json(value: Any, *, line: bool = False) -> None:
-    """JSON on stdout, indented, or one value a line for streams."""
+    """Print ``value`` as indented JSON, or with ``line`` on a single line, for streams."""
     import json
 
     print(json.dumps(_exact(value), indent=None if line else 2, default=_plain), flush=line)
 
 
 def _exact(value: Any) -> Any:
-    """JSON holds text, names are bytes: what is no text has U+FFFD in the place of the bytes that are no character, and beside it, under
-    the same key with ``_b64``, all of its bytes."""
+    """Make strings with undecodable bytes fit for JSON: replace those bytes with U+FFFD, and add the raw bytes under the key plus
+    ``_b64``.
+    """
     if isinstance(value, dict):
         out = {}
         for k, v in value.items():
@@ -148,7 +149,7 @@ def _plain(value: object) -> str:
 
 
 def no_such_node(name: str, known: Sequence[str]) -> NoReturn:
-    """Raise :class:`BadInput` for a node that nobody knows."""
+    """Raise :class:`BadInput` for the unknown node ``name``, listing the ``known`` ones."""
     raise BadInput(f"no node {name} is known here", hint=f"known: {', '.join(known) or 'none'}")
 
 
@@ -161,7 +162,7 @@ def table(rows: Sequence[Mapping[str, Any]], columns: Sequence[Column]) -> None:
 
 
 def paragraph(text: str) -> None:
-    """Print all of a long text: on a terminal in as many lines as it needs."""
+    """Print a long text in full, wrapped to the terminal's width if there is one."""
     import textwrap
 
     width = _terminal_width()
@@ -169,7 +170,7 @@ def paragraph(text: str) -> None:
 
 
 def plain(text: str) -> str:
-    """Text that may come from anywhere, as a program's name does, on one line and without what would steer the terminal."""
+    """Escape newlines and control characters in untrusted text, such as a program's name."""
     return escaping.shown(text)
 
 
@@ -181,14 +182,14 @@ def _terminal_width() -> int | None:
 
 
 def accepts(node: Mapping[str, Any]) -> str:
-    """Whether a node takes guests, and why not; one that is gone takes none, even if it did."""
+    """Return the ACCEPTS column for a node: "yes", or "no" with the reason. A dead or departed node never shows "yes"."""
     if node.get("accepting", True):
         return "yes" if node.get("state") not in ("dead", "left") else ""
     return f"no{': ' + node['why_not'] if node.get('why_not') else ''}"
 
 
 def size(n: float) -> str:
-    """Bytes for people: 640K, 1.5G."""
+    """Format a byte count, such as 640K or 1.5G."""
     for unit in ("B", "K", "M", "G"):
         if abs(n) < 1024:
             return f"{n:.0f}{unit}" if n >= 10 or unit == "B" else f"{n:.1f}{unit}"
@@ -197,12 +198,12 @@ def size(n: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """CPU time as ps writes it: 0:05, 12:07, 3:00:00."""
+    """Format CPU time as ps does: 0:05, 12:07, 3:00:00."""
     minutes, s = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{s:02}" if hours else f"{minutes}:{s:02}"
 
 
 def milliseconds(ms: float) -> str:
-    """A time in words: 45 ms, 1.2 s."""
+    """Format a duration given in milliseconds, such as 45 ms or 1.2 s."""
     return f"{ms:.0f} ms" if ms < 1000 else f"{ms / 1000:.1f} s"

@@ -1,8 +1,7 @@
-"""The line by which PAM tells of sessions: shown, put into files of /etc/pam.d, taken out again.
+"""Shows, installs and removes the line in /etc/pam.d through which PAM reports sessions to omdiscd.
 
-A file is changed by appending one line, ``optional``, so that nothing which it does can refuse a login; it is written anew beside the old
-one, with its owner and mode, and renamed.  Files that another tool makes anew (Debian's common-session by pam-auth-update) are not touched:
-their own way of adding a module is used or told.
+The line is ``optional``, so it can never refuse a login. Each file is replaced atomically, keeping its owner and mode. Files that other
+tools generate (Debian's common-session, by pam-auth-update) are not in the default list; they have their own way to add a module.
 """
 
 from __future__ import annotations
@@ -20,22 +19,22 @@ MARK = "# openMosix: tells omdiscd of logins (mospam(8))"
 SUGGESTED = (
     "sshd", "login", "remote", "su-l", "gdm-password", "gdm-autologin", "lightdm", "lightdm-autologin", "sddm", "sddm-autologin", "xdm",
 )  # fmt: skip
-"""Services behind whose sessions a person is.  Files of them that exist get the line."""
+"""PAM services whose sessions belong to people. By default, those that exist get the line."""
 
 
 def line() -> str:
-    """The line for this installation."""
+    """Return the PAM configuration line that runs this installation's mospam."""
     run = f" --run {paths.RUN}" if str(paths.RUN) != "/run/mig" else ""
     return f"session  optional  pam_exec.so quiet seteuid {program()}{run}"
 
 
 def program() -> Path:
-    """The compiled helper."""
+    """Return the path of the compiled mospam helper."""
     return paths.libexec() / "mospam"
 
 
 def chosen(names: list[str]) -> list[Path]:
-    """The files meant; raises :class:`BadInput` for one that is not there or not a service's."""
+    """Return the files of the PAM services ``names``, or of the default services. Raises :class:`BadInput` for an unknown service."""
     if not names:
         return [f for f in (DIRECTORY / n for n in SUGGESTED) if f.is_file()]
     out = []
@@ -48,7 +47,7 @@ def chosen(names: list[str]) -> list[Path]:
 
 
 def has(text: str) -> bool:
-    """Whether a file's text has our line, of this or another installation."""
+    """Return whether the PAM file ``text`` has a mospam line, of this or another installation."""
     return any(_ours(x) for x in text.splitlines())
 
 
@@ -60,13 +59,13 @@ def _ours(text: str) -> bool:
 
 
 def added(text: str) -> str:
-    """The text with our line at its end, once."""
+    """Return the PAM file ``text`` with exactly one mospam line, at its end."""
     kept = removed(text)
     return kept + ("" if kept.endswith("\n") or not kept else "\n") + f"{MARK}\n{line()}\n"
 
 
 def removed(text: str) -> str:
-    """The text without our lines."""
+    """Return the PAM file ``text`` without mospam lines and their comments."""
     return "".join(x for x in text.splitlines(keepends=True) if not _ours(x))
 
 
@@ -90,7 +89,9 @@ def _write(f: Path, text: str) -> None:
 
 
 def run(action: str, names: list[str], *, json: bool = False) -> int:
-    """Do it; returns the exit status.  Raises :class:`BadInput`, :class:`NotPermitted`, or :class:`MigError` when nothing can be done."""
+    """Run ``mosctl pam`` with ``action`` (show, install or remove) on the services ``names``. Return the exit status; raises
+    :class:`MigError`.
+    """
     files = chosen(names)
     texts = {f: f.read_text(errors="surrogateescape") for f in files}
     if action == "show":

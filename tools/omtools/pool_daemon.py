@@ -1,4 +1,4 @@
-"""This machine's omdiscd, for commands that need it to run, or to read what they have written."""
+"""Starts, reloads and waits for the local omdiscd, on behalf of ``mosctl invite`` and ``mosctl join``."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from omtools.client import Client, Lost
 T = TypeVar("T")
 _UNIT = "omdiscd.service"
 _NO_SUCH_UNIT = 5
-_LOOK = 0.1
+_POLL_S = 0.1
 _KINDS = (socket.SOCK_STREAM, socket.SOCK_DGRAM)
 
 
 def pid() -> int:
-    """Its process, 0 when none listens."""
+    """Return the PID of the local omdiscd, or 0 if none is listening."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as s:
         try:
             s.connect(str(paths.CONTROL))
@@ -40,7 +40,7 @@ def pid() -> int:
 
 
 def check_port(config: Config, port: int, addr: str) -> None:
-    """Raise :class:`MigError` when omdiscd could not listen on ``port`` because another program does; ``addr``: our address in the pool."""
+    """Raise :class:`MigError` if another program occupies the ``port`` that omdiscd needs. ``addr`` is this node's address in the pool."""
     who = ports.holders(port, but=pid())
     if not who or ((config.addr or config.interfaces) and all(_free(kind, addr, port) for kind in _KINDS)):
         return
@@ -61,8 +61,8 @@ def _free(kind: socket.SocketKind, addr: str, port: int) -> bool:
     return True
 
 
-def read_again() -> bool:
-    """Let omdiscd read its files again, or systemd start it; False when somebody has to start it by hand."""
+def reload_or_start() -> bool:
+    """Make omdiscd reload its files, or start it through systemd. Return False if the user must start it by hand."""
     try:
         with Client() as client:
             client.call("reload")
@@ -72,7 +72,7 @@ def read_again() -> bool:
 
 
 def _start() -> bool:
-    """Whether systemd has started it; raises :class:`MigError` when it does not start."""
+    """Start omdiscd through systemd. Return False if there is no unit to start; raise :class:`MigError` if starting fails."""
     if "MIG_RUN" in os.environ or not Path("/run/systemd/system").is_dir():
         return False  # another omdiscd than that of the unit is meant, or there is no systemd
     done = subprocess.run(["systemctl", "start", _UNIT], capture_output=True, text=True, errors="replace", check=False)
@@ -84,8 +84,8 @@ def _start() -> bool:
     return True
 
 
-def starts_with_the_machine() -> bool:
-    """False when the unit is there and not enabled."""
+def starts_at_boot() -> bool:
+    """Return False if omdiscd's systemd unit exists but is disabled, else True."""
     if "MIG_RUN" in os.environ or not Path("/run/systemd/system").is_dir():
         return True
     done = subprocess.run(["systemctl", "is-enabled", _UNIT], capture_output=True, text=True, check=False)
@@ -93,17 +93,17 @@ def starts_with_the_machine() -> bool:
 
 
 def command() -> str:
-    """``omdiscd`` as it can be typed here."""
+    """Return the shell command that starts omdiscd: its name if it is on PATH, else its full path."""
     beside = os.path.join(os.path.dirname(os.path.abspath(sys.argv[0])), "omdiscd")
     return "omdiscd" if shutil.which("omdiscd") or not os.path.exists(beside) else shlex.quote(beside)
 
 
 def ask(question: Callable[[Client], T | None]) -> T | None:
-    """Ask until there is an answer that is not None, while omdiscd may be about to start; None when there is none in time."""
+    """Call ``question`` with a new client until it returns something other than None, while omdiscd starts. Return None on timeout."""
     end = time.monotonic() + timeouts.STARTED()
     while time.monotonic() < end:
         with contextlib.suppress(NoDaemon, Lost), Client() as client:
             if (answer := question(client)) is not None:
                 return answer
-        time.sleep(_LOOK)
+        time.sleep(_POLL_S)
     return None

@@ -6,13 +6,14 @@ import unicodedata
 from collections.abc import Sequence
 
 NARROWEST = 8
-"""A text is not cut to fewer cells than this, or than its header has."""
+"""Minimum width in cells to which a column is truncated. A column is never narrower than its header."""
 GAP = "  "
 
 
 def lines(heads: Sequence[str], aligns: Sequence[str], rows: Sequence[Sequence[str]], limit: int | None) -> list[str]:
-    """The lines of a table, header first.  ``aligns``: as in :func:`padded`, a column; ``limit``: cells of the terminal, None for whole
-    lines."""
+    """Format a table as lines, header first. ``aligns`` has each column's alignment (:func:`padded`); ``limit`` is the maximum width, or
+    None.
+    """
     texts = [list(heads), *map(list, rows)]
     count = len(heads)
     widths = [max(cells(t[i]) for t in texts) for i in range(count)]
@@ -23,7 +24,9 @@ def lines(heads: Sequence[str], aligns: Sequence[str], rows: Sequence[Sequence[s
 
 
 def fit(widths: Sequence[int], least: Sequence[int], limit: int) -> list[int]:
-    """Widths that fit ``limit``: the widest columns shrink to their ``least``, then columns go from the end (at least one stays)."""
+    """Shrink column ``widths`` to fit ``limit``: the widest down to their ``least``, then drop columns from the end, keeping at least
+    one.
+    """
     w = list(widths)
     floor = [min(have, low) for have, low in zip(widths, least, strict=True)]
     while len(w) > 1 and sum(floor[: len(w)]) + len(GAP) * (len(w) - 1) > limit:
@@ -46,7 +49,7 @@ def _line(texts: Sequence[str], aligns: Sequence[str], widths: Sequence[int]) ->
 
 
 def cut(text: str, width: int, ellipsis: str = "…") -> str:
-    """``text``, with its end replaced by an ellipsis when it has more than ``width`` cells."""
+    """Truncate ``text`` to ``width`` cells, marking the cut with an ellipsis."""
     if cells(text) <= width:
         return text
     out, used = [], 0
@@ -59,7 +62,7 @@ def cut(text: str, width: int, ellipsis: str = "…") -> str:
 
 
 def padded(text: str, align: str, width: int) -> str:
-    """``text`` in so many cells; ``align``: ``<`` left, ``>`` right, ``|`` left and never cut, as people need all of it."""
+    """Pad ``text`` to ``width`` cells. ``align`` is ``<`` (left), ``>`` (right) or ``|`` (left, in a column that is never truncated)."""
     space = " " * (width - cells(text))
     return space + text if align == ">" else text + space
 

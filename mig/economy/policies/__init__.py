@@ -1,4 +1,7 @@
-"""Policies by name: those of this package, and those that other distributions add by an entry point of the group :data:`GROUP`."""
+"""The registry of load-balancing policies: the built-in ones, and plug-ins declared as entry points of the group :data:`GROUP`.
+
+Read ``base.py`` for the interface and ``economy.py`` for the default policy; ``roundrobin.py`` is the shortest example.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +16,20 @@ __all__ = ["BUILT_IN", "GROUP", "Policy", "Situation", "Suggestion", "make", "na
 
 GROUP = "openmosix.policies"
 BUILT_IN: dict[str, type[Policy]] = {"economy": Economy, "mosix": Mosix, "epvm": EPvm, "roundrobin": RoundRobin, "none": Stay}
-"""Known without a look at what is installed; pyproject.toml names them as entry points too."""
+"""The built-in policies by name, found without scanning installed packages. pyproject.toml also declares them as entry points."""
 
 
 def names() -> list[str]:
-    """Every policy that can be named in the configuration."""
+    """Return the names of all policies that the configuration may select."""
     from importlib import metadata  # it takes longer to import than all of ours
 
     return sorted({*BUILT_IN, *(e.name for e in metadata.entry_points(group=GROUP))})
 
 
 def make(name: str) -> Policy:
-    """A new policy; raises ``LookupError`` for an unknown name, ``TypeError`` for an entry point that is no :class:`Policy`."""
+    """Instantiate the policy ``name``. Raises ``LookupError`` if it is unknown, or ``TypeError`` if its entry point is not a
+    :class:`Policy`.
+    """
     if kind := BUILT_IN.get(name):
         return kind()
     from importlib import metadata

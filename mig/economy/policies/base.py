@@ -1,7 +1,7 @@
-"""What a policy is: it suggests, and the manager (:mod:`mig.economy.manager`) prices, caps and enacts.
+"""The policy interface. A policy suggests moves; the manager (:mod:`mig.economy.manager`) prices, limits and starts them.
 
-A policy is a class without arguments, named by an entry point of the group ``openmosix.policies``.  It opens nothing and reads no clock;
-what it remembers between decisions it keeps itself.
+A policy is a class that takes no arguments, declared as an entry point of the group ``openmosix.policies``. It does no I/O and reads no
+clock, and keeps its own state between decisions.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from mig.economy.price import NodeView, added
 
 @dataclass(slots=True)
 class Situation:
-    """What one node knows when it decides.
+    """The input to a policy's decision on one node.
 
-    ``me``: this node as it will be when the moves under way have ended; ``local``: its local load in threads, smoothed; ``others``: open
-    nodes as gossip told of them, with what was sent there since; ``active``: transfers that share our line; ``nodes``: size of the pool;
-    ``lasted``: seconds for which each of the others has been better, by id (:mod:`mig.economy.gaps`).
+    * ``me``: this node as it will be after the moves in progress; ``local``: its smoothed local load in threads.
+    * ``others``: the nodes that accept guests, as gossiped, plus what was sent to them since.
+    * ``active``: the transfers that share this node's link; ``nodes``: the size of the pool.
+    * ``lasted``: the seconds for which each other node has been cheaper, by id (:mod:`mig.economy.gaps`).
     """
 
     me: NodeView
@@ -36,13 +37,15 @@ class Situation:
         self.nodes = self.nodes or len(self.others) + 1
 
     def lasts(self, target: NodeView) -> float:
-        """Seconds for which ``target`` has been better; infinite where nobody looked."""
+        """Return the seconds for which ``target`` has been cheaper than this node; infinity if that was not tracked."""
         return self.lasted.get(target.id, math.inf)
 
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """Move ``candidate`` to ``target``.  ``kind``: load | memory | home.  ``verdict``: the figures, where the policy has made them."""
+    """A policy's proposal to move ``candidate`` to ``target``. ``kind`` is load | memory | home; ``verdict`` is set if the policy priced
+    it.
+    """
 
     candidate: Candidate
     target: NodeView
@@ -51,27 +54,31 @@ class Suggestion:
 
 
 class Policy:
-    """The base of all policies; as it stands it starts every job at home and moves nothing."""
+    """The base class of all policies. By default it starts every job at home and moves nothing."""
 
     name = "none"
     asks = 3
-    """Targets that are asked for their live state in one decision, and before a start; 0: gossip is believed."""
+    """Number of targets whose live state is queried per decision or job start; 0 relies on gossip."""
     priced = False
-    """Whether a move must also pay by the price, judged with the target's live state."""
+    """Whether a suggested move must also pass the cost-benefit test, using the target's live state."""
 
     def start(self, job: Candidate, s: Situation) -> Iterator[NodeView]:
-        """Nodes for a job that has not begun, the best first, out of ``s.others`` and ``s.me``."""
+        """Yield nodes for a new job, best first, from ``s.others`` and ``s.me``."""
         yield s.me
 
     def cost(self, job: Candidate, node: NodeView, s: Situation) -> float:
-        """What the job costs on a node whose live state is ``node``: the manager takes the least of those that it asked."""
+        """Return the cost of ``job`` on a node with the live state ``node``. The manager picks the cheapest of the nodes that it
+        queried.
+        """
         return 0.0
 
     def suggest(self, s: Situation) -> Iterator[Suggestion]:
-        """Moves, the most urgent first.  The manager stops asking when one was made, and asks anew with what is true then."""
+        """Yield moves, most urgent first. After starting one, the manager calls this again with the updated situation."""
         yield from ()
 
 
 def cheapest(job: Candidate, nodes: Sequence[NodeView], count: int) -> list[NodeView]:
-    """Nodes by what ``job`` adds to their price, those without room for it last; equal ones in the order given."""
+    """Sort ``nodes`` by how much ``job`` would raise their price; those without enough memory come last. ``count`` is the size of the
+    pool.
+    """
     return sorted(nodes, key=lambda n: (not n.fits(job.rss), added(n, job.k, job.rss, count), -n.speed))

@@ -1,4 +1,6 @@
-"""``economy``, the default: opportunity cost by delay, remaining life by age, cost of the move, memory first."""
+"""The default policy, ``economy``: it weighs opportunity cost, expected remaining life and the cost of a move, and relieves memory
+first.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from mig.economy.price import NodeView, added, saved
 
 
 class Economy(Policy):
-    """Start where the price rises least; move what the pool gains most by for each second that the move takes."""
+    """The policy that starts a job where the price rises least, and prefers the moves with the most gain per second of moving."""
 
     name = "economy"
     priced = True
@@ -33,12 +35,10 @@ class Economy(Policy):
 
 
 def propose(s: Situation) -> list[Suggestion]:
-    """All moves that pay by what is known here, the most gain for each second of the move first; equal ones by pid and node id, so that
-    all runs decide alike.
+    """Return all moves that pay according to gossip, ordered by gain per second of moving. Ties go by PID and node id, for determinism.
 
-    By gain for each byte, which is as good while the start of a move costs nothing, small processes always went before large ones: a
-    renderer with several threads stayed behind for ever.  So they would if the rest that is expected of a process of any age
-    (:data:`mig.economy.judge.NEW_S`) counted in the order.
+    Ordering by gain per byte ignores a move's fixed cost: small processes would always go first, and a large multithreaded one would
+    never move. For the same reason the order leaves out the age-independent :data:`mig.economy.judge.NEW_S`.
     """
     found: list[tuple[float, float, int, int, Suggestion]] = []
     for k in {c.k for c in s.candidates}:

@@ -16,7 +16,7 @@ _STEEPEST = 60.0
 
 
 class EPvm(Policy):
-    """A job starts where the price rises least, and the pair that lowers the sum of prices most moves."""
+    """The policy that starts a job where the price rises least, and makes the move that lowers the sum of prices most."""
 
     name = "epvm"
     asks = 1

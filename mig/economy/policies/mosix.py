@@ -1,7 +1,7 @@
-"""``mosix``: the classic rule, for comparison and for those who know it.
+"""The ``mosix`` policy: the classic MOSIX rule, for comparison and for those who know it.
 
-A node whose local load passes what another one tells of itself by more than the stability factor sends its second busiest process there;
-when memory is short the smallest sufficient process goes to the tightest fit.  (Barak, Guday, Wheeler, *The MOSIX Distributed Operating
+A node whose local load exceeds another's advertised load by more than the stability factor sends its second busiest process there. When
+memory is short, the smallest sufficient process goes to the tightest fit. (Barak, Guday, Wheeler, *The MOSIX Distributed Operating
 System*, LNCS 672, 1993; openMosix's sources for the constants.)
 """
 
@@ -16,7 +16,7 @@ from mig.economy.price import NodeView
 
 
 class Mosix(Policy):
-    """Two loads, the second busiest process, the least loaded node."""
+    """The policy that sends the second busiest process to the least loaded node, comparing local with advertised load."""
 
     name = "mosix"
     asks = 0

@@ -1,4 +1,4 @@
-"""``none``: jobs start at home and stay where they are.  What users order is done."""
+"""The ``none`` policy: jobs start at home and move only when a user orders it."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ from mig.economy.policies.base import Policy
 
 
 class Stay(Policy):
-    """Nothing moves by itself."""
+    """The policy that never moves a process automatically."""

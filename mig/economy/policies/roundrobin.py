@@ -1,4 +1,4 @@
-"""``roundrobin``: each job starts on the next node, whatever is there, as PVM's daemons did.  Nothing moves afterwards."""
+"""The ``roundrobin`` policy: each job starts on the next node regardless of load, as in PVM, and is not moved afterwards."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mig.economy.price import NodeView
 
 
 class RoundRobin(Policy):
-    """The next node by id, in a circle."""
+    """The policy that cycles through the nodes in order of id."""
 
     name = "roundrobin"
     asks = 1

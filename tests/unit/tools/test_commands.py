@@ -139,7 +139,7 @@ def test_the_progress_line_waits_and_cleans_up(daemon: type[Daemon], capsys: Cap
     daemon.replies = [{"text": "freezing"}, {"result": MOVED}]
     assert migrate.main(["42", "n2"]) == 0
     assert capsys.readouterr().err == ""  # a quick move shows none
-    monkeypatch.setattr(migrate, "PATIENCE", 0.0)
+    monkeypatch.setattr(migrate, "PROGRESS_DELAY_S", 0.0)
     assert migrate.main(["42", "n2"]) == 0
     err = capsys.readouterr().err
     assert err.startswith("\r\x1b[Kfreezing …") and err.endswith("\r\x1b[K")

@@ -117,7 +117,7 @@ def test_mosruns_parser_is_what_mosrun_says_of_itself() -> None:
 def test_a_parser_taken_apart() -> None:
     c = of_parser(PARSERS["migrate"](), "migrate")
     assert c.places == (Place("process", "PID"), Place("destination", "{NODE|home|balance}", optional=True))
-    assert Option(("--timeout",), "give up, and roll back, after so many seconds", Place("none", "S")) in c.options
+    assert Option(("--timeout",), "abort and roll back the move after S seconds", Place("none", "S")) in c.options
     verbs = {v.name: v for v in of_parser(mosctl.parser(), "mosctl").verbs}
     assert isinstance(verbs["status"], Command) and verbs["status"].places == (Place("node", "NODE", optional=True),)
 

@@ -47,10 +47,10 @@ def test_one_line_sources() -> None:
 
 
 def test_a_package_shows_by_its_command_or_file() -> None:
-    assert debian._there("sh")
-    assert debian._there("/proc/self")
-    assert not debian._there("no-such-command-here")
-    assert not debian._there("/no/such/file")
+    assert debian._is_present("sh")
+    assert debian._is_present("/proc/self")
+    assert not debian._is_present("no-such-command-here")
+    assert not debian._is_present("/no/such/file")
 
 
 @pytest.mark.parametrize(

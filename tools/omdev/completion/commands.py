@@ -20,8 +20,8 @@ def mosrun_parser() -> argparse.ArgumentParser:
         p.add_argument(f"-{letter}", dest=dest, action="store_true", help=texts[f"-{letter}"])
     for letter, metavar in mosrun.VALUED.items():
         p.add_argument(f"-{letter}", metavar=metavar, help=texts[f"-{letter}"])
-    p.add_argument("--anywhere", action="store_true", help="it can go to every node, whatever CPU that has")
-    p.add_argument("--strict", action="store_true", help="with -A: end it if, started again, it writes something else")
+    p.add_argument("--anywhere", action="store_true", help="use only CPU features that all nodes have")
+    p.add_argument("--strict", action="store_true", help="with -A: kill it if its output differs after a restart")
     p.add_argument("--keep", metavar="N", help="with -A: keep the last N checkpoints, also if it fails")
     p.add_argument("--help", action="store_true", help="print help")
     p.add_argument("--version", action="store_true", help="print the version")

@@ -1,1 +1,1 @@
-"""The scripts by which shells complete the words of the commands, as data; ``omdev.completion`` makes them."""
+"""Shell completion scripts for bash, zsh and fish, as package data. ``omdev.completion`` generates them; do not edit them by hand."""

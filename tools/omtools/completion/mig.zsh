@@ -19,14 +19,14 @@ _mig_migrate() {
         '(-h --help)-h[show this help message and exit]' \
         '(-h --help)--help[show this help message and exit]' \
         '--version[show program'\''s version number and exit]' \
-        '--checkpoint[stay, but save it to this machine'\''s disk\: if the node on which it runs dies, it is started again from there]' \
-        '--dry-run[say what would be done, and every reason against it; touch nothing]' \
+        '--checkpoint[checkpoint the process to this machine'\''s disk instead of moving it; it is restarted if its node dies]' \
+        '--dry-run[show what would be done and every obstacle, without changing anything]' \
         '--json[print pid, from, to, pause_ms, total_ms, bytes, rounds, mode as JSON]' \
-        '--timeout[give up, and roll back, after so many seconds]:S: ' \
-        '--mode[how its memory travels\: pre-copy, pre-copy-only (nothing after the pause), post-copy, full (all in the pause); default\: auto]:mode:(auto pre-copy pre-copy-only post-copy full)' \
-        '--free[the balancer may move it on at once, not only after hand_hold_s (omdiscd.toml)]' \
-        '--own-sockets[the named unix sockets that it listens on are for its own processes alone\: they go along (once said, always)]' \
-        '--limit[megabits a second at the most for what is sent before the pause]:MBIT: ' \
+        '--timeout[abort and roll back the move after S seconds]:S: ' \
+        '--mode[memory transfer\: pre-copy, pre-copy-only (nothing after the pause), post-copy, full (all in the pause); default\: auto]:mode:(auto pre-copy pre-copy-only post-copy full)' \
+        '--free[the balancer may move it again at once, not only after hand_hold_s (omdiscd.toml)]' \
+        '--own-sockets[declare, permanently, that only its own processes use its named unix sockets, so these move too]' \
+        '--limit[limit the transfer before the pause to MBIT megabits per second]:MBIT: ' \
         '1:PID:_mig_processes' \
         '2::{NODE|home|balance}:_mig_destinations'
 }
@@ -34,15 +34,15 @@ _mig_migrate() {
 _mig_mosrun() {
     _arguments \
         '-b[on the best node at once, before its first instruction]' \
-        '-h[at home\: it is never moved by itself]' \
+        '-h[at home\: the balancer never moves it]' \
         '-L[locked\: it stays where it starts; migrate still moves it]' \
-        '-S[its named unix sockets are for its own processes\: they go along]' \
+        '-S[only its own processes use its named unix sockets\: they move too]' \
         '-q[quiet\: do not warn when no omdiscd answers, or options do nothing]' \
         '-N[on this node at once]:NODE:_mig_nodes' \
         '-j[on the best of these nodes, given as n1,n2,…]:NODES:_mig_lists' \
-        '-A[survive the death of machines\: a checkpoint this often (30s, 1h),]:MINUTES: ' \
-        '--anywhere[it can go to every node, whatever CPU that has]' \
-        '--strict[with -A\: end it if, started again, it writes something else]' \
+        '-A[survive node failures\: take a checkpoint this often (30s, 1h),]:MINUTES: ' \
+        '--anywhere[use only CPU features that all nodes have]' \
+        '--strict[with -A\: kill it if its output differs after a restart]' \
         '--keep[with -A\: keep the last N checkpoints, also if it fails]:N: ' \
         '--help[print help]' \
         '--version[print the version]' \
@@ -54,8 +54,8 @@ _mig_mosps() {
         '(-h --help)-h[show this help message and exit]' \
         '(-h --help)--help[show this help message and exit]' \
         '--version[show program'\''s version number and exit]' \
-        '(-a --all)-a[those of all users (root sees them anyway)]' \
-        '(-a --all)--all[those of all users (root sees them anyway)]' \
+        '(-a --all)-a[show all users'\'' processes (the default for root)]' \
+        '(-a --all)--all[show all users'\'' processes (the default for root)]' \
         '--pool[list the processes of all nodes]' \
         '--json[print a list of objects\: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands]'
 }
@@ -66,40 +66,40 @@ _mig_mosctl() {
     local -a verbs
     verbs=(
         'status:show every node of the pool, or one'
-        'whois:tell id, name and address of a node'
-        'isup:tell whether a node is up: prints yes or no; exit status 0 or 1'
+        'whois:print a node'\''s id, name and address'
+        'isup:check whether a node is up: prints yes or no; exit status 0 or 1'
         'getload:print a node'\''s load, in processes per standard CPU'
         'getspeed:print a node'\''s speed, relative to a standard CPU'
-        'getmem:print the bytes that a node can give to programs'
-        'getfree:print the bytes of a node'\''s memory that nothing uses, not even caches; -1: it does not tell'
+        'getmem:print a node'\''s memory available to programs, in bytes'
+        'getfree:print a node'\''s unused memory in bytes, not counting caches; -1 if unknown'
         'getutil:print a node'\''s utilizability: per cent of the last 10 s not lost to waiting for memory'
-        'block:let no more guests come to a node; those that are there stay'
-        'noblock:let guests come to a node again'
-        'lock:let a process not be moved by itself; migrate still moves it'
-        'unlock:let a process be moved again'
-        'why:tell what each node would cost a process, and why it stays or goes'
+        'block:make a node refuse new guests; its current guests stay'
+        'noblock:let a node accept guests again'
+        'lock:keep the balancer from moving a process; migrate still moves it'
+        'unlock:let the balancer move a process again'
+        'why:show what each node would cost a process, and why it stays or goes'
         'setspeed:set this node'\''s speed until the next boot, relative to a standard CPU; 0: as measured'
-        'stay:let nothing leave this node by itself'
-        'nostay:let processes leave this node by themselves again'
-        'lstay:let none of this node'\''s own processes leave by themselves; guests may'
-        'nolstay:let this node'\''s own processes leave by themselves again'
-        'quiet:tell no new load and decide nothing here'
-        'noquiet:tell the load and decide again'
-        'mask:name the only nodes on which a process may run; it is not moved now'
-        'events:show what moved where and why, the latest last'
+        'stay:disable automatic moves away from this node'
+        'nostay:enable automatic moves from this node again'
+        'lstay:disable automatic moves of this node'\''s own processes; guests may still leave'
+        'nolstay:enable automatic moves of this node'\''s own processes'
+        'quiet:freeze the advertised load and stop balancing'
+        'noquiet:resume advertising the load and balancing'
+        'mask:restrict a process to the given nodes; does not move it now'
+        'events:show what moved where and why, oldest first'
         'checkpoints:show the checkpoints on this machine'\''s disk, or remove those of a job that is gone'
-        'recover:let a job go on from its checkpoint, after this machine was restarted; its exit status is the job'\''s'
-        'pool:tell whether this node is in the pool, why not, who is logged in, and when it is back'
-        'expel:let no more guests come to a node, and wait until all that are there have left'
+        'recover:restart a job from its checkpoint, for example after a reboot; exits with the job'\''s status'
+        'pool:show whether this node is in the pool, why not, who is logged in, and when it rejoins'
+        'expel:block a node, evict its guests, and wait until all have left'
         'bring:bring all guests whose home is this node back home, and wait for them'
-        'pam:install, remove or show the line by which PAM tells omdiscd of logins'
-        'setup:compile the helpers, find a CRIU that suits the kernel and install the packages for that, where they are missing'
-        'doctor:tell what this machine can and cannot do, each line with its remedy; exit status 1 if something fails'
-        'key:make, show, install or change the cluster'\''s key; the manual tells how a pool changes its key without a stop'
-        'invite:print the line that is typed on other machines to have them join the pool; begins a pool where there is none'
-        'join:have this machine join a pool, with the line that mosctl invite has printed there'
-        'reload:let omdiscd read its configuration and keys again; it says what changed, and what needs a restart'
-        'completion:print the script by which a shell completes the words of all commands'
+        'pam:install, remove or show the PAM line that reports logins to omdiscd'
+        'setup:install whatever is missing: compiled helpers, a CRIU that suits the kernel, and the packages they need'
+        'doctor:check this machine and suggest a remedy for each problem; exit status 1 if a check fails'
+        'key:create, show, install or rotate the cluster key; the manual explains rotation without downtime'
+        'invite:print the command that joins other machines to the pool; creates a pool if there is none'
+        'join:join this machine to a pool, using the command that mosctl invite printed there'
+        'reload:reload omdiscd'\''s configuration and keys; prints what changed and what needs a restart'
+        'completion:print a shell'\''s completion script for all commands'
     )
     _arguments \
         -C \
@@ -237,9 +237,9 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--follow[(-f) go on and print events as they happen]' \
-                        '--pool[those of all nodes, each with the name of its node]' \
-                        '--since[only those of the last S seconds]:S: ' \
+                        '--follow[(-f) keep printing events as they happen]' \
+                        '--pool[show the events of all nodes, each with its node'\''s name]' \
+                        '--since[show only the last S seconds]:S: ' \
                         '--json[print JSON]' ;;
                 checkpoints)
                     _arguments \
@@ -264,7 +264,7 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--fast[all home at once, without asking who would be best\: the machine is about to go down]' \
+                        '--fast[send all guests straight home, for a machine that is about to go down]' \
                         '--json[print JSON]' \
                         '1::NODE:_mig_nodes' ;;
                 bring)
@@ -283,7 +283,7 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--check[only tell what is missing; exit status 1 if something is]' \
+                        '--check[only list what is missing; exit status 1 if anything is]' \
                         '--update[also fetch updates of the private CRIU and its libraries]' \
                         '--json[print JSON]' ;;
                 doctor)
@@ -302,7 +302,7 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--minutes[how long the line can be used (default\: 15)]:N: ' \
+                        '--minutes[how long the invitation is valid (default\: 15)]:N: ' \
                         '--uses[how many machines may join with it (default\: any number)]:N: ' \
                         '--json[print JSON]' \
                         '1::action:(list withdraw)' \
@@ -356,16 +356,16 @@ _mig_moslab() {
     typeset -A opt_args
     local -a verbs
     verbs=(
-        'up:make a lab'
+        'up:create a lab and start its nodes'
         'run:run a command in a node and wait for it'
         'spawn:start a command in a node; print its PID there'
-        'start:boot a node after kill: same disk; /run, /tmp and uptime start anew'
-        'restart-daemon:end the node'\''s omdiscd if it runs, and start it'
-        'kill:power loss: every process of the node is gone, its network too'
-        'cut:the node'\''s link loses every packet; the node does not notice'
-        'heal:the node'\''s link is whole again'
-        'status:the lab'\''s nodes'
-        'down:remove a lab, whole or broken; nothing is left'
+        'start:boot a node after kill: same disk; /run, /tmp and uptime are reset'
+        'restart-daemon:stop the node'\''s omdiscd if it runs, and start it'
+        'kill:simulate a power loss: disconnect the node and kill all its processes'
+        'cut:drop every packet on the node'\''s link, without a loss of carrier'
+        'heal:restore the node'\''s link after cut'
+        'status:show the lab'\''s nodes'
+        'down:remove a lab completely, even a broken one'
     )
     _arguments \
         -C \
@@ -387,7 +387,7 @@ _mig_moslab() {
                         '--speed[give a node this share of a node'\''s CPU time (0.01-1)]:NODE=X: ' \
                         '--cpus[CPUs that each node may use (default\: 0.9 x cores / N)]:X: ' \
                         '--set[setting of every omdiscd.toml]:KEY=VALUE: ' \
-                        '--hide[a file or directory of the machine that the nodes lack]:PATH: ' \
+                        '--hide[hide a file or directory of the machine in the nodes]:PATH: ' \
                         '--web[serve the pool'\''s web page on this machine'\''s loopback; print its address and login]' \
                         '--no-wait[return without waiting until the daemons see each other]' \
                         '1::N: ' ;;
@@ -438,7 +438,7 @@ _mig_moslab() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
-                        '--json[for programs]' ;;
+                        '--json[print JSON]' ;;
                 down)
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \

@@ -37,7 +37,7 @@ signal N, 127 not found, 126 not executable.  -u takes a number or a name of
 the node's /etc/passwd.  `spawn` detaches: no input, output goes to
 /run/moslab/out/PID in the node; the command's parent is the node's pid 1.
 omdiscd's output is in /run/moslab/omdiscd.log of each node.  It is started
-once; after its end `restart-daemon` starts it again.
+once; if it exits, `restart-daemon` restarts it.
 
 exit status:
   0 done   2 bad input (no such lab or node, lab exists)
@@ -47,20 +47,20 @@ _UNITS = {"": 1, "bit": 1, "kbit": 10**3, "mbit": 10**6, "gbit": 10**9}
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the argument parser."""
     raw = argparse.RawDescriptionHelpFormatter  # keeps line breaks
     p = argparse.ArgumentParser(prog="moslab", description=DESCRIPTION, epilog=EPILOG, formatter_class=raw)
     p.add_argument("--version", action="version", version=f"moslab {__version__}")
     p.add_argument("--lab", default=os.environ.get("MOSLAB", labs.DEFAULT), metavar="NAME", help="which lab (default: $MOSLAB, else 'lab')")
     verbs = p.add_subparsers(dest="verb", required=True, metavar="VERB")
 
-    up = verbs.add_parser("up", help="make a lab")
+    up = verbs.add_parser("up", help="create a lab and start its nodes")
     up.add_argument("count", nargs="?", type=int, default=3, metavar="N", help="nodes, named n1 to nN (default 3)")
     up.add_argument("--link", default="0", metavar="RATE", help="speed of each node's link, as 1gbit or 100mbit (default: unlimited)")
     up.add_argument("--speed", action="append", default=[], metavar="NODE=X", help="give a node this share of a node's CPU time (0.01-1)")
     up.add_argument("--cpus", type=float, metavar="X", help="CPUs that each node may use (default: 0.9 x cores / N)")
     up.add_argument("--set", action="append", default=[], dest="settings", metavar="KEY=VALUE", help="setting of every omdiscd.toml")
-    up.add_argument("--hide", action="append", default=[], metavar="PATH", help="a file or directory of the machine that the nodes lack")
+    up.add_argument("--hide", action="append", default=[], metavar="PATH", help="hide a file or directory of the machine in the nodes")
     up.add_argument("--web", action="store_true", help="serve the pool's web page on this machine's loopback; print its address and login")
 
     for verb, text in (("run", "run a command in a node and wait for it"), ("spawn", "start a command in a node; print its PID there")):
@@ -68,25 +68,25 @@ def parser() -> argparse.ArgumentParser:
         v.add_argument("node", metavar="NODE")
         v.add_argument("-u", "--user", default="0", metavar="UID", help="as this user: a number or a name (default: root)")
         v.add_argument("command", nargs="*", metavar="CMD")
-    again = [verbs.add_parser("start", help="boot a node after kill: same disk; /run, /tmp and uptime start anew")]
-    again.append(verbs.add_parser("restart-daemon", help="end the node's omdiscd if it runs, and start it"))
+    again = [verbs.add_parser("start", help="boot a node after kill: same disk; /run, /tmp and uptime are reset")]
+    again.append(verbs.add_parser("restart-daemon", help="stop the node's omdiscd if it runs, and start it"))
     for v in again:
         v.add_argument("node", metavar="NODE")
     for v in (up, *again):
         v.add_argument("--no-wait", action="store_true", help="return without waiting until the daemons see each other")
     for verb, text in (
-        ("kill", "power loss: every process of the node is gone, its network too"),
-        ("cut", "the node's link loses every packet; the node does not notice"),
-        ("heal", "the node's link is whole again"),
+        ("kill", "simulate a power loss: disconnect the node and kill all its processes"),
+        ("cut", "drop every packet on the node's link, without a loss of carrier"),
+        ("heal", "restore the node's link after cut"),
     ):
         verbs.add_parser(verb, help=text).add_argument("node", metavar="NODE")
-    verbs.add_parser("status", help="the lab's nodes").add_argument("--json", action="store_true", help="for programs")
-    verbs.add_parser("down", help="remove a lab, whole or broken; nothing is left")
+    verbs.add_parser("status", help="show the lab's nodes").add_argument("--json", action="store_true", help="print JSON")
+    verbs.add_parser("down", help="remove a lab completely, even a broken one")
     return p
 
 
 def rate(text: str) -> int:
-    """Bits a second from ``1gbit``, ``100mbit``, ``500kbit`` or a plain number; raises :class:`BadInput`."""
+    """Parse ``1gbit``, ``100mbit``, ``500kbit`` or a plain number into bits per second. Raises :class:`BadInput`."""
     m = re.fullmatch(r"(\d+(?:\.\d+)?)([kmg]?bit|)", text.strip().lower())
     if m is None:
         raise BadInput(f"--link {text}: not a rate", hint="as 1gbit or 100mbit")
@@ -97,7 +97,7 @@ def rate(text: str) -> int:
 
 
 def assignment(option: str, text: str) -> tuple[str, str]:
-    """``A=B`` split; raises :class:`BadInput`."""
+    """Split the ``NAME=VALUE`` argument ``text`` of ``option``. Raises :class:`BadInput`."""
     name, equals, value = text.partition("=")
     if not equals or not name:
         raise BadInput(f"{option} {text}: must be NAME=VALUE")
@@ -105,7 +105,7 @@ def assignment(option: str, text: str) -> tuple[str, str]:
 
 
 def toml_value(text: str) -> Any:
-    """``text`` as a TOML value; a bare word is a string."""
+    """Parse ``text`` as a TOML value; a bare word is a string."""
     try:
         return tomllib.loads(f"x = {text}")["x"]
     except tomllib.TOMLDecodeError:
@@ -140,7 +140,7 @@ def _print_status(status: dict[str, Any]) -> None:
 
 
 def dispatch(args: argparse.Namespace) -> int:
-    """Do what was asked; returns the exit status, raises :class:`MigError`.  Modules are imported as needed: `run` must start fast."""
+    """Run the chosen verb and return the exit status. Raises :class:`MigError`. Modules are imported lazily, so that `run` starts fast."""
     if os.geteuid() != 0:
         raise NotPermitted("moslab must be run as root", hint="it makes namespaces, mounts and cgroups")
     if args.verb == "up":
@@ -148,7 +148,7 @@ def dispatch(args: argparse.Namespace) -> int:
 
         lab = _plan(args)
         cockpit = web.fetch_cockpit() if args.web else None
-        # not only Ctrl-C: an `up` that is told to end takes what it has made with it
+        # like Ctrl-C, these signals make `up` remove what it has created
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda n, _: sys.exit(128 + n))
         for warning in power.up(lab):
@@ -201,7 +201,7 @@ def dispatch(args: argparse.Namespace) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    """The console script."""
+    """Run the ``moslab`` command and exit with its status."""
     words = list(sys.argv[1:] if argv is None else argv)
     # split here: argparse would take options of CMD for ours, and drop a second `--`
     ours = words.index("--") if "--" in words else len(words)

@@ -33,27 +33,27 @@ DEVICES = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "ur
 TUN = (10, 200)
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 OWN_SETTINGS = "net", "fs/mqueue", "kernel/*name", "kernel/ns_last_pid", "kernel/sem*", "kernel/msg*", "kernel/shm*", "kernel/auto_msgmni"
-"""Below /proc/sys, what belongs to a namespace."""
+"""Patterns for the entries below /proc/sys that are per namespace."""
 NAMESPACES = libc.CLONE_NEWNS | libc.CLONE_NEWUTS | libc.CLONE_NEWIPC | libc.CLONE_NEWPID | libc.CLONE_NEWNET | libc.CLONE_NEWCGROUP
 UPTIME_DAYS = 10
-"""In a new lab n1 has been up for so many days, n2 for twice as many, and so on."""
+"""Initial uptime of n1 in a new lab, in days; n2 gets twice as much, and so on."""
 BOOT_S = 15
-"""Uptime of a node that has just been started again."""
+"""Initial uptime in seconds of a node that is rebooted."""
 
 
 @dataclass
 class Disk:
-    """What is written into a node's disk when it is new."""
+    """The configuration and cluster key that are written to a new node's disk."""
 
     config: str
     key: bytes
 
 
 class Launch:
-    """A node on its way up; several may be on their way at once."""
+    """A node that is booting. Several may boot concurrently."""
 
     def __init__(self, lab: Lab, node: Node, disk: Disk | None) -> None:
-        """Start it; with ``disk`` None the node boots again from the disk that it has."""
+        """Start booting ``node`` from a new ``disk``, or from its existing one if that is None."""
         self.node = node
         self._pid_file = lab.pid_file(node)
         reading, writing = os.pipe()
@@ -65,7 +65,7 @@ class Launch:
         self._report = os.fdopen(reading)
 
     def pid(self) -> int:
-        """Its pid 1 as the machine sees it, as soon as its namespaces are there; raises :class:`MigError` with what failed.  Call once."""
+        """Wait until the node's namespaces exist, and return the machine's PID of its init. Raises :class:`MigError`. Call once."""
         line = self._report.readline()
         os.waitpid(self._launcher, 0)
         if not line.startswith("pid "):
@@ -75,7 +75,7 @@ class Launch:
         return int(line[4:])
 
     def wait(self) -> None:
-        """Until its pid 1 serves requests; raises :class:`MigError` with what failed.  Call once, after :meth:`pid`."""
+        """Wait until the node's init serves requests. Raises :class:`MigError`. Call once, after :meth:`pid`."""
         with self._report as f:
             failure = f.read().strip()
         if failure:
@@ -83,7 +83,7 @@ class Launch:
 
 
 def _launcher(lab: Lab, node: Node, disk: Disk | None, report: int) -> NoReturn:
-    """In the first child: enter the groups, make the namespaces, fork pid 1, end."""
+    """Join the node's cgroups, create its namespaces, fork its init and exit. Runs in a child of ``moslab``."""
     try:
         limits.join_node(lab, node)
         directory = lab.node_directory(node)
@@ -129,7 +129,7 @@ def _set_uptime(seconds: int) -> None:
 
 def _empty_tmp(inherited: set[str]) -> None:
     """Remove what the node has put into /tmp, as a boot does.  What it ``inherited`` from the machine stays: the project may lie there."""
-    needed = {d for p in _own_places() for d in (p, *p.parents)}
+    needed = {d for p in _project_directories() for d in (p, *p.parents)}
     for path in Path("/tmp").iterdir():
         if path.name in inherited or path in needed:
             continue
@@ -140,8 +140,8 @@ def _empty_tmp(inherited: set[str]) -> None:
 
 
 def _hide(paths: list[str], upper: Path) -> None:
-    """Put whiteouts into a new disk: to remove a directory in the node would take as long as it is large.  What the node needs stays."""
-    needed = {d for p in _own_places() for d in (p, *p.parents)}
+    """Hide ``paths`` with whiteouts in a new overlay, which is faster than deleting them. Paths that the node needs are kept."""
+    needed = {d for p in _project_directories() for d in (p, *p.parents)}
     hidden = {Path(p).parent.resolve() / Path(p).name for p in paths if os.path.lexists(p)} - needed
     for path in (p for p in hidden if hidden.isdisjoint(p.parents)):
         for directory in reversed(path.parents):
@@ -161,11 +161,11 @@ def _make_tree(lab: Lab, node: Node, directory: Path) -> None:
         (directory / d).mkdir(exist_ok=True)
     # xino: inodes keep their numbers over a boot, as on a disk
     libc.mount("overlay", root, "overlay", 0, f"lowerdir=/,upperdir={directory}/upper,workdir={directory}/work,xino=on")
-    for path in _elsewhere():
+    for path in _outside_rootfs():
         (root / path.relative_to("/")).mkdir(parents=True, exist_ok=True)
         libc.mount(path, root / path.relative_to("/"), None, libc.MS_BIND)
     libc.mount("proc", root / "proc", "proc", libc.MS_NOSUID | libc.MS_NODEV | libc.MS_NOEXEC)
-    _keep_settings(root / "proc/sys")
+    _protect_sysctls(root / "proc/sys")
     libc.mount("sysfs", root / "sys", "sysfs", libc.MS_NOSUID | libc.MS_NODEV | libc.MS_NOEXEC)
     _mount_cgroups(root / "sys/fs/cgroup")
     if (root / "sys/fs/fuse/connections").is_dir():
@@ -190,8 +190,8 @@ def _make_tree(lab: Lab, node: Node, directory: Path) -> None:
     os.chdir("/")
 
 
-def _keep_settings(settings: Path) -> None:
-    """Settings of the kernel are the whole machine's: a node can change those only of which it has its own."""
+def _protect_sysctls(settings: Path) -> None:
+    """Mount /proc/sys read-only except for per-namespace entries, so that a node cannot change the whole machine's settings."""
     libc.mount(settings, settings, None, libc.MS_BIND)
     for own in [path for pattern in OWN_SETTINGS for path in settings.glob(pattern)]:
         libc.mount(own, own, None, libc.MS_BIND)
@@ -199,20 +199,20 @@ def _keep_settings(settings: Path) -> None:
     libc.mount("none", settings, None, libc.MS_REMOUNT | libc.MS_BIND | flags)
 
 
-def _elsewhere() -> list[Path]:
-    """Directories of the project and of its Python that are not on the root file system: the overlay does not show them."""
+def _outside_rootfs() -> list[Path]:
+    """Return the directories of the project and its Python that are outside the root file system, and so missing from the overlay."""
     device = os.stat("/").st_dev
-    return sorted(p for p in _own_places() if p.stat().st_dev != device)
+    return sorted(p for p in _project_directories() if p.stat().st_dev != device)
 
 
-def _own_places() -> set[Path]:
-    """Where the project and its Python lie."""
+def _project_directories() -> set[Path]:
+    """Return the directories that hold the project and its Python."""
     project = Path(omtools.__file__).resolve().parents[2]
     return {Path(p).resolve() for p in (paths.prefix(), sys.prefix, sys.base_prefix, Path(sys.executable).resolve().parent, project)}
 
 
 def _mount_cgroups(where: Path) -> None:
-    """cgroup2 at the place where the machine has it, and the v1 cpu controllers beside it if that is how the machine is set up."""
+    """Mount cgroup2 at ``where``, in the machine's own layout: beside the v1 cpu controllers on a hybrid system."""
     v1 = limits.v1_cpu()
     if v1 is None:
         libc.mount("cgroup2", where, "cgroup2")
@@ -243,13 +243,15 @@ def _make_dev(dev: Path) -> None:
 
 
 def _write_files(lab: Lab, node: Node, disk: Disk | None) -> None:
-    """A new disk's own files.  Runs with the node's tree as root, so that no absolute link leads back to the machine's files."""
+    """Write a new disk's host name, configuration and key. Runs after pivot_root, so that no absolute symlink leads to the machine's
+    files.
+    """
     if disk is None:
         return
     Path("/etc/hostname").write_text(f"{node.name}\n")
     Path("/etc/hosts").write_text("127.0.0.1\tlocalhost\n" + "".join(f"{n.addr}\t{n.name}\n" for n in lab.nodes))
     Path("/etc/machine-id").write_text(f"{secrets.token_hex(16)}\n")
-    for directory in {d for p in _own_places() for d in p.parents}:
+    for directory in {d for p in _project_directories() for d in p.parents}:
         directory.chmod(directory.stat().st_mode | 0o011)  # users of the node run the tools, even from a clone in /root
     Path(CONFIG).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     Path(CONFIG).write_text(disk.config)

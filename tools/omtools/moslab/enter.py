@@ -1,4 +1,4 @@
-"""Processes in a node, started by asking its pid 1 (see :mod:`omtools.moslab.init`): run, spawn, the daemon."""
+"""Starts commands and omdiscd inside a lab node, by request to its init (:mod:`omtools.moslab.init`)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from omtools.moslab import init
 from omtools.moslab.lab import Lab, Node
 
 _NOT_PASSED = ("MIG_RUN", "MIG_CONFIG", "MIG_KEY")
-"""Places in the machine's tree; a node has its own."""
+"""Environment variables that are not passed into a node, because they name paths of the machine."""
 
 
 class CannotStart(MigError):
-    """The command itself is the trouble; ``exit_status`` is what a shell would give: 127 not found, 126 not executable."""
+    """A command could not be executed. ``exit_status`` is what a shell would report: 127 not found, 126 not executable."""
 
     def __init__(self, message: str, exit_status: int) -> None:
         super().__init__(message)
@@ -25,7 +25,7 @@ class CannotStart(MigError):
 
 
 def environment() -> dict[str, str]:
-    """The caller's environment for a command in a node, the tools first on PATH."""
+    """Return the caller's environment for a command in a node, with the project's tools first on PATH."""
     env = {k: v for k, v in os.environ.items() if k not in _NOT_PASSED}
     tools = str(paths.prefix() / "bin")
     rest = [d for d in env.get("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin").split(":") if d != tools]
@@ -33,7 +33,7 @@ def environment() -> dict[str, str]:
 
 
 def directory() -> str:
-    """The caller's working directory; / when it has been removed."""
+    """Return the caller's working directory, or / if it has been removed."""
     try:
         return os.getcwd()
     except FileNotFoundError:
@@ -69,9 +69,9 @@ def _ask(lab: Lab, node: Node, **request: Any) -> dict[str, Any]:
 
 
 class Running:
-    """A command in a node whose caller waits: ``pid`` as seen in the node, ``master`` the terminal's other end or -1.
+    """A handle on a command running in a node. ``pid`` is its PID there; ``master`` is its pty master, or -1.
 
-    Closing it before its end is a hangup: the command's process group gets SIGHUP.
+    Closing the handle before the command exits is a hangup: its process group gets SIGHUP.
     """
 
     def __init__(
@@ -86,8 +86,11 @@ class Running:
         env: dict[str, str] | None = None,
         cwd: str | None = None,
     ) -> None:
-        """Start it.  ``stdio``: descriptors of ours, passed as they are; ``terminal``: which of 0-2 shall be a terminal of the node
-        instead (``tty``), its ``winsize`` and ``termios``.  Raises :class:`BadInput` (node off, no such user) or :class:`CannotStart`."""
+        """Start ``argv`` in ``node``, passing the descriptors ``stdio`` unchanged.
+
+        ``terminal`` says which of 0-2 get a pty of the node instead (``tty``), with its ``winsize`` and ``termios``. Raises
+        :class:`BadInput` (node off, no such user) or :class:`CannotStart`.
+        """
         self.node = node
         self.status: int | None = None
         terminal = terminal or {"tty": []}
@@ -115,20 +118,20 @@ class Running:
         self.master = fds[0] if fds else -1
 
     def kill(self, number: int, *, group: bool = False) -> None:
-        """Send a signal to it, or to its process group; no error when it has ended."""
+        """Send signal ``number`` to the command or its process group. Does nothing if it has exited."""
         try:
             self.conn.send(bytes([number + (init.TO_GROUP if group else 0)]))
         except (BrokenPipeError, ConnectionResetError):
             pass  # it ended, or its node did: wait() tells
 
     def wait(self) -> int:
-        """Its wait status; raises :class:`MigError` when the node goes down."""
+        """Wait for the command to exit and return its wait status. Raises :class:`MigError` if the node goes down."""
         if self.status is None:
             self.status = int(_reply(self.conn, self.node)[0]["status"])
         return self.status
 
     def close(self) -> None:
-        """Let go of it."""
+        """Close the connection and the pty, which hangs up the command if it still runs."""
         self.conn.close()
         if self.master >= 0:
             os.close(self.master)
@@ -136,23 +139,25 @@ class Running:
 
 
 def exit_status(wait_status: int) -> int:
-    """As in ``$?``: the exit status, or 128 + signal."""
+    """Convert a wait status as a shell does for ``$?``: the exit status, or 128 + signal."""
     code = os.waitstatus_to_exitcode(wait_status)
     return code if code >= 0 else 128 - code
 
 
 def spawn(lab: Lab, node: Node, argv: Sequence[str], *, user: str = "0", cwd: str | None = None) -> int:
-    """Start a command that nobody waits for: own session, no input, output to ``init.STATE/out/PID`` in the node; returns its pid
-    there.  Raises as :class:`Running`."""
+    """Start a detached command in a node, and return its PID there. Raises as :class:`Running` does.
+
+    The command has its own session and no input; its output goes to ``init.STATE/out/PID`` in the node.
+    """
     return int(_ask(lab, node, op="spawn", argv=list(argv), user=user, env=environment(), cwd=[cwd or directory()])["pid"])
 
 
 def start_daemon(lab: Lab, node: Node) -> int:
-    """Start the node's omdiscd (one that runs is ended first); returns its pid in the node."""
+    """Start the node's omdiscd, stopping a running one first, and return its PID in the node."""
     argv = [str(paths.prefix() / "bin" / "omdiscd"), "-n"]
     return int(_ask(lab, node, op="daemon", argv=argv, env=environment(), cwd=["/"])["pid"])
 
 
 def daemon_pid(lab: Lab, node: Node) -> int:
-    """The pid of the node's omdiscd there, 0 when it does not run."""
+    """Return the PID of omdiscd inside the node, or 0 if it is not running."""
     return int(_ask(lab, node, op="info")["daemon"])

@@ -32,7 +32,7 @@ from typing import Any, NoReturn
 STATE = "/run/moslab"
 """The node's own directory: ``init.log``, ``omdiscd.log``, ``omdiscd.pid``, ``out/PID``."""
 CPU, CPU_WORK = "/sys/fs/cgroup/cpu", "/sys/fs/cgroup/cpu/work"
-"""The v1 cpu group of this node, where there is one, and that of all but omdiscd (see limits.py)."""
+"""The node's v1 cpu cgroup, if any, and its child for all processes except omdiscd (see limits.py)."""
 TO_GROUP = 128
 DAEMON_GRACE_S = 5.0
 MAX_FRAME = 16 << 20
@@ -42,7 +42,7 @@ Request = dict[str, Any]
 
 
 def send(conn: socket.socket, fds: list[int] | None = None, **message: Any) -> None:
-    """One frame, with descriptors if given."""
+    """Send ``message`` as one frame, with the descriptors ``fds`` if given."""
     body = json.dumps(message).encode()
     frame = struct.pack("<I", len(body)) + body
     sent = socket.send_fds(conn, [frame], fds) if fds else 0
@@ -51,7 +51,7 @@ def send(conn: socket.socket, fds: list[int] | None = None, **message: Any) -> N
 
 
 def receive(conn: socket.socket) -> tuple[Request, list[int]]:
-    """One frame and the descriptors that came with it; raises ``EOFError`` when the peer closes before."""
+    """Receive one frame and its descriptors. Raises ``EOFError`` if the peer closes first."""
     data, fds, _, _ = socket.recv_fds(conn, 4, 3)
     while len(data) < 4:
         data += _more(conn, 4 - len(data))
@@ -100,7 +100,7 @@ class Identity:
             self.env = {"HOME": entry.pw_dir, "USER": entry.pw_name, "LOGNAME": entry.pw_name, "SHELL": entry.pw_shell or "/bin/sh"}
 
     def assume(self) -> None:
-        """Become this user for good."""
+        """Switch this process to the user's uid and groups, irreversibly."""
         os.setgroups(self.groups)
         os.setgid(self.gid)
         os.setuid(self.uid)
@@ -156,7 +156,7 @@ def start(request: Request, stdio: Callable[[Identity], list[int]], *, controlli
 
 
 def _become(request: Request, identity: Identity, stdio: list[int], failure: int, controlling_tty: bool) -> NoReturn:
-    """In the child: everything between fork and exec.  The failure pipe ends up as descriptor 3, closed by a successful exec."""
+    """Prepare the forked child and exec the command. The ``failure`` pipe becomes descriptor 3, which a successful exec closes."""
     os.setsid()
     keep = [fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (*stdio, failure)]
     for target, fd in enumerate(keep):
@@ -176,7 +176,7 @@ def _become(request: Request, identity: Identity, stdio: list[int], failure: int
 
 
 def own_device(fd: int) -> int:
-    """The node's own /dev/null and the like in place of the machine's: CRIU cannot dump a file of a mount that it does not see."""
+    """Reopen ``fd`` in the node if it is the machine's /dev/null or the like. CRIU cannot dump a file on a mount that it does not see."""
     st = os.fstat(fd)
     name = PLAIN_DEVICES.get((os.major(st.st_rdev), os.minor(st.st_rdev))) if stat.S_ISCHR(st.st_mode) else None
     if name is None:
@@ -257,7 +257,7 @@ def spawn(conn: socket.socket, request: Request) -> None:
 
 
 def start_time(pid: int) -> str:
-    """Field 22 of /proc/PID/stat, which together with the pid names a process; "" when there is none (or only a zombie)."""
+    """Return the start time of ``pid`` (field 22 of /proc/PID/stat), or "" if the process is gone or a zombie."""
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as f:
             fields = f.read().rpartition(")")[2].split()
@@ -267,7 +267,7 @@ def start_time(pid: int) -> str:
 
 
 def daemon_pid() -> int:
-    """The pid of the omdiscd that was started last, 0 when it does not run."""
+    """Return the PID of the most recently started omdiscd, or 0 if it is not running."""
     try:
         with open(f"{STATE}/omdiscd.pid", encoding="ascii") as f:
             pid, started = f.read().split()
@@ -277,7 +277,7 @@ def daemon_pid() -> int:
 
 
 def daemon(conn: socket.socket, request: Request) -> None:
-    """Start omdiscd; one that runs is ended first (SIGTERM, after a grace SIGKILL).  It is not restarted when it ends."""
+    """Start omdiscd, first stopping a running one (SIGTERM, then SIGKILL after a grace period). It is not restarted when it exits."""
     old = daemon_pid()
     if old:
         os.kill(old, signal.SIGTERM)
@@ -338,7 +338,7 @@ def reap() -> None:
 
 
 def main(listener_fd: int) -> NoReturn:
-    """Serve for ever; the node ends with this process."""
+    """Serve requests and reap orphans forever. The node dies with this process."""
     with open("/proc/self/comm", "w", encoding="ascii") as f:
         f.write("moslab-init")
     os.makedirs(f"{STATE}/out", exist_ok=True)

@@ -1,8 +1,8 @@
-"""What a lab is: its name, its nodes, and where everything of it lies.
+"""The description of a lab: its name, its nodes, and the paths of its files and cgroups.
 
-All that a lab consists of can be found from its name alone: the directory ``/run/moslab/NAME`` (a tmpfs with the nodes' disks and the
-file that holds the switch's network namespace open) and the cgroup ``moslab-NAME`` that every process of it is born in.  So ``down``
-works after any crash, whatever was written of :data:`Lab.description` by then.
+Everything in a lab can be found from its name alone: the directory ``/run/moslab/NAME`` (a tmpfs with the nodes' disks and the bind
+mount of the switch's network namespace) and the cgroup ``moslab-NAME``, in which all its processes start. So ``down`` works after any
+crash, even if :data:`Lab.description` is incomplete.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}")
 
 @dataclass
 class Node:
-    """One virtual machine of a lab; ``cpus`` is the quota in CPUs at full speed, of which ``speed`` is the share that it gets."""
+    """One node of a lab. ``cpus`` is its CPU quota at full speed, and ``speed`` the fraction of that quota that it gets."""
 
     index: int  # 1..
     addr: str
@@ -37,12 +37,12 @@ class Node:
 
     @property
     def name(self) -> str:
-        """n1, n2, …"""
+        """Return the node's name: n1, n2 and so on."""
         return f"n{self.index}"
 
     @property
     def quota(self) -> float:
-        """CPUs that its processes get together."""
+        """Return the node's effective CPU quota, in CPUs."""
         return self.cpus * self.speed
 
 
@@ -58,80 +58,80 @@ class Lab:
 
     @property
     def directory(self) -> Path:
-        """The lab's tmpfs."""
+        """Return the mount point of the lab's tmpfs."""
         return LABS / self.name
 
     @property
     def description(self) -> Path:
-        """Written when all that ``up`` was asked for has been checked, before anything is started."""
+        """Return the path of ``lab.json``, which ``up`` writes after validating its arguments and before starting anything."""
         return self.directory / "lab.json"
 
     @property
     def switch(self) -> Path:
-        """A bind mount of the network namespace that has the bridge."""
+        """Return the path at which the network namespace of the lab's bridge is bind-mounted."""
         return self.directory / "switch"
 
     @property
     def criu_cache(self) -> Path:
-        """What CRIU found out about this kernel, for all nodes; missing where there is no CRIU."""
+        """Return the path of CRIU's kernel feature cache, which all nodes share. The file is missing if there is no CRIU."""
         return self.directory / "criu" / "criu.kdat"
 
     @property
     def criu_features(self) -> Path:
-        """What that CRIU can do here, as a node keeps it."""
+        """Return the path of the cached probe of CRIU's features, which is copied into each node."""
         return self.directory / "criu" / "mig" / "criu-features.json"
 
     @property
     def cgroup(self) -> Cgroup:
-        """v2 group above all nodes'."""
+        """Return the v2 cgroup that contains all nodes of the lab."""
         return Cgroup(root() / f"moslab-{self.name}")
 
     def node_cgroup(self, node: Node) -> Cgroup:
-        """v2 group of a node; the root of what the node sees."""
+        """Return the v2 cgroup of ``node``, which is the root of its cgroup namespace."""
         return Cgroup(self.cgroup.path / node.name)
 
     def node_directory(self, node: Node) -> Path:
-        """Disk, socket and state of a node."""
+        """Return the directory with the disk, socket and state of ``node``."""
         return self.directory / node.name
 
     def socket(self, node: Node) -> Path:
-        """Where the node's pid 1 listens."""
+        """Return the path of the socket on which the node's init listens."""
         return self.node_directory(node) / "init.sock"
 
     def pid_file(self, node: Node) -> Path:
-        """The node's pid 1 as the machine sees it."""
+        """Return the path of the file that holds the machine's PID of the node's init."""
         return self.node_directory(node) / "init.pid"
 
     def cut_file(self, node: Node) -> Path:
-        """Exists while the node's link is cut."""
+        """Return the path of the marker file that exists while the node's link is cut."""
         return self.node_directory(node) / "cut"
 
     def node(self, name: str) -> Node:
-        """The node of that name; raises :class:`BadInput`."""
+        """Return the node called ``name``. Raises :class:`BadInput` if there is none."""
         for n in self.nodes:
             if n.name == name:
                 return n
         raise BadInput(f"there is no node {name} in lab {self.name}", hint="its nodes are " + " ".join(n.name for n in self.nodes))
 
     def save(self) -> None:
-        """Write the description."""
+        """Write the lab's description to ``lab.json``."""
         text = json.dumps(dataclasses.asdict(self), indent=1)
         self.description.write_text(text)
 
     def exists(self) -> bool:
-        """Whether anything of a lab of this name is there: one that is up, is being started, or was left by a crash."""
+        """Return whether any part of this lab exists: running, starting, or left by a crash."""
         return self.directory.exists() or self.cgroup.exists()
 
 
 def check_name(name: str) -> str:
-    """The name itself; raises :class:`BadInput` unless it can be a directory, a cgroup and part of a mount option."""
+    """Return the lab name ``name``, or raise :class:`BadInput` if it is unusable in a path, a cgroup name or a mount option."""
     if not _NAME.fullmatch(name):
         raise BadInput(f"a lab cannot be called {name!r}", hint="1 to 32 letters, digits, - and _; the first a letter or digit")
     return name
 
 
 def load(name: str) -> Lab:
-    """The lab that ``up`` made; raises :class:`BadInput` when there is none."""
+    """Load the description of lab ``name``. Raises :class:`BadInput` if the lab is missing or incomplete."""
     lab = Lab(check_name(name))
     try:
         m = json.loads(lab.description.read_text())
@@ -154,10 +154,10 @@ def plan(
     cpus: float | None = None,
     cores: int | None = None,
 ) -> Lab:
-    """A lab of ``count`` nodes.  Each gets ``cpus`` CPUs, times its speed; by default 0.9 x cores / count, so that all together have
-    room for their work on this machine.  Raises :class:`BadInput` for unknown nodes and for more CPUs than there are.
+    """Describe a new lab of ``count`` nodes. Raises :class:`BadInput` for unknown nodes, or for more CPUs than the machine has.
 
-    The subnet is derived from the name: labs are networks of their own and could share one, but logs read better when they do not.
+    Each node gets ``cpus`` CPUs times its speed. The default, 0.9 x cores / count, lets all nodes run at once. The subnet is derived
+    from the name: labs are isolated and could share one, but distinct addresses make logs easier to read.
     """
     if not 1 <= count <= MAX_NODES:
         raise BadInput(f"a lab has 1 to {MAX_NODES} nodes, not {count}")

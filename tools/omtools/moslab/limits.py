@@ -1,11 +1,11 @@
-"""The cgroups of a lab, with a CPU quota for each node: by cgroup v2 where it has the cpu controller, else by v1's.
+"""A lab's cgroups, with a CPU quota for each node: through cgroup v2 if it has the cpu controller, else through v1.
 
-The quota is for the node's work, which pid 1 and all that it starts are in (:data:`WORK`); omdiscd and its helpers are outside: on a real
-machine they come before all others by their nice value, where a quota would stop everybody alike.  With 25 busy processes on half a CPU
-a move of 9 MiB took 4 to 15 s under the quota, for 0.2 s of CPU time.  (With cgroup v2 everything of a node is under its quota.)
+With v1, the quota covers the node's init and all that it starts (:data:`WORK`), but not omdiscd and its helpers. On a real machine their
+nice value puts them first, whereas a quota throttles everybody alike: with 25 busy processes on half a CPU, a move of 9 MiB took 4 to 15
+s under the quota, for 0.2 s of CPU time. With v2, the quota covers the whole node.
 
-The period is 10 ms, not the kernel's 100: a throttled node then stands still for a few milliseconds at a time, as a slower machine
-would, instead of for longer than a whole migration takes.
+The period is 10 ms, not the kernel's 100. A throttled node then stalls for a few milliseconds at a time, like a slower machine, instead
+of for longer than a whole migration.
 """
 
 from __future__ import annotations
@@ -19,28 +19,29 @@ from omtools.moslab.lab import Lab, Node
 
 PERIOD_US = 10_000
 WORK = "work"
-"""v1: below a node's group, with the quota."""
+"""Name of the child of a node's v1 cgroup that carries the quota."""
 _LAUNCH = "launch"
 """Leaf for the processes of ``moslab up`` itself: v2 allows members beside limited groups in leaves only."""
 
 
 def v1_cpu() -> Path | None:
-    """Where the v1 cpu controller is mounted; None on a unified system."""
+    """Return the mount point of the v1 cpu controller, or None on a unified system."""
     found = mounts.v1_cpu()
     return Path(found.where) if found else None
 
 
 def v1_controllers(mount: Path) -> str:
-    """The options under which the hierarchy at ``mount`` can be mounted again: ``cpu``, or ``cpu,cpuacct`` where they are joined."""
+    """Return the options with which the v1 hierarchy at ``mount`` can be mounted again: ``cpu``, or ``cpu,cpuacct`` if they are
+    co-mounted.
+    """
     options = next((m.options for m in mounts.mounted() if m.where == str(mount)), frozenset({"cpu"}))
     return ",".join(o for o in ("cpu", "cpuacct") if o in options)
 
 
 def create(lab: Lab) -> str:
-    """Make the lab's groups and set the quotas.
+    """Create the lab's cgroups and set the quotas. Return "" on success, or the reason why there are no quotas.
 
-    Returns why there are none: on a unified system the cpu controller may not be for us to give on, as in a container whose own
-    processes are members of its root group (``EBUSY``).  "" where all is well.
+    On a unified system the cpu controller may not be delegable, as in a container with processes in its root group (``EBUSY``).
     """
     v1 = v1_cpu()
     lab.cgroup.create()
@@ -66,7 +67,7 @@ def create(lab: Lab) -> str:
 
 
 def join_launch(lab: Lab) -> None:
-    """Move the caller in, so that all it starts for the lab is born inside and ``down`` finds it, wherever a crash leaves it."""
+    """Move the calling process into the lab's cgroup, so that ``down`` finds everything that it starts, even after a crash."""
     cgroup.Cgroup(lab.cgroup.path / _LAUNCH).add(os.getpid())
 
 
@@ -79,7 +80,11 @@ def join_node(lab: Lab, node: Node) -> None:
 
 
 def _kill(group: cgroup.Cgroup) -> None:
-    """A keeper that waits for home's files outlasts SIGKILL if whoever would abort its mount is killed with it: the kernel stays on."""
+    """Kill all processes in ``group``, aborting their homefs mounts if they do not die.
+
+    A keeper blocked on home's files survives SIGKILL if the process that would abort its mount is killed too, because the shared kernel
+    keeps running.
+    """
     try:
         group.kill(1.0)
     except TimeoutError:
@@ -97,7 +102,7 @@ def _abort_mounts(tid: int) -> None:
 
 
 def kill_node(lab: Lab, node: Node) -> None:
-    """SIGKILL everything of the node; returns when nothing is left.  The groups that its processes made go, its own stay."""
+    """Kill all of a node's processes and wait until they are gone. Remove the cgroups that they created, but keep the node's own."""
     group = lab.node_cgroup(node)
     _kill(group)
     for below in group.path.iterdir():
@@ -106,7 +111,7 @@ def kill_node(lab: Lab, node: Node) -> None:
 
 
 def remove(lab: Lab) -> None:
-    """SIGKILL everything of the lab and remove its groups, in both hierarchies; nothing there is fine."""
+    """Kill all of the lab's processes, and remove its cgroups in both hierarchies if they exist."""
     if lab.cgroup.exists():
         _kill(lab.cgroup)
         lab.cgroup.remove()

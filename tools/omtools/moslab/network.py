@@ -91,5 +91,5 @@ def cut(lab: Lab, node: Node) -> None:
 
 
 def heal(lab: Lab, node: Node) -> None:
-    """The inverse of :func:`cut`; harmless on a whole link."""
+    """Put the node's port back on the bridge after :func:`cut`. Harmless if the link is not cut."""
     _commands(lab.switch, "ip", [f"link set {node.name} master {BRIDGE}"])

@@ -1,4 +1,4 @@
-"""The life of a lab and of its nodes: up, kill, start, down."""
+"""The life cycle of a lab and its nodes: up, kill, start, down."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from omtools.moslab import container, enter, limits, network
 from omtools.moslab.lab import LABS, Lab, Node
 
 TMPFS_SHARE = "50%"
-"""Most of the machine's memory that the nodes' disks of one lab may take."""
+"""Maximum share of the machine's memory for the disks of one lab's nodes."""
 
 
 def defaults(lab: Lab, node: Node) -> dict[str, Any]:
-    """The node's omdiscd configuration without the user's settings."""
+    """Return the node's omdiscd configuration before the user's settings are applied."""
     return {
         "name": node.name,
         "addr": node.addr,
@@ -36,7 +36,7 @@ def defaults(lab: Lab, node: Node) -> dict[str, Any]:
 
 
 def configuration(lab: Lab, node: Node) -> str:
-    """omdiscd.toml; raises :class:`BadInput` for settings that omdiscd would not take."""
+    """Return the text of the node's omdiscd.toml. Raises :class:`BadInput` for settings that omdiscd would reject."""
     values = {**defaults(lab, node), **lab.settings}
     Config.from_map(values, source="--set")
     return "".join(f"{k} = {_toml(v)}\n" for k, v in values.items())
@@ -53,10 +53,10 @@ def _toml(value: Any) -> str:
 
 
 def up(lab: Lab) -> list[str]:
-    """Make the lab and start all its nodes with their daemons; what was made goes again on any error.
+    """Create the lab and start all nodes with their daemons. On any error, remove what was created.
 
-    Returns what the user should know: things that this machine cannot do and that a lab can be without.  Raises :class:`BadInput` when
-    there is a lab of this name, and :class:`MigError` for what the machine cannot do and must.
+    Return warnings about optional features that this machine lacks. Raises :class:`BadInput` if the lab exists, or :class:`MigError` if
+    a required feature is missing.
     """
     key = secrets.token_bytes(32)
     disks = {n.name: container.Disk(configuration(lab, n), key) for n in lab.nodes}
@@ -128,7 +128,7 @@ def prepare_criu(lab: Lab) -> None:
 
 
 def kill(lab: Lab, node: Node) -> None:
-    """Power loss: the link goes first, so that no peer hears a word, then every process.  The disk stays."""
+    """Simulate a power loss: unplug the node first, so that no packet reaches a peer, then kill every process. The disk is kept."""
     network.unplug(lab, node)
     limits.kill_node(lab, node)
     lab.pid_file(node).unlink(missing_ok=True)
@@ -154,14 +154,14 @@ def start(lab: Lab, node: Node) -> None:
 
 
 def cut(lab: Lab, node: Node) -> None:
-    """Let the node's link lose every packet; raises :class:`BadInput` when the node is off."""
+    """Drop every packet on the node's link. Raises :class:`BadInput` if the node is off."""
     _must_be_on(lab, node)
     network.cut(lab, node)
     lab.cut_file(node).touch()
 
 
 def heal(lab: Lab, node: Node) -> None:
-    """Make the node's link whole again; raises :class:`BadInput` when the node is off."""
+    """Restore the node's link after :func:`cut`. Raises :class:`BadInput` if the node is off."""
     _must_be_on(lab, node)
     network.heal(lab, node)
     lab.cut_file(node).unlink(missing_ok=True)
@@ -173,7 +173,7 @@ def _must_be_on(lab: Lab, node: Node) -> None:
 
 
 def down(lab: Lab) -> None:
-    """Remove all of the lab, whole or broken; nothing there is fine."""
+    """Remove whatever exists of the lab: processes, cgroups, mounts and files."""
     limits.remove(lab)
     for where in sorted(_mounts_below(lab.directory), reverse=True):
         libc.umount2(where, libc.MNT_DETACH)
@@ -184,12 +184,14 @@ def down(lab: Lab) -> None:
 
 
 def _mounts_below(directory: Path) -> list[str]:
-    """Mount points at or below a directory, one entry for each mount."""
+    """Return the mount points at or below ``directory``, once for each mount."""
     return [m.where for m in mounts.mounted() if m.where == str(directory) or m.where.startswith(f"{directory}/")]
 
 
 def status(lab: Lab) -> dict[str, Any]:
-    """The lab as plain data: its nodes with state (on, off), cut, address, speed, CPUs, pid 1 here and omdiscd there (0: none)."""
+    """Return the lab's state as plain data. Each node has its power and link state, address, speed, CPUs, and the PIDs of init and
+    omdiscd.
+    """
     rows = []
     for node in lab.nodes:
         on = is_on(lab, node)

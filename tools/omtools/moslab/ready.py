@@ -19,7 +19,7 @@ _LOG_LINES = 5
 
 
 def wait(lab: Lab, nodes: list[Node]) -> None:
-    """Until every one of ``nodes`` lists all of them as alive; raises :class:`MigError` when an omdiscd has ended, or after 30 s."""
+    """Wait until each of ``nodes`` lists all of them as alive. Raises :class:`MigError` if an omdiscd exits, or after 30 s."""
     names = {n.name for n in nodes}
     waiting = {n.name: n for n in nodes}
     deadline = time.monotonic() + TIMEOUT_S
@@ -37,12 +37,12 @@ def wait(lab: Lab, nodes: list[Node]) -> None:
 
 
 def wait_for_restarted(lab: Lab, node: Node) -> None:
-    """As :func:`wait`, for a node that came back among others of which some may be off, cut off, or without a daemon."""
+    """Wait as :func:`wait` does for a restarted ``node``, ignoring nodes that are off, cut off or without a daemon."""
     wait(lab, [n for n in lab.nodes if n is node or (is_on(lab, n) and not lab.cut_file(n).exists() and enter.daemon_pid(lab, n))])
 
 
 def seen_alive(lab: Lab, node: Node) -> set[str]:
-    """Names of the nodes that this node's omdiscd lists as alive; empty while it does not answer."""
+    """Return the names that the omdiscd of ``node`` lists as alive; empty if it does not answer."""
     try:
         with Client(tree(lab, node) / CONTROL) as client:
             reply = client.call("status")
@@ -52,7 +52,7 @@ def seen_alive(lab: Lab, node: Node) -> set[str]:
 
 
 def tree(lab: Lab, node: Node) -> Path:
-    """The node's root directory as the machine can reach it; raises :class:`MigError` when the node is off."""
+    """Return the path through which the machine reaches the node's root directory. Raises :class:`MigError` if the node is off."""
     try:
         return Path(f"/proc/{int(lab.pid_file(node).read_text())}/root")
     except FileNotFoundError:
@@ -60,5 +60,5 @@ def tree(lab: Lab, node: Node) -> Path:
 
 
 def log_end(lab: Lab, node: Node, lines: int = _LOG_LINES) -> list[str]:
-    """The last lines that the node's omdiscd wrote."""
+    """Return the last lines of the node's omdiscd log."""
     return (tree(lab, node) / init.STATE[1:] / "omdiscd.log").read_text(errors="replace").splitlines()[-lines:]

@@ -1,4 +1,4 @@
-"""``moslab run`` seen from the caller: its terminal is relayed to one of the node, its signals are passed on."""
+"""The caller's side of ``moslab run``: relays its terminal to a pty in the node, and forwards its signals."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ def _in_foreground() -> bool:
 
 
 def _describe(ttys: list[int], modes: list[Any], typing: bool) -> dict[str, Any]:
-    """What the node's terminal must be like.  Where we take no input from our own it stays cooked, and processes the output."""
+    """Return the settings for the node's pty. Unless ``typing``, the local terminal stays cooked, so the pty must not process output
+    too.
+    """
     output = modes[1] if typing else modes[1] & ~termios.OPOST
     flags = [modes[0], output, *modes[2:6], [c if isinstance(c, int) else c[0] for c in modes[6]]]
     return {"tty": ttys, "winsize": list(_window_size(ttys[0])), "termios": flags}

@@ -1,4 +1,8 @@
-"""``mosmon``: the pool at a glance, with openMosix's keys, and a way to steer it."""
+"""``mosmon``: a full-screen monitor of the pool, with openMosix's keys, from which processes can also be moved.
+
+Read ``model.py`` first: it turns snapshots and keys into canvases and orders, without I/O. ``chart.py`` and ``tables.py`` draw on a
+``canvas.py`` grid, ``screen.py`` shows that with curses, and ``feed.py`` talks to omdiscd.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ QUANTITIES = (
 
 
 def parser() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the argument parser."""
     p = output.parser("mosmon", "Watch the nodes of the pool, their processes and what moves where.", EXIT_CODES)
     for group in (LAYOUTS, QUANTITIES):
         one = p.add_mutually_exclusive_group()
@@ -47,7 +51,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Entry point."""
+    """Run the ``mosmon`` command and return its exit status."""
     p = parser()
     a = p.parse_args(argv)
     if a.first is not None and not (a.first.startswith("+") and a.first[1:].isdigit()):

@@ -1,4 +1,4 @@
-"""A screen as plain data: rows of characters, each with a style.  Nothing here knows curses, so other faces can use it as well."""
+"""A screen as plain data: rows of characters, each with a style. It does not depend on curses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from omtools import tables
 
 
 class Style(StrEnum):
-    """What a piece of text means; the screen decides how that looks."""
+    """The semantic style of a piece of text, which the screen maps to colours and attributes."""
 
     PLAIN = "plain"
     TITLE = "title"
@@ -26,7 +26,7 @@ class Style(StrEnum):
 
 @dataclass(frozen=True)
 class Glyphs:
-    """The characters of a drawing: ``blocks[i]`` fills (i + 1)/len of a cell from below."""
+    """The characters used for drawing. ``blocks[i]`` fills (i + 1)/len of a cell from below."""
 
     blocks: str
     rule: str
@@ -79,12 +79,12 @@ class Canvas:
             self.style[y] = [style] * self.width
 
     def lines(self) -> list[str]:
-        """The rows as text without trailing blanks."""
+        """Return the rows as text without trailing blanks."""
         return ["".join(row).rstrip() for row in self.text]
 
 
 def cut(s: str, width: int, glyphs: Glyphs) -> str:
-    """``s`` in at most ``width`` cells; what is missing at its end is shown to be missing."""
+    """Truncate ``s`` to ``width`` cells, marking the cut with an ellipsis."""
     if tables.cells(s) <= width:
         return s
     return tables.cut(s, max(0, width), glyphs.ellipsis[:width])

@@ -1,4 +1,4 @@
-"""The bar chart: a bar a node, in openMosix's layouts and quantities."""
+"""mosmon's bar chart: one bar per node, in openMosix's layouts and quantities."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Node = dict[str, Any]
 STRETCH = 9
 """Columns of a bar and its gap where there are few nodes."""
 LOG_DECADES = 3
-"""The log scale reaches from 1/1000 of its top down."""
+"""Decades that the log scale spans below its top."""
 
 
 class Quantity(StrEnum):
@@ -33,7 +33,7 @@ class Quantity(StrEnum):
 
 
 class Layout(Enum):
-    """How the nodes' names stand below the bars; the value is openMosix's key for it."""
+    """The arrangement of node names below the bars. Each value is openMosix's key for it."""
 
     WIDE = "w"
     VERTICAL = "v"
@@ -54,7 +54,7 @@ class Bar:
 
 
 def unit(q: Quantity) -> str:
-    """What the numbers of the scale count."""
+    """Return the caption that explains the scale of quantity ``q``."""
     return {
         Quantity.LOAD: "load, 1 = 100 % of a standard CPU",
         Quantity.LOG_LOAD: "load, log scale",
@@ -66,7 +66,7 @@ def unit(q: Quantity) -> str:
 
 
 def bar_of(n: Node, q: Quantity, label: str) -> Bar:
-    """The bar of one node."""
+    """Build the bar that shows quantity ``q`` of node ``n``."""
     state = str(n.get("state", "alive"))
     if state != "alive":
         suspect = state == "suspect"
@@ -91,7 +91,7 @@ def bar_of(n: Node, q: Quantity, label: str) -> Bar:
 
 
 def labels(names: Sequence[str]) -> list[str]:
-    """Names short enough for bars: what all of them begin with goes, as long as something tells each apart."""
+    """Shorten node names to bar labels by removing their common prefix, provided that no label becomes empty."""
     if len(names) < 2:
         return list(names)
     prefix = os.path.commonprefix(list(names))  # noqa: RUF071  # of characters: these are no paths
@@ -103,7 +103,7 @@ def labels(names: Sequence[str]) -> list[str]:
 
 
 def ceiling(top: float) -> float:
-    """The end of a scale that shows ``top``: 1, 2 or 5 times a power of ten."""
+    """Round ``top`` up to 1, 2 or 5 times a power of ten."""
     if top <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(top))
@@ -111,7 +111,7 @@ def ceiling(top: float) -> float:
 
 
 def scale_top(bars: Sequence[Bar], q: Quantity) -> float:
-    """The value at the upper end of the chart."""
+    """Return the value at the top of the chart's scale."""
     if q is Quantity.UTILIZABILITY:
         return 100.0
     most = max((max(b.value, b.total) for b in bars), default=0.0)
@@ -119,7 +119,7 @@ def scale_top(bars: Sequence[Bar], q: Quantity) -> float:
 
 
 def height_of(value: float, top: float, rows: int, q: Quantity) -> float:
-    """Rows that a value fills."""
+    """Return the height in rows of a bar for ``value``, in a chart of ``rows`` rows whose scale ends at ``top``."""
     if value <= 0:
         return 0.0
     share = value / top
@@ -129,7 +129,7 @@ def height_of(value: float, top: float, rows: int, q: Quantity) -> float:
 
 
 def value_at(share: float, top: float, q: Quantity) -> str:
-    """The label of the scale at this share of its height."""
+    """Return the scale's label at the fraction ``share`` of its height."""
     if q is Quantity.LOG_LOAD:
         return f"{top * 10 ** (LOG_DECADES * (share - 1)):.3g}"
     v = top * share
@@ -139,12 +139,12 @@ def value_at(share: float, top: float, q: Quantity) -> str:
 
 
 def step_of(layout: Layout, wide: int) -> int:
-    """Columns from one bar to the next, where the longest label has ``wide`` characters."""
+    """Return the columns from one bar to the next, if the longest label has ``wide`` characters."""
     return {Layout.WIDE: max(wide, 2) + 1, Layout.VERTICAL: 2, Layout.TIGHT: 1}[layout]
 
 
 def choose(layout: Layout, count: int, columns: int, wide: int) -> Layout:
-    """openMosix's automatic numbering: the most readable layout in which all nodes are seen at once, else the tightest."""
+    """Resolve the automatic layout to the most readable one that fits ``count`` nodes into ``columns``, else to the tightest."""
     if layout is not Layout.AUTO:
         return layout
     for candidate in (Layout.WIDE, Layout.VERTICAL):
@@ -226,7 +226,7 @@ def _bar(canvas: Canvas, b: Bar, x: int, base: int, tall: int, top: float, q: Qu
         canvas.put(base - 1 - whole, x, glyphs.blocks[part - 1] * thick, b.style)
         whole += 1
     elif b.value > 0 and whole == 0:
-        canvas.put(base - 1, x, glyphs.blocks[0] * thick, b.style)  # little is not nothing
+        canvas.put(base - 1, x, glyphs.blocks[0] * thick, b.style)  # keep a small nonzero value visible
         whole = 1
     if b.total:
         for i in range(whole, round(height_of(b.total, top, tall, q))):
@@ -236,7 +236,7 @@ def _bar(canvas: Canvas, b: Bar, x: int, base: int, tall: int, top: float, q: Qu
 
 
 def totals(nodes: Sequence[Node]) -> str:
-    """A line about the whole pool: what its living nodes have together."""
+    """Return a summary line of the live nodes' CPUs, load, memory and guests."""
     alive = [n for n in nodes if n.get("state", "alive") == "alive"]
 
     def total(value: Callable[[Node], Any]) -> float:

@@ -1,4 +1,4 @@
-"""mosmon's line to omdiscd: a thread that asks each second, and one for each order, so that the screen never waits."""
+"""mosmon's connection to omdiscd: a thread that polls every second, and one thread per order, so that the screen never blocks."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from omtools.mosmon.canvas import Style
 from omtools.mosmon.model import Order, Snapshot
 
 PERIOD = 1.0
-"""Seconds between two looks, as the daemon samples."""
+"""Seconds between polls, equal to the daemon's sampling interval."""
 KEEP_EVENTS = 1000
 
 News = Snapshot | tuple[str, Style]
-"""A picture, or a line for the foot of the screen."""
+"""An update for the screen: a snapshot of the pool, or a message for the status line."""
 
 
 class Feed:
-    """Puts :data:`News` into ``news`` until closed, however often the daemon comes and goes."""
+    """The background poller that puts :data:`News` into the queue ``news`` until it is closed. It reconnects when omdiscd restarts."""
 
     def __init__(self, client: Callable[[], Client] = Client) -> None:
         self.news: queue.Queue[News] = queue.Queue()
         self._client = client
         self._stop = threading.Event()
-        self._look = threading.Event()
+        self._wake = threading.Event()
         self._events: deque[dict[str, Any]] = deque(maxlen=KEEP_EVENTS)
         threading.Thread(target=self._watch, daemon=True).start()
 
     def close(self) -> None:
-        """No more news; the threads end by themselves, or with the program."""
+        """Stop polling. The threads exit by themselves, or with the program."""
         self._stop.set()
-        self._look.set()
+        self._wake.set()
 
     def order(self, o: Order) -> None:
         """Carry out an order of the user's in the background."""
@@ -49,8 +49,8 @@ class Feed:
                 with self._client() as c:
                     while not self._stop.is_set():
                         self.news.put(self._snapshot(c))
-                        self._look.wait(PERIOD)
-                        self._look.clear()
+                        self._wake.wait(PERIOD)
+                        self._wake.clear()
             except (MigError, Lost, OSError) as e:
                 self.news.put(Snapshot(error=e.message if isinstance(e, MigError) else str(e)))
                 self._stop.wait(PERIOD)
@@ -65,7 +65,7 @@ class Feed:
     def _carry_out(self, o: Order) -> None:
         try:
             with self._client() as c:
-                said = o.done
+                message = o.done
                 for reply in c.stream(o.op, **o.args):
                     if reply is None:
                         continue
@@ -77,10 +77,10 @@ class Feed:
                         continue
                     pause = (reply.get("result") or {}).get("pause_ms")
                     if pause is not None:
-                        said += f", paused {output.milliseconds(float(pause))}"
-            self.news.put((said, Style.GOOD))
+                        message += f", paused {output.milliseconds(float(pause))}"
+            self.news.put((message, Style.GOOD))
         except MigError as e:
             self.news.put((" ".join(line.strip() for line in e.lines()), Style.BAD))
         except (Lost, OSError) as e:
             self.news.put((f"{e}: whether it was done is not known", Style.BAD))
-        self._look.set()
+        self._wake.set()

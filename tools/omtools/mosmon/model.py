@@ -1,4 +1,4 @@
-"""What mosmon shows and does, without a screen: snapshots and keys go in, canvases and actions come out."""
+"""mosmon's state and behaviour, without I/O: it takes snapshots and keys, and returns canvases and actions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ answer now."""
 
 
 class View(Enum):
-    """What fills the screen; the value is its key."""
+    """The view that fills the screen. Each value is the key that selects it."""
 
     CHART = "c"
     PROCESSES = "p"
@@ -63,7 +63,7 @@ NOTHING = {
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What the daemon said last: rows of status, mosps and events.  ``error``: why there is nothing newer."""
+    """The daemon's latest nodes, guests and events. ``error`` says why no newer data is available."""
 
     nodes: list[Row] = field(default_factory=list)
     guests: list[Row] = field(default_factory=list)
@@ -74,12 +74,12 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Quit:
-    """End the program."""
+    """The action that exits mosmon."""
 
 
 @dataclass(frozen=True)
 class Order:
-    """Ask the daemon for this, and tell the model what came of it: ``doing`` meanwhile, ``done`` afterwards."""
+    """The action that sends request ``op`` to omdiscd. The status line shows ``doing`` meanwhile and ``done`` on success."""
 
     op: str
     args: dict[str, Any]
@@ -101,8 +101,8 @@ class Prompt:
 
 
 @dataclass
-class Place:
-    """Where a table stands: sorted how, and which row is selected."""
+class TableState:
+    """A table's sort order, scroll position and selected row."""
 
     by: int = 0
     backwards: bool = False
@@ -112,7 +112,7 @@ class Place:
 
 
 class Model:
-    """The state of one mosmon."""
+    """The state of mosmon's user interface."""
 
     def __init__(self, *, glyphs: Glyphs = UTF8, root: bool = True) -> None:
         self.glyphs = glyphs
@@ -129,7 +129,7 @@ class Model:
         self.prompt: Prompt | None = None
         self.message = ""
         self.message_style = Style.PLAIN
-        self.places = {v: Place() for v in TABLES}
+        self.places = {v: TableState() for v in TABLES}
         self.places[View.EVENTS].backwards = True
         self._page = 10
         self._shown = 0
@@ -137,18 +137,18 @@ class Model:
     # -- events ----------------------------------------------------------------------------------------------------------------
 
     def update(self, snapshot: Snapshot) -> None:
-        """News of the daemon.  Where it has none, the last picture stays, and the foot says so."""
+        """Store a new snapshot. If it only carries an error, keep the previous data and show the error in the status line."""
         if snapshot.error and self.snapshot.nodes:
             s = self.snapshot
             snapshot = Snapshot(s.nodes, s.guests, s.events, s.me, snapshot.error)
         self.snapshot = snapshot
 
     def say(self, text: str, style: Style = Style.PLAIN) -> None:
-        """A line at the foot of the screen, until the next key."""
+        """Show ``text`` in the status line until the next key press."""
         self.message, self.message_style = text, style
 
     def key(self, key: str) -> list[Action]:
-        """A key was pressed: a character, or the name of a special key."""
+        """Handle a key press (a character or the name of a special key), and return the resulting actions."""
         if self.prompt is not None:
             return self._answer(self.prompt, key)
         self.message = ""
@@ -261,13 +261,13 @@ class Model:
     # -- what is shown ---------------------------------------------------------------------------------------------------------
 
     def nodes(self) -> list[Row]:
-        """The nodes of the chart: by name, dead ones only if wanted, those of the filter."""
+        """Return the nodes for the chart, filtered and sorted by name. Dead nodes are included only on request."""
         rows = [n | {"self": n["name"] == self.snapshot.me} for n in self.snapshot.nodes]
         rows = [n for n in rows if self.dead or n.get("state", "alive") in ("alive", "suspect")]
         return tables.matching(sorted(rows, key=_natural), tables.NODES, self.filter)
 
     def rows(self) -> list[Row]:
-        """The rows of the present table, with the cursor on the row that was selected before, where it is still there."""
+        """Return the current table's rows, filtered and sorted, and keep the cursor on the selected row if it still exists."""
         place, columns = self.places[self.view], TABLES[self.view]
         source: Sequence[Row] = {
             View.PROCESSES: self.snapshot.guests,
@@ -285,7 +285,7 @@ class Model:
         return rows
 
     def render(self, width: int, height: int) -> Canvas:
-        """The whole screen at this size."""
+        """Draw the whole screen on a new canvas of the given size."""
         canvas = Canvas(max(1, width), max(1, height))
         if self.help:
             for y, line in enumerate(HELP.splitlines()):
@@ -363,14 +363,14 @@ def _move(pid: int, what: str, to: str) -> Order:
 
 
 def _identity(r: Row) -> object:
-    """What makes a row the same one in the next snapshot."""
+    """Return a key that identifies row ``r`` across snapshots."""
     if "comm" in r and "where" in r:
         return (r.get("home"), r["pid"], r.get("role"))
     return r["name"] if "name" in r else (r.get("t"), r.get("pid"), r.get("kind"))
 
 
 def _natural(n: Row) -> tuple[object, ...]:
-    """n2 before n10."""
+    """Return a natural sort key for a node's name, so that n2 comes before n10."""
     name = str(n["name"])
     digits = name[len(name.rstrip("0123456789")) :]
     return (name[: len(name) - len(digits)], int(digits or 0), name)

@@ -1,4 +1,4 @@
-"""mosmon on a terminal: keys from curses into the model, canvases from the model onto the screen."""
+"""mosmon's curses front end: it passes keys to the model, and draws the model's canvases."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from omtools.mosmon.feed import Feed
 from omtools.mosmon.model import Model, Order, Quit, Snapshot
 
 TICK = 100
-"""Milliseconds that a key is waited for before news are looked at."""
+"""Milliseconds to wait for a key before checking for updates."""
 POOR_TERMINALS = ("linux", "dumb", "vt")
 """Terminals (by the beginning of their names) whose fonts lack partial blocks."""
 KEYS = {
@@ -23,12 +23,12 @@ CHARACTERS = {"\n": "enter", "\r": "enter", "\t": "tab", "\x1b": "esc", "\x7f": 
 
 
 def glyphs(encoding: str, term: str) -> Glyphs:
-    """What the terminal can draw."""
+    """Return the drawing characters that a terminal of type ``term`` with this encoding can display."""
     return UTF8 if encoding.upper().replace("-", "") == "UTF8" and not term.startswith(POOR_TERMINALS) else ASCII
 
 
 def attributes(colour: bool) -> dict[Style, int]:
-    """curses attributes of each style; without colour what matters is still told apart."""
+    """Return the curses attributes of each style. Without colour, the important styles stay distinguishable."""
     plain = {
         Style.PLAIN: curses.A_NORMAL, Style.TITLE: curses.A_REVERSE, Style.HEAD: curses.A_BOLD, Style.DIM: curses.A_DIM,
         Style.GOOD: curses.A_NORMAL, Style.WARN: curses.A_NORMAL, Style.BAD: curses.A_BOLD, Style.FREE: curses.A_DIM,
@@ -49,7 +49,7 @@ def attributes(colour: bool) -> dict[Style, int]:
 
 
 class Screen:
-    """One mosmon in one terminal."""
+    """The event loop that connects a curses window, the model and the feed."""
 
     def __init__(self, window: curses.window, model: Model, feed: Feed) -> None:
         self.window, self.model, self.feed = window, model, feed
@@ -60,7 +60,7 @@ class Screen:
             curses.curs_set(0)
 
     def run(self) -> None:
-        """Until the user quits."""
+        """Handle keys and updates, and redraw, until the user quits."""
         self._draw()
         while True:
             changed = self._news()
@@ -89,7 +89,7 @@ class Screen:
                 self.model.say(*news)
 
     def _key(self) -> str:
-        """The next key, or an empty string when none came; a change of the window's size is the key ``resize``."""
+        """Return the next key, or "" on timeout. A window resize is reported as the key ``resize``."""
         try:
             key = self.window.get_wch()
         except curses.error:

@@ -1,4 +1,4 @@
-"""The other views, as tables: processes, nodes, events."""
+"""mosmon's table views: processes, nodes and events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True)
 class Column:
-    """Head, alignment (``<`` or ``>``), the text of a row, and what it is sorted by."""
+    """A table column: its header, its alignment (``<`` or ``>``), and functions that give a row's text and sort key."""
 
     head: str
     align: str
@@ -65,8 +65,8 @@ NODES = (
 def _what(e: Row) -> str:
     way = f" {e['from']} -> {e['to']}" if e.get("from") and e.get("to") else f" {e.get('to') or e.get('from') or ''}".rstrip()
     pause = f", paused {output.milliseconds(float(e['pause_ms']))}" if e.get("pause_ms") is not None else ""
-    said = str(e.get("error") or e.get("reason") or "")
-    return f"{e.get('outcome', '')}{way}{pause}{': ' + said if said else ''}"
+    detail = str(e.get("error") or e.get("reason") or "")
+    return f"{e.get('outcome', '')}{way}{pause}{': ' + detail if detail else ''}"
 
 
 EVENTS = (
@@ -79,13 +79,13 @@ EVENTS = (
 
 
 def matching(rows: Sequence[Row], columns: Sequence[Column], words: str) -> list[Row]:
-    """The rows in which every word of the filter occurs, whatever the case."""
+    """Return the rows that contain every word of the filter ``words``, ignoring case."""
     wanted = words.lower().split()
     return [r for r in rows if all(w in " ".join(c.text(r) for c in columns).lower() for w in wanted)]
 
 
 def ordered(rows: Sequence[Row], columns: Sequence[Column], by: int, backwards: bool) -> list[Row]:
-    """Sorted by a column; equal rows keep their order."""
+    """Return ``rows`` sorted by the column with index ``by``. The sort is stable."""
     return sorted(rows, key=columns[by % len(columns)].key, reverse=backwards)
 
 

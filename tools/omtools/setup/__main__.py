@@ -1,4 +1,4 @@
-"""``python -m omtools.setup``: ``mosctl setup`` where that command is not there."""
+"""``python -m omtools.setup`` runs the setup where the ``mosctl`` command is not installed yet."""
 
 from __future__ import annotations
 

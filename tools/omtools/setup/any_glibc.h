@@ -1,5 +1,5 @@
-/* Read before the source of what is linked with glibc.  From 2.38 on its headers have numbers read by functions that older ones lack
- * (__isoc23_strtol and so on), for the sake of binary constants; what is compiled there shall run on Debian 12, too. */
+/* Included before every source that links with glibc.  Since 2.38 its headers redirect strtol and friends to symbols that older
+ * versions lack (__isoc23_strtol and so on).  Turn that off, so that the binaries also run on Debian 12. */
 #define _GNU_SOURCE
 #include <features.h>
 #undef __GLIBC_USE_C2X_STRTOL

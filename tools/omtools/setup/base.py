@@ -1,4 +1,4 @@
-"""What the steps share: where things go, how a command is run and quoted when it fails, stamps."""
+"""Utilities that the setup steps share: the installation's paths, running commands, error reporting, and stamp files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _SHOWN_AFTER = 1.0
-"""Seconds from which on a command tells on a terminal that it is at work."""
+"""Seconds after which a running command's progress is shown on a terminal."""
 
 
 class SetupError(Exception):
@@ -31,12 +31,12 @@ class Place:
 
 
 def say(text: str) -> None:
-    """One line of progress."""
+    """Print one line of progress on stderr."""
     print(f"setup: {text}", file=sys.stderr, flush=True)
 
 
 def reported(step: Callable[[], None]) -> int:
-    """Take this step of a program; its exit status, after what failed and what to do have been told."""
+    """Run ``step`` as a program's main function: print any :class:`SetupError` with its hint, and return the exit status."""
     try:
         step()
     except SetupError as e:
@@ -50,13 +50,13 @@ def reported(step: Callable[[], None]) -> int:
 
 
 def need_root(why: str) -> None:
-    """Raise where we are not root."""
+    """Raise :class:`SetupError` unless this process is root. ``why`` completes the message "root is needed"."""
     if os.geteuid() != 0:
         raise SetupError(f"root is needed {why}", "run it as root, for instance with sudo")
 
 
 def environment() -> dict[str, str]:
-    """For commands: as ours, without what the bootstrap added, and without questions."""
+    """Return the environment for subprocesses: without the bootstrap's Python variables, and with apt's prompts disabled."""
     env = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")}
     return {**env, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C.UTF-8"}
 
@@ -81,15 +81,17 @@ def run(argv: Sequence[str | Path], *, cwd: Path | None = None, hint: str = "", 
                 process.kill()
                 process.wait()
         out.seek(0)
-        said = out.read().decode(errors="replace")
+        printed = out.read().decode(errors="replace")
     if status:
-        last = "\n".join(f"    {line}" for line in said.strip().splitlines()[-8:])
+        last = "\n".join(f"    {line}" for line in printed.strip().splitlines()[-8:])
         raise SetupError(f"failed ({status}): {' '.join(command)}\n{last}", hint)
-    return said
+    return printed
 
 
 def _wait(process: subprocess.Popen[bytes], name: str, out: int, timeout: float) -> int:
-    """Its exit status; raises ``TimeoutExpired``.  ``name`` is shown until it writes something."""
+    """Wait for ``process``, showing its latest output line (at first ``name``) on a terminal. Return its status; raises
+    ``TimeoutExpired``.
+    """
     if not sys.stderr.isatty():
         return process.wait(timeout)
     seconds = 0.0
@@ -112,7 +114,7 @@ def _wait(process: subprocess.Popen[bytes], name: str, out: int, timeout: float)
 
 
 def stamped(stamp: Path, key: str) -> bool:
-    """Whether a step was done for this very ``key``."""
+    """Return whether the file ``stamp`` records that its step was done for exactly this ``key``."""
     try:
         return stamp.read_text() == key
     except FileNotFoundError:

@@ -1,9 +1,9 @@
-"""CRIU, self-contained under ``libexec/criu``: the system's where it suits the kernel, else a newer one from the machine's own mirror.
+"""Installs a self-contained CRIU under ``libexec/criu``: the system's if it suits the kernel, else a newer one from the machine's
+mirror.
 
-What decides is a trial: whether it understands our requests and knows what we say can move, `criu check`, then a real process with a
-listening socket is dumped and restored.  (CRIU before 4.1 knows no pidfds and fails on kernels from 6.13 on, before 4.2 on inet sockets of
-kernels from 6.16 on.)  Nothing is installed into the system: packages of a newer
-suite are resolved in a private apt state and unpacked.
+A trial decides. The candidate must understand this project's requests, pass `criu check`, and dump and restore a real process with a
+listening socket. (CRIU before 4.1 lacks pidfds and fails on kernels from 6.13; before 4.2 it fails on inet sockets on kernels from
+6.16.) Nothing is installed system-wide: packages of a newer suite are resolved in a private apt state and unpacked.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ from omtools.setup.base import Place, SetupError, environment, need_root, put_st
 from omtools.setup.criu_origin import Origin
 
 _SUITS = "suits"
-"""The file of CRIU's directory that says for which kernel it was tried."""
+"""The stamp file in CRIU's directory that records the kernel on which it passed the trial."""
 _SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 _LOADER = "ld-linux-x86-64.so.2"
 _SYSTEM_LOADER = Path("/lib64") / _LOADER
 _PRELOADED, _NOTHING = b"/etc/ld.so.preload\0", b"/proc/self/fd/none\0"
-"""In a cell CRIU is root of this machine in the tree of another, whose list of libraries for every program must not count for it.  The
-loader has no switch for that, but it is a copy of our own: it looks for the list where there is none, by a name of the same length."""
+"""The preload list's path in CRIU's private loader, and a nonexistent path of the same length that is patched over it. In a cell, CRIU
+runs as this machine's root in another machine's file tree, whose preload list must not apply, and the loader has no switch for that.
+"""
 # (kernel, CRIU): on kernels from here on, an older CRIU is known to fail; spares a download, the trial decides.  Pidfds came with 4.1
 _KNOWN_MINIMUM = (((6, 16), (4, 2)), ((0, 0), (4, 1)))
 
@@ -45,7 +46,7 @@ _REMEDY = (
 
 @dataclass(frozen=True)
 class _Candidate:
-    """A CRIU that can be had; ``fetch`` makes its self-contained directory, and raises :class:`SetupError`."""
+    """An obtainable CRIU. ``fetch`` builds its self-contained directory, or raises :class:`SetupError`."""
 
     name: str
     origin: Origin
@@ -53,7 +54,7 @@ class _Candidate:
 
 
 def suits(place: Place) -> bool:
-    """Whether the CRIU of an installation is there, was tried on this kernel, and is for this version of the project."""
+    """Return whether the installation has a CRIU that passed the trial on this kernel and works with this version of the project."""
     home = place.libexec / "criu"
     return stamped(home / _SUITS, _key(home)) and not _our_problem(home, place.python)
 
@@ -79,7 +80,7 @@ def update(place: Place) -> bool:
 
 
 def _present_one_suits(place: Place) -> bool:
-    """After a change of the kernel or of the project's version, or for a CRIU that was put there by hand."""
+    """Rerun the trial on the installed CRIU and return whether it passes. Needed after a kernel or project upgrade, or a manual install."""
     home = place.libexec / "criu"
     need_root("to try out CRIU")
     if not (home / "criu").exists():
@@ -114,8 +115,8 @@ def _replace(place: Place, present: Origin | None) -> bool:
                 say(f"CRIU: {candidate.name}")
                 return True
             tried.append(f"{candidate.name}: {problem}")
-    said = "".join(f"\n    {t}" for t in tried)
-    raise SetupError(f"{'CRIU was not updated' if present else 'no CRIU was found that works here'}:{said}", _REMEDY)
+    attempts = "".join(f"\n    {t}" for t in tried)
+    raise SetupError(f"{'CRIU was not updated' if present else 'no CRIU was found that works here'}:{attempts}", _REMEDY)
 
 
 def _key(home: Path) -> str:
@@ -126,9 +127,9 @@ def _key(home: Path) -> str:
 
 
 def _candidates(scratch: Path, tried: list[str], updated: str) -> Iterator[_Candidate]:
-    """What to try, best first; what cannot be had goes to ``tried``.
+    """Yield the CRIUs to try, best first, and append the reasons for unobtainable ones to ``tried``.
 
-    ``updated``: the source of the CRIU that is being updated, if any.  An update looks at no other suite of the mirror.
+    ``updated`` is the source of the CRIU that is being updated, if any. An update considers no other suite of the mirror.
     """
     system = shutil.which("criu", path=_SYSTEM_PATH)
     if system:
@@ -169,7 +170,7 @@ def _candidates(scratch: Path, tried: list[str], updated: str) -> Iterator[_Cand
 
 
 def _with_updates(where: Path, source: debian.Source, suite: str) -> PrivateApt:
-    """The suite with its security updates, where the machine's sources have them."""
+    """Create a private apt state for ``suite``, with its security updates if the machine's sources have them."""
     if security := debian.security_source(suite):
         try:
             return PrivateApt(where.with_name(f"{where.name}-security"), source, suite, security)
@@ -191,7 +192,7 @@ def _too_old(version: str) -> bool:
 
 
 class PrivateApt:
-    """An apt of our own: the machine's mirror and keys, another suite, no installed packages; it only downloads."""
+    """A download-only apt state that uses the machine's mirror and keys for another suite, with no packages installed."""
 
     def __init__(self, where: Path, source: debian.Source, suite: str, *more: debian.Source) -> None:
         self.where = where
@@ -224,12 +225,12 @@ class PrivateApt:
         return run([program, "-c", self.where / "apt.conf", *args], cwd=cwd)
 
     def candidate(self, package: str) -> str:
-        """The version that the suite carries, or ""."""
+        """Return the version of ``package`` in the suite, or ""."""
         m = re.search(r"Candidate: (\S+)", self._apt("apt-cache", "policy", package))
         return m.group(1) if m and m.group(1) != "(none)" else ""
 
     def versions(self, package: str) -> dict[str, str]:
-        """The versions of a package and of all that it depends on, by name; downloads nothing."""
+        """Return the versions of ``package`` and all its dependencies, by name, without downloading them."""
         return dict(re.findall(r"(?m)^Inst (\S+) \((\S+)", self._apt("apt-get", "-q", "--simulate", "install", package)))
 
     def unpack(self, target: Path) -> Path:
@@ -252,7 +253,7 @@ class PrivateApt:
 
 
 def _libraries(criu: Path, directories: list[Path], loader: Path) -> list[Path]:
-    """Every library that the loader finds for the program."""
+    """Return the shared libraries that ``loader`` resolves for ``criu``."""
     path = ["--library-path", ":".join(map(str, directories))] if directories else []
     return [Path(found) for found in re.findall(r"=> (/\S+)", run([loader, *path, "--list", criu]))]
 
@@ -270,7 +271,7 @@ def _collect(target: Path, criu: Path, pycriu: Path, libraries: list[Path], load
 
 
 def _our_problem(candidate: Path, python: Path) -> str:
-    """Why this CRIU or its pycriu is not for this version of the project and its protobuf; "" when it is."""
+    """Return why this CRIU or its pycriu does not work with this version of the project and its protobuf, or "" if it does."""
     with tempfile.TemporaryDirectory(prefix="mig-criu-") as libexec:
         (Path(libexec) / "criu").symlink_to(candidate)
         env = environment() | {"MIG_LIBEXEC": libexec}
@@ -280,7 +281,9 @@ def _our_problem(candidate: Path, python: Path) -> str:
 
 
 def _put(candidate: Path, home: Path) -> None:
-    """Move a tried candidate to its place.  The one that was there stays as long as a guest's cell has it: the guest leaves by it."""
+    """Install a tested candidate as ``home``. The old directory is kept while a cell has it mounted, because that guest needs it to
+    leave.
+    """
     new = home.with_name("criu.new")
     shutil.rmtree(new, ignore_errors=True)
     home.parent.mkdir(parents=True, exist_ok=True)
@@ -294,7 +297,7 @@ def _put(candidate: Path, home: Path) -> None:
 
 
 def _mounted(directory: Path) -> bool:
-    """Whether it is mounted somewhere, in any mount namespace; its name is one of a kind."""
+    """Return whether ``directory``, whose name is unique, is mounted in any mount namespace."""
     for table in Path("/proc").glob("[0-9]*/mountinfo"):
         try:
             if f"/{directory.name} " in table.read_text(errors="replace"):
@@ -305,7 +308,9 @@ def _mounted(directory: Path) -> bool:
 
 
 def _finish(home: Path) -> None:
-    """What we add: a loader that loads nothing else, and the shim, because CRIU's directory is all that a cell sees; pycriu compiled."""
+    """Complete a CRIU directory: compile pycriu, patch the loader to preload nothing, and add the shim, as a cell sees only this
+    directory.
+    """
     compileall.compile_dir(home / "python", quiet=1)
     loader = home / "ld.so"
     program = loader.read_bytes()

@@ -11,26 +11,28 @@ from pathlib import Path
 
 SYSTEM = "system"
 DUE_DAYS = 14
-"""After so long without a look at the mirror, ``mosctl doctor`` asks for one."""
+"""Days since the last check of the mirror after which ``mosctl doctor`` recommends an update."""
 _FILE = "origin.json"
 
 
 @dataclass(frozen=True)
 class Origin:
-    """``source``: :data:`SYSTEM` or a suite of the mirror.  ``parts``: the version of each file or package that the copy was made of."""
+    """The provenance of the private CRIU. ``source`` is :data:`SYSTEM` or a suite; ``parts`` has the version of each file or package
+    copied.
+    """
 
     source: str
     parts: dict[str, str]
 
     def save(self, home: Path) -> None:
-        """Record it in a CRIU's directory; the file's time is that of the last check."""
+        """Write this origin to the CRIU directory ``home``. The file's mtime records the last check for updates."""
         new = home / f"{_FILE}.new"
         new.write_text(json.dumps(asdict(self)))
         os.replace(new, home / _FILE)
 
 
 def load(home: Path) -> Origin | None:
-    """None for a copy that version 0.1.0 or an administrator has put there."""
+    """Read the origin of the CRIU in ``home``. Return None for a copy that version 0.1.0 or an administrator installed."""
     try:
         return Origin(**json.loads((home / _FILE).read_text()))
     except (FileNotFoundError, ValueError, TypeError):
@@ -38,7 +40,7 @@ def load(home: Path) -> Origin | None:
 
 
 def of_files(files: Iterable[Path]) -> Origin:
-    """The origin of a copy of these files of the system."""
+    """Return the origin record for a CRIU copied from the system's ``files``."""
     return Origin(SYSTEM, {str(f): _version(f) for f in files})
 
 
@@ -51,7 +53,7 @@ def _version(file: Path) -> str:
 
 
 def changed(home: Path) -> list[str]:
-    """Files of the system that were replaced after they had been copied."""
+    """Return the system files that were updated after being copied into the CRIU directory ``home``."""
     origin = load(home)
     if origin is None or origin.source != SYSTEM:
         return []
@@ -59,7 +61,7 @@ def changed(home: Path) -> list[str]:
 
 
 def status(home: Path) -> tuple[bool, str]:
-    """Whether the copy is known to be current, and why; needs no network."""
+    """Return whether the private CRIU in ``home`` is known to be current, and an explanation. Needs no network."""
     origin = load(home)
     if origin is None:
         return False, "it is not known where the private CRIU and its libraries came from"

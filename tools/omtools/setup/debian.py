@@ -15,7 +15,7 @@ from pathlib import Path
 from omtools.setup.base import SetupError, need_root, run, say
 
 Signs = Mapping[str, str]
-"""Packages, each with a command or path that shows it is there, however it came; "" asks dpkg."""
+"""A map from package names to a command or path whose presence shows that the package is installed; "" means ask dpkg."""
 COMPILE: Signs = {"gcc": "gcc", "libc6-dev": "/usr/include/stdio.h", "libssl-dev": "/usr/include/openssl/ssl.h"}
 RUN: Signs = {"iproute2": "ip", "procps": "ps", "util-linux": "unshare"}
 _STATUS = Path("/var/lib/dpkg/status")
@@ -32,16 +32,16 @@ def _installed() -> set[str]:
     return found
 
 
-def _there(sign: str) -> bool:
+def _is_present(sign: str) -> bool:
     if sign.startswith("/"):
         return os.path.exists(sign)
     return shutil.which(sign, path=f"{os.environ.get('PATH', '')}:{_ADMIN_PATH}") is not None
 
 
 def missing(wanted: Signs) -> list[str]:
-    """Those of these packages that are not there."""
+    """Return the packages in ``wanted`` that are not installed."""
     have = _installed() if "" in wanted.values() else set()
-    return [p for p, sign in wanted.items() if (not _there(sign) if sign else p not in have)]
+    return [p for p, sign in wanted.items() if (not _is_present(sign) if sign else p not in have)]
 
 
 def install(wanted: Signs) -> None:
@@ -86,7 +86,7 @@ def _apt_install(arguments: Sequence[str], hint: str) -> None:
 
 
 def load_fuse() -> None:
-    """Only the kernel's side of FUSE is needed; the device node appears with the module."""
+    """Load the fuse kernel module if /dev/fuse is missing. FUSE's userspace packages are not needed."""
     if os.path.exists("/dev/fuse") or shutil.which("modprobe", path=_ADMIN_PATH) is None:
         return
     try:
@@ -125,15 +125,15 @@ def _deb822(text: str) -> list[Source]:
 
 
 def os_release() -> dict[str, str]:
-    """/etc/os-release."""
+    """Parse /etc/os-release."""
     lines = Path("/etc/os-release").read_text().splitlines()
     return {k: "".join(shlex.split(v)) for k, _, v in (line.partition("=") for line in lines) if v}
 
 
 def newer_suites(release: dict[str, str], today: date) -> list[str]:
-    """Suites of the same mirror that may carry what this release lacks, the nearest first.
+    """Return the suites of the same mirror that are newer than ``release``, nearest first.
 
-    Ubuntu has no names that stay with its releases, as Debian has: they stand in a table that every machine with apt's tools has.
+    Ubuntu has no aliases like Debian's stable and testing, so its releases are looked up in distro-info's table.
     """
     if release.get("ID") != "ubuntu":
         return ["stable", "testing", "sid"]
@@ -158,7 +158,7 @@ def _sources() -> list[Source]:
 
 
 def main_source() -> Source:
-    """The mirror from which this machine gets the release itself (not its security updates); raises where there is none."""
+    """Return the apt source of this machine's release (not of its security updates). Raises :class:`SetupError` if there is none."""
     codename = os_release().get("VERSION_CODENAME", "")
     for s in _sources():
         if {codename, "stable", "testing", "unstable", "sid", "devel"} & set(s.suites):
@@ -167,7 +167,7 @@ def main_source() -> Source:
 
 
 def security_source(suite: str) -> Source | None:
-    """The security updates of a suite, from where this machine gets its own; None if it gets none, or the suite has none."""
+    """Return the source of security updates for ``suite`` on this machine's security mirror, or None if either has none."""
     own = {f"{name}-security" for name in (os_release().get("VERSION_CODENAME"), "stable", "testing")}
     source = next((s for s in _sources() if own & set(s.suites)), None)
     return Source(source.uri, (f"{suite}-security",), source.signed_by) if source and suite not in ("sid", "devel") else None

@@ -31,7 +31,7 @@ _LIBRARIES = dict.fromkeys(("pages.so", "relay"), ("-lssl", "-lcrypto"))
 
 
 def stale(libexec: Path) -> list[str]:
-    """Helpers that are missing in ``libexec`` or were compiled from other sources."""
+    """Return the helpers that are missing in ``libexec`` or were compiled from other sources."""
     return [n for n in binaries.SOURCES if not ((libexec / n).exists() and stamped(binaries.record(libexec, n), _key(n)))]
 
 

@@ -1,4 +1,4 @@
-"""What ``mosctl setup`` does: whatever this installation lacks on this machine, and nothing when it lacks nothing."""
+"""The top level of ``mosctl setup``: finds what this installation lacks on this machine, and installs only that."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from mig import binaries as compiled
+from mig import binaries as binaries
 from mig import installation, paths
 from omtools.setup import criu, criu_origin, debian, helpers, starter
 from omtools.setup.base import Place, SetupError, say
@@ -16,12 +16,12 @@ _FUSE = "/dev/fuse"
 
 
 def here() -> Place:
-    """The installation that runs this."""
+    """Return the paths of the running installation."""
     return Place(Path(sys.executable), paths.libexec())
 
 
 def lacks(place: Place) -> list[str]:
-    """What is missing, in words; changes nothing."""
+    """Describe what the installation is missing, without changing anything."""
     found = []
     if stale := _stale(place):
         found.append(f"compiled helpers: {', '.join(stale)}")
@@ -39,7 +39,7 @@ def lacks(place: Place) -> list[str]:
 
 
 def bring(place: Place) -> None:
-    """Put it in place, telling each step; raises :class:`SetupError`."""
+    """Install whatever is missing, printing each step. Raises :class:`SetupError`."""
     stale = _stale(place)
     if _packaged():
         if stale:  # they came with the package, and dpkg would not know of others
@@ -58,7 +58,7 @@ def bring(place: Place) -> None:
 
 
 def closed(place: Place) -> str:
-    """The directory on the way to this installation that other users may not enter, so that the commands are root's alone; ``""``: none."""
+    """Return the directory above this installation that other users cannot enter, so that only root can run the commands; "" if none."""
     for part in (place.python.parent, place.python.resolve().parent, place.libexec):
         for d in (*reversed(part.parents), part):
             if d.is_dir() and not d.stat().st_mode & 0o001:
@@ -77,10 +77,10 @@ def _lacks_page(place: Place) -> bool:
 
 def _stale(place: Place) -> list[str]:
     if _packaged():
-        return [n for n in compiled.SOURCES if not (place.libexec / n).exists()]
+        return [n for n in binaries.SOURCES if not (place.libexec / n).exists()]
     return helpers.stale(place.libexec)
 
 
 def _packages(stale: list[str]) -> debian.Signs:
-    """What dpkg sees to is none of our business, and a compiler is only for who compiles."""
+    """Return the packages to install: none for a dpkg installation, and a compiler only if helpers are ``stale``."""
     return {} if _packaged() else {**debian.RUN, **(debian.COMPILE if stale else {})}

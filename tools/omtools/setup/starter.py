@@ -1,6 +1,6 @@
-"""``mosrun`` as a compiled program, which starts in a fraction of an interpreter's time (``mig/mosrun.c``).
+"""Installs the compiled ``mosrun`` (``mig/mosrun.c``), which starts much faster than the interpreter.
 
-It takes the place of the script that an installation has made.  That is kept beside the helpers, for all that is not an ordinary start.
+It replaces the installed Python script. The script is kept beside the helpers, and handles everything but an ordinary start.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ COMMAND = "mosrun"
 
 
 def put(commands: Path, libexec: Path) -> None:
-    """Let ``commands/mosrun`` lead to the helper; nothing to do where it does already, or where there is no such command."""
+    """Replace the script ``commands/mosrun`` with a symlink to the compiled helper. Does nothing if it is missing or already a symlink."""
     script = commands / COMMAND
     if script.is_symlink() or not script.exists():
         return

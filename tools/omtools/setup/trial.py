@@ -1,4 +1,4 @@
-"""Does this CRIU work on this kernel?  Ask it, then let it dump and restore a process."""
+"""Tests whether a CRIU works on this kernel: runs `criu check`, then dumps and restores a process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _COMMON = ["--shell-job", "--manage-cgroups=ignore", "-v4"]
 
 
 def problem(directory: Path) -> str:
-    """Why the self-contained CRIU in ``directory`` does not do; "" when it does."""
+    """Return why the self-contained CRIU in ``directory`` fails on this kernel, or "" if it works."""
     # as mig.criu.layout has it started, without the configuration of this machine's containers
     criu = [str(directory / "ld.so"), "--library-path", str(directory / "lib"), str(directory / "criu"), "--no-default-config"]
     with tempfile.TemporaryDirectory(prefix="mig-criu-trial-") as images:
@@ -51,15 +51,15 @@ def _round_trip(criu: list[str], images: Path) -> str:
                 return "the trial process did not start"
             time.sleep(0.01)
         where = ["-D", str(images), *_COMMON]
-        said = _command([*criu, "dump", "-t", str(guest.pid), *where, "-o", "dump.log"], images / "dump.log")
+        error = _command([*criu, "dump", "-t", str(guest.pid), *where, "-o", "dump.log"], images / "dump.log")
     finally:
         guest.kill()  # CRIU killed it already when the dump succeeded
         guest.wait()
-    if said:
-        return f"dump: {said}"
-    said = _command([*criu, "restore", *where, "-o", "restore.log", "-d", "--pidfile", "pid"], images / "restore.log")
-    if said:
-        return f"restore: {said}"
+    if error:
+        return f"dump: {error}"
+    error = _command([*criu, "restore", *where, "-o", "restore.log", "-d", "--pidfile", "pid"], images / "restore.log")
+    if error:
+        return f"restore: {error}"
     pid = int((images / "pid").read_text())
     os.kill(pid, signal.SIGKILL)
     return ""
