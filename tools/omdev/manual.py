@@ -31,15 +31,15 @@ omdiscd.toml – configuration of omdiscd
 
 ## DESCRIPTION
 
-*/etc/mig/omdiscd.toml* is a flat TOML file in UTF-8. It may be missing: every key has a default that suits a machine that nobody
-configured. Unknown keys and wrong types are errors. Units are seconds, bytes and bytes per second unless the text says otherwise.
+*/etc/mig/omdiscd.toml* is a flat TOML file in UTF-8. It is optional, because every key has a default that suits an unconfigured machine.
+Unknown keys and wrong types are errors. Units are seconds, bytes and bytes per second unless stated otherwise.
 
-Files `/etc/mig/omdiscd.toml.d/*.toml` are read after it, in the order of their names, and the last one that sets a key wins; names that
-begin with a dot are left out. Another file than the default (`omdiscd -c FILE`, `MIG_CONFIG` in the environment) has its drop-ins in
-`FILE.d`. `omdiscd --check-config` prints the values in force and where each comes from; `mosctl reload` makes omdiscd read the files again.
+The drop-ins `/etc/mig/omdiscd.toml.d/*.toml` are read after it, sorted by name, and the last file that sets a key wins. Names that begin
+with a dot are ignored. A different file (`omdiscd -c FILE`, or `MIG_CONFIG` in the environment) has its drop-ins in `FILE.d`.
+`omdiscd --check-config` prints the effective values and where each comes from, and `mosctl reload` makes omdiscd read the files again.
 
-The configuration has at most 256 files, with 1 MiB, 2048 keys and 16384 list items together. Outside its strings and comments a file has at
-most 128 dots and 128 opening brackets. A string has at most 255 characters, and a whole number 64 bits. The key file has at most 64 KiB.
+The configuration is limited to 256 files, with a total of 1 MiB, 2048 keys and 16384 list items. Outside strings and comments, a file may
+have at most 128 dots and 128 opening brackets. A string may have 255 characters, an integer 64 bits, and the key file 64 KiB.
 """  # noqa: RUF001  # the dash of a manual page's NAME
 
 _TAIL = """
@@ -50,25 +50,25 @@ omdiscd(8), mosctl(1)
 
 _ERRORS_HEAD = """# Errors and exit statuses
 
-On an error every command prints what failed, one line for each reason, and in parentheses what to do. With `--json` it prints the same as
-`{"error": {"code": …, "message": …, "reasons": […], "hint": …}}`. The exit status tells the kind of error:
+After an error, every command prints what failed, one line for each reason, and a remedy in parentheses. With `--json` it prints the same
+information as `{"error": {"code": …, "message": …, "reasons": […], "hint": …}}`. The exit status gives the kind of error:
 
 | status | code | what happened | what to do |
 |---|---|---|---|
-| 0 | | Done; after `migrate`: the process runs at its destination. | |"""
+| 0 | | Success. After `migrate`, the process runs at its destination. | |"""
 
-_ERRORS_TAIL = """| 130 | | Interrupted by Ctrl-C. | A move that has begun goes on: `mosps` shows where the process ends up. |
-| 141 | | The reader of the output went away. | |
+_ERRORS_TAIL = """| 130 | | Interrupted by Ctrl-C. | A move that has begun continues; `mosps` shows where the process ends up. |
+| 141 | | The reader closed the output pipe. | |
 
-`mosctl isup`, `mosctl doctor` and `mosctl setup --check` end with 1 if the answer is no; `mosrun CMD` and `moslab run NODE -- CMD` as CMD
-does (127: not found, 126: cannot be executed, 128+N: ended by signal N).
+`mosctl isup`, `mosctl doctor` and `mosctl setup --check` exit with 1 if the answer is no. `mosrun CMD` and `moslab run NODE -- CMD` exit
+with the status of CMD (127: not found, 126: cannot be executed, 128+N: killed by signal N).
 """
 
 _OBSTACLES_HEAD = """# Why a process cannot move
 
-`migrate` (exit status 3), `migrate --dry-run` and `mosps` name every reason before anything is touched. *PROGRAM (PID)* may be any process
-of the tree, because a process moves with all its descendants. The destination can refuse too (blocked, a user id that it does not take, not
-enough memory); such reasons name the node.
+`migrate` (exit status 3), `migrate --dry-run` and `mosps` list every reason before anything is changed. *PROGRAM (PID)* may be any process
+in the tree, because a process moves with all its descendants. The destination may also refuse, for example if it is blocked, does not admit
+the user or lacks memory. Such reasons name the node.
 
 | `migrate` says | why | remedy |
 |---|---|---|"""
@@ -76,9 +76,11 @@ _PLACES = {"who": "PROGRAM (PID)", "fd": "descriptor N", "what": "…", "other":
 
 _OBJECTS_HEAD = """# What moves, and what does not
 
-Kernel objects that a process may have when it moves; below them those that change, and those with which it cannot move and is refused
-before anything is touched. Behind each is a small program in `tests/guests/objects`, which a test moves to a second node, to a third and
-home again, as root and as an ordinary user; each time the program checks its object. [limits.md](limits.md) has more.
+These tables list the kernel objects that a process may have. Each object either moves unchanged, moves with the stated difference, or
+causes the move to be refused before anything is changed; a refusal links to its reason and remedy. [limits.md](limits.md) has more.
+
+Each row is a small program in `tests/guests/objects`. A test moves it to a second node, to a third and back home, as root and as an
+ordinary user, and the program checks its object after each move.
 """
 
 
@@ -122,25 +124,15 @@ def obstacles() -> str:
 
 
 def kernel_objects() -> str:
-    """What a process may have when it moves, from the programs of the tests: for each subject what moves, what changes, what cannot."""
+    """Return the page of kernel objects, with a table for each subject, from the programs that the tests move."""
     package = "tests.guests.objects"  # of this clone: nothing else needs it
-    lines = [_OBJECTS_HEAD]
+    lines = [_OBJECTS_HEAD.rstrip()]
     for subject, group in groupby(importlib.import_module(f"{package}.catalogue").OBJECTS, lambda o: o.name.partition(".")[0]):
         title = (inspect.getdoc(importlib.import_module(f"{package}.{subject}")) or subject).splitlines()[0].partition(".")[0]
-        moves, changes = list[str](), list[str]()
-        refused: dict[str, list[str]] = {}
-        for o in group:
-            if o.refused:
-                refused.setdefault(o.refused, []).append(o.title)
-            else:
-                (changes if o.differs else moves).append(f"{o.title}: {o.differs}" if o.differs else o.title)
-        links = [f"[{'; '.join(titles)}](cannot-move.md#{kind})" for kind, titles in refused.items()]
-        lines.append(messages.item(f"* **{title}:** {'; '.join(moves)}"))
-        lines += [
-            messages.item(f"  * *{answer}:* {'; '.join(found)}")
-            for answer, found in (("changes", changes), ("cannot move", links))
-            if found
-        ]
+        lines += ["", f"## {title}", "", "| object | moves |", "|---|---|"]
+        for o in sorted(group, key=lambda o: (bool(o.refused), bool(o.differs))):
+            outcome = f"[no](cannot-move.md#{o.refused})" if o.refused else f"yes, but {o.differs}" if o.differs else "yes"
+            lines.append(f"| {_one_line(o.title)} | {_one_line(outcome)} |")
     return "\n".join(lines) + "\n"
 
 

@@ -13,23 +13,23 @@ from mig.messages.message import Message
 
 _HEAD = """# Messages
 
-What the processes of a pool say to each other. `mig/messages` has a file for each connection and a class for each message, with its meaning
-and its fields. `a` → `b` is a question and its answer.
+This page lists the messages between the processes of a pool. `mig/messages` has a file for each connection and a class for each message,
+which documents its meaning and fields. `a` → `b` stands for a request and its reply.
 
-A message is a map in MessagePack with its name under `op`, after its length in four bytes (`mig/wire.py`). Between nodes it travels by TLS
-([security.md](../security.md)).
+On the wire, a message is a four-byte length followed by a MessagePack map, with the message's name under `op` (`mig/wire.py`). Between
+nodes it is sent over TLS ([security.md](../security.md)).
 
 ## Between different versions
 
-The ends of these connections may differ in version: two nodes do, and omdiscd after an upgrade does from the agents and keepers that run
-on. So every new field has a default, which holds where the other end does not send it, and unknown fields are ignored.
+The two ends of these connections may run different versions: two nodes may, and after an upgrade omdiscd is newer than the running agents
+and keepers. So every new field has a default, which applies if the peer does not send it, and unknown fields are ignored.
 """
 _BETWEEN_VERSIONS = ("watch", "orders", "keeper_orders", "migration", "home", "pages", "nodes", "join", "guard", "replicas")
 """The protocols whose ends may differ in version, in the order in which a move uses them."""
 _HELPERS = """
 ## Between a process and its helpers
 
-| | | |
+| connection | file | messages |
 |---|---|---|"""
 
 

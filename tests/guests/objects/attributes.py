@@ -1,4 +1,4 @@
-"""Attributes: rights, limits, scheduling and names."""
+"""Attributes: privileges, limits, scheduling and names."""
 
 import ctypes
 import os
@@ -54,7 +54,7 @@ def idle() -> Stops:
         same(os.sched_getscheduler(0), os.SCHED_IDLE)
 
 
-@moves("CPUs that it may use (sched_setaffinity(2))", differs="on a host it may use all CPUs; back at home it has its own again")
+@moves("CPUs that it may use (sched_setaffinity(2))", differs="on a host it may use all CPUs; its own mask applies again at home")
 def affinity() -> Stops:
     everywhere, ids = os.sched_getaffinity(0), list[int]()
 
@@ -152,7 +152,7 @@ def _filter(action: int) -> tuple[bytes, ctypes.Array[ctypes.c_char]]:
     return struct.pack("HxxxxxxP", 4, ctypes.addressof(program)), program
 
 
-@moves("filter of system calls (seccomp(2))")
+@moves("system call filter (seccomp(2))")
 def seccomp() -> Stops:
     prctl(38, 1)
     head, program = _filter(0x00050000 | 77)  # SECCOMP_RET_ERRNO
@@ -296,14 +296,14 @@ def landlock() -> Stops:
         raise AssertionError("the rules are gone")
 
 
-@refused("network of its own (unshare(2))", "namespace", root=True)
+@refused("its own network namespace (unshare(2))", "namespace", root=True)
 def own_network() -> Stops:
     call("unshare", 0x40000000)
     while True:
         yield
 
 
-@refused("clocks of its own (time namespace)", "namespace", root=True)
+@refused("its own time namespace", "namespace", root=True)
 def own_clocks() -> Stops:
     call("unshare", 0x80)
     with open("/proc/self/timens_offsets", "w") as f:
@@ -313,14 +313,14 @@ def own_clocks() -> Stops:
         yield
 
 
-@refused("cgroups of its own (cgroup namespace)", "namespace", root=True)
+@refused("its own cgroup namespace", "namespace", root=True)
 def own_cgroups() -> Stops:
     call("unshare", 0x02000000)
     while True:
         yield
 
 
-@refused("mounts of its own", "namespace", root=True)
+@refused("its own mount namespace", "namespace", root=True)
 def own_mounts() -> Stops:
     call("unshare", 0x20000)
     while True:

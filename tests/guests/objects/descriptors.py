@@ -65,7 +65,7 @@ def epoll_closed_member() -> Stops:
         same(os.read(copy, 9), b"a")
 
 
-@moves("pidfd of a child, also of one that has ended")
+@moves("pidfd of a child, also of one that has exited")
 def pidfd() -> Stops:
     lives = child(lambda: None)
     fd = os.pidfd_open(lives)

@@ -193,7 +193,7 @@ def working_directory() -> Stops:
         same(os.readlink(f"/proc/{pid}/cwd").endswith(" (deleted)"), True)
 
 
-@refused("working directory in /proc of a process that has ended", "working-directory")
+@refused("working directory in /proc of a process that has exited", "working-directory")
 def directory_of_ended() -> Stops:
     pid = child(lambda: None)
     os.chdir(f"/proc/{pid}")
@@ -223,7 +223,7 @@ def deleted_link() -> Stops:
         same(os.readlink("", dir_fd=fd), "x")
 
 
-@moves("root directory of its own (chroot(2))", root=True)
+@moves("its own root directory (chroot(2))", root=True)
 def chroot() -> Stops:
     where = directory()
     os.mkdir(f"{where}/inside")
@@ -242,7 +242,7 @@ def umask() -> Stops:
         same(os.umask(0o137), 0o137)
 
 
-@moves("named pipe of its own with unread data")
+@moves("its own named pipe with unread data")
 def fifo() -> Stops:
     path = f"{directory()}/fifo"
     os.mkfifo(path)

@@ -112,7 +112,7 @@ def posix_memory() -> Stops:
             same((memory[:8], f.read(8)), (word, word))
 
 
-@moves("POSIX shared memory whose name is gone (shm_unlink(3))")
+@moves("POSIX shared memory that was unlinked (shm_unlink(3))")
 def posix_memory_unlinked() -> Stops:
     name = f"/object-{os.getpid()}".encode()
     fd = call("shm_open", name, os.O_RDWR | os.O_CREAT, 0o600)

@@ -1,4 +1,4 @@
-"""Sockets of TCP and UDP.  Both ends are the tree's."""
+"""TCP and UDP sockets.  Both ends are the tree's."""
 
 import contextlib
 import ctypes
@@ -31,7 +31,7 @@ def talk(a: socket.socket, b: socket.socket) -> None:
     same(a.recv(99), b"back")
 
 
-@moves("connection of TCP")
+@moves("TCP connection")
 def connection() -> Stops:
     a, b = pair()
     names = a.getsockname(), a.getpeername(), b.getsockname(), b.getpeername()
@@ -41,7 +41,7 @@ def connection() -> Stops:
         talk(a, b)
 
 
-@moves("connection of TCP by IPv6")
+@moves("TCP connection over IPv6")
 def connection6() -> Stops:
     a, b = pair("::1", socket.AF_INET6)
     while True:
@@ -49,7 +49,7 @@ def connection6() -> Stops:
         talk(a, b)
 
 
-@moves("connection of TCP with data that was not read yet")
+@moves("TCP connection with unread data")
 def unread() -> Stops:
     a, b = pair()
     data = os.urandom(300_000)
@@ -92,7 +92,7 @@ def listeners() -> list[socket.socket]:
     return both
 
 
-@moves("connections of TCP to a listener of its own, with full buffers in both directions")
+@moves("TCP connections to its own listener, with full buffers in both directions")
 def full() -> Stops:
     listening = listeners()
     pairs = [connected_to(s) for s in listening]
@@ -106,7 +106,7 @@ def full() -> Stops:
             s.close()
 
 
-@moves("connection of TCP whose other end was closed with data that it could not send yet")
+@moves("TCP connection whose peer was closed with unsent data")
 def closed_with_data() -> Stops:
     listening = listeners()
     while True:
@@ -121,7 +121,7 @@ def closed_with_data() -> Stops:
                 same(reader.recv(len(data) + 1, socket.MSG_WAITALL) == data, True)
 
 
-@moves("connection of TCP that was reset, with the error that its program has not seen yet")
+@moves("TCP connection that was reset, with the error still pending")
 def reset() -> Stops:
     listening, ended = listeners(), []
     while True:
@@ -147,7 +147,7 @@ def reset() -> Stops:
                 same("reset", end)
 
 
-@moves("socket of TCP that is still connecting; socket with a classic BPF filter", root=True)
+@moves("TCP socket that is still connecting; socket with a classic BPF filter", root=True)
 def connecting() -> Stops:
     listener, drop_all = socket.create_server((LOOPBACK, 0)), ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
     while True:
@@ -164,7 +164,7 @@ def connecting() -> Stops:
                 talk(a, b)
 
 
-@moves("connection of TCP of which one end has said all")
+@moves("half-closed TCP connection")
 def half_closed() -> Stops:
     a, b = pair()
     a.sendall(b"last")
@@ -179,7 +179,7 @@ def half_closed() -> Stops:
         same(a.recv(99), b"more")
 
 
-@moves("socket of TCP that listens, its new connections, and one that both ends have closed")
+@moves("listening TCP socket, its new connections, and one that both ends have closed")
 def listener() -> Stops:
     s = socket.create_server((LOOPBACK, 0))
     where = s.getsockname()
@@ -205,7 +205,7 @@ def both_families() -> Stops:
                     talk(a, b)
 
 
-@moves("several sockets that listen at one port (SO_REUSEPORT)")
+@moves("several sockets that listen on one port (SO_REUSEPORT)")
 def reuse_port() -> Stops:
     first = socket.create_server((LOOPBACK, 0), reuse_port=True)
     others = [socket.create_server(first.getsockname(), reuse_port=True) for _ in range(2)]
@@ -219,7 +219,7 @@ def reuse_port() -> Stops:
                     talk(a, b)
 
 
-@moves("sockets of UDP")
+@moves("UDP sockets")
 def datagrams() -> Stops:
     a, b, c = (socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(3))
     a.bind((LOOPBACK, 0))
@@ -240,7 +240,7 @@ def datagrams() -> Stops:
             same((said, who[1]), (b"hello", new.getsockname()[1]))
 
 
-@moves("datagrams of UDP that were not read yet")
+@moves("unread UDP datagrams")
 def unread_datagrams() -> Stops:
     s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     s.bind(("", 0))
@@ -283,7 +283,7 @@ OPTIONS = {
 }  # fmt: skip
 
 
-@moves("options of a connection of TCP")
+@moves("options of a TCP connection")
 def options() -> Stops:
     a, b = pair()
     for (level, name), value in OPTIONS.items():
@@ -299,7 +299,7 @@ def options() -> Stops:
         talk(a, b)
 
 
-@moves("sockets of TCP and UDP that have no address yet, or only a port")
+@moves("TCP and UDP sockets that have no address yet, or only a port")
 def unconnected() -> Stops:
     free, bound, datagram = socket.socket(), socket.socket(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     bound.bind((LOOPBACK, 0))
@@ -309,7 +309,7 @@ def unconnected() -> Stops:
         same((free.getsockname()[1], datagram.getsockname()[1], bound.getsockname()), (0, 0, where))
 
 
-@refused("connection of TCP that its server does not accept", "unaccepted")
+@refused("TCP connection that its server does not accept", "unaccepted")
 def unaccepted() -> Stops:
     listener = socket.create_server((LOOPBACK, 0))
     with socket.create_connection(listener.getsockname()):
@@ -333,7 +333,7 @@ def raw() -> Stops:
         same(s.type, socket.SOCK_RAW)
 
 
-@refused("socket that is bound to a network card", "inet-socket", root=True)
+@refused("socket that is bound to an interface", "inet-socket", root=True)
 def bound_to_card() -> Stops:
     s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     s.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")

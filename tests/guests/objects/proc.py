@@ -102,7 +102,7 @@ def of_child() -> Stops:
         same(os.pread(fd, 99, 0).split()[0], b"%d" % pid)
 
 
-@refused("files of a process that has ended", "proc-file")
+@refused("files of a process that has exited", "proc-file")
 def of_ended() -> Stops:
     pid = child(lambda: None)
     fd = os.open(f"/proc/{pid}", os.O_RDONLY)

@@ -29,7 +29,7 @@ def zombies() -> Stops:
         same([os.waitpid(p, 0)[1] for p in (*pids, killed)], [0, 7 << 8, signal.SIGTERM])
 
 
-@moves("children that start and end all the time, with children of their own")
+@moves("children that start and exit constantly, with children of their own")
 def births() -> Stops:
     count = mmap.mmap(-1, mmap.PAGESIZE)
 
@@ -53,7 +53,7 @@ def births() -> Stops:
             soon(lambda b=before: count[0] != b)
 
 
-@moves("stopped child, before and after its parent was notified", differs="a stop that its parent knows of is reported again")
+@moves("stopped child, before and after its parent was notified", differs="a stop that the parent has seen is reported again")
 def stopped_child() -> Stops:
     known, fresh = child(lambda: None), child(lambda: None)
     os.kill(known, signal.SIGSTOP)
@@ -93,7 +93,7 @@ def subreaper() -> Stops:
             same(os.waitpid(pid, 0)[1], signal.SIGKILL)
 
 
-@moves("threads with their names and numbers")
+@moves("threads with their names and IDs")
 def threads() -> Stops:
     ids: dict[str, int] = {}
 
@@ -128,7 +128,7 @@ def sessions() -> Stops:
         same([(os.getsid(p), os.getpgid(p)) for p in pids], before)
 
 
-@moves("process group whose leader has ended")
+@moves("process group whose leader has exited")
 def headless_group() -> Stops:
     leader = child(lambda: os.setpgid(0, 0))
     soon(lambda: os.getpgid(leader) == leader)
@@ -142,7 +142,7 @@ def headless_group() -> Stops:
         os.killpg(leader, 0)
 
 
-@refused("session whose leader has ended, inside the tree of another session", "foreign-session")
+@refused("session whose leader has exited, inside the tree of another session", "foreign-session")
 def headless_session() -> Stops:
     r, w = os.pipe()
 
@@ -256,7 +256,7 @@ def shared_directory() -> Stops:
         soon(lambda: os.getcwd() == "/tmp")
 
 
-@moves("waits for several futexes (futex_waitv(2)), or with mask and time-out (futex_wait(2))")
+@moves("waits for several futexes (futex_waitv(2)), or with mask and timeout (futex_wait(2))")
 def newer_futex() -> Stops:
     memory = mmap.mmap(-1, mmap.PAGESIZE)
     word = ctypes.addressof(ctypes.c_int.from_buffer(memory))
@@ -302,7 +302,7 @@ def restartable_sequences() -> Stops:
         os.sched_setaffinity(0, before)
 
 
-@refused("process whose main thread has ended", "dead-leader")
+@refused("process whose main thread has exited", "dead-leader")
 def dead_leader() -> Stops:
     """A child: this one has to answer."""
     pid = os.fork()
@@ -320,7 +320,7 @@ def _started(pid: int) -> int:
         return int(f.read().rpartition(")")[2].split()[19])
 
 
-@moves("when processes were started, by which programs know them (psutil)")
+@moves("process start times, by which programs identify them (psutil)")
 def start_times() -> Stops:
     born: dict[int, int] = {}
     while True:

@@ -34,7 +34,7 @@ def seqpacket_pair() -> Stops:
     return _pair(socket.SOCK_SEQPACKET)
 
 
-@moves("descriptors on their way through a unix socket (SCM_RIGHTS)")
+@moves("descriptors in flight on a unix socket (SCM_RIGHTS)")
 def passed_descriptors() -> Stops:
     a, b = socket.socketpair()
     r, w = os.pipe()
@@ -61,7 +61,7 @@ def half_closed() -> Stops:
         same(a.recv(99), b"still open")
 
 
-@moves("options of unix sockets: buffers, time limits, who sends (SO_PASSCRED)")
+@moves("options of unix sockets: buffers, timeouts, sender credentials (SO_PASSCRED)")
 def socket_options() -> Stops:
     a, b = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     a.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50000)

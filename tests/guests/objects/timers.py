@@ -177,7 +177,7 @@ def clocks() -> Stops:
             between(was, time.clock_gettime(c), was + 900)
 
 
-@moves("CPU time used so far (CLOCK_PROCESS_CPUTIME_ID, times(2), getrusage(2))", differs="it is counted anew on each node")
+@moves("CPU time used so far (CLOCK_PROCESS_CPUTIME_ID, times(2), getrusage(2))", differs="it restarts from zero on each node")
 def cpu_time() -> Stops:
     while True:
         yield

@@ -27,23 +27,17 @@ def page(text: str, rows: list[Row]) -> str:
 def tables(rows: list[Row]) -> str:
     """All figures, as Markdown."""
     calm = [r for r in rows if r["scene"] == "calm"]
-    out = ["### At rest, and who learns what when", ""]
-    out.append("| nodes | | join known to all | leave | death | age mean | p95 | max | KB/s sent | busiest node | seeds |")
+    out = ["### Propagation times and traffic", ""]
+    out.append("| nodes | protocol | join known to all | leave | death | age mean | p95 | max | KB/s sent | busiest node | seeds |")
     out.append("|---|---|---|---|---|---|---|---|---|---|---|")
-    goals = "| 1,000 | *goal* | | | *10 s* | | *5 s* | | *30 (sent and received: 15 each)* | | |"
-    done = False
     for nodes, preset in groups(calm):
-        if nodes > 1000 and not done:
-            out.append(goals)
-            done = True
         rs = [r for r in calm if (r["nodes"], r["preset"]) == (nodes, preset)]
         age = [f"{worst(rs, f):.1f} s" if preset == "ours" else "-" for f in ("age_mean", "age_p95", "age_max")]
         cells = [f"{nodes:,}", preset, _s(r["join"][0] for r in rs if r["join"]), _s(x for r in rs for x in r["leave"])]
         cells += [_s(x for r in rs for x in r["death"]), *age, f"{worst(rs, 'bytes_s') / 1000:.1f}", f"{worst(rs, 'busiest') / 1000:.1f}"]
         out.append(row(*cells, ", ".join(str(r["seed"]) for r in rs)))
-    if not done:
-        out.append(goals)
-    out += ["", "### False deaths", "", "Nodes that lived and were declared dead by anybody, and in how many tables of how many nodes.", ""]
+    out += ["", "### False deaths", ""]
+    out += ["Live nodes that any node declared dead. In parentheses: such verdicts, summed over all nodes.", ""]
     names = {
         "loss1": "1 % loss",
         "loss10": "10 % loss",
@@ -52,7 +46,7 @@ def tables(rows: list[Row]) -> str:
         "hundredth": "a hundredth cut off",
         "stalls": "5 % stalled 10 s",
     }
-    out.append(row("nodes", "", *names.values(), "halves whole after", "hundredth", "seconds each", "seeds"))
+    out.append(row("nodes", "protocol", *names.values(), "halves healed after", "hundredth healed after", "seconds each", "seeds"))
     out.append("|" + "---|" * (len(names) + 6))
     bad = [r for r in rows if r["scene"] != "calm"]
     for nodes, preset in groups(bad):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -100,16 +99,16 @@ class Table:
 
     def text(self) -> str:
         """The generated part of docs/internals/economy-figures.md."""
-        busy = "mean, median, p95 | largest 2 % | moves a job | mean at 100 Mbit/s, worst seed"
+        busy = "mean, median, p95 | largest 2 % | moves per job | mean at 100 Mbit/s, worst seed"
         out = [f"Mean of {len(self.seeds('A', PLACED))} seeds, the same for each row.", ""]
-        out += [f"| | A: {busy} | H: {busy} |", "|---|---:|---:|---:|---:|---:|---:|---:|---:|"]
+        out += [f"| rule | A: {busy} | H: {busy} |", "|---|---:|---:|---:|---:|---:|---:|---:|---:|"]
         out += [f"| {row} | {self._busy('A', row)} | {self._busy('H', row)} |" for row in rows.ROWS if self.seeds("A", row)]
-        out += ["", "| | burst, 50 MB | 300 MB | desktops: mean, p95 | CPU seconds lost | machine back after: median, p95, longest |"]
+        out += ["", "| rule | burst, 50 MB | 300 MB | desktops: mean, p95 | CPU seconds lost | machine back after: median, p95, longest |"]
         out.append("|---|---:|---:|---:|---:|---:|")
         for row, r in rows.ROWS.items():
             if not isinstance(r, str) and all(self.seeds(w, row) for w in ("B50", "B300", "D")):
                 out.append(f"| {row} | {self.burst('B50', row):.2f} | {self.burst('B300', row):.2f} | {self._desktops(row)} |")
-        return "\n".join([*out, "", *self._goals(), "![mean slowdown, to round robin](economy.svg)", ""])
+        return "\n".join([*out, "", "![mean slowdown relative to round robin](economy.svg)", ""])
 
     def _busy(self, w: str, row: str) -> str:
         """The cells of a row for one of the workloads A and H."""
@@ -123,14 +122,6 @@ class Table:
         v = self.vacated(row)
         slow, p95, lost = (mean(self.of("D", row, k)) for k in ("mean", "p95", "lost"))
         return f"{slow:.2f}, {p95:.1f} | {lost:.0f} | " + (f"{median(v):.1f}, {v[int(0.95 * len(v))]:.1f}, {v[-1]:.1f} s" if v else "")
-
-    def _goals(self) -> list[str]:
-        missed = "; ".join(f"{g.what}: {g.measured:.3f} instead of {g.bar:.2f}" for g in self.goals() if not g.met)
-        out = f"{sum(g.met for g in self.goals())} of {len(self.goals())} goals of `tools/omdev/sim/report.py` are met"
-        if self.fresh:
-            fresh = self.fresh.goals()
-            out += f", {sum(g.met for g in fresh)} on seeds {rows.FRESH.start} to {rows.FRESH.stop - 1}, on which nothing was ever tuned"
-        return [textwrap.fill(f"{out}.{f' Missed: {missed}.' if missed else ''}", 140), ""]
 
     def told_goals(self) -> Iterator[str]:
         """A line for each goal."""
