@@ -51,7 +51,7 @@ class Reloader:
         differ = changes(self.config, fresh)
         if cluster and (not self.has_key or (fresh.joined and "joined" in differ)):
             asyncio.get_running_loop().call_later(_ANSWERED, self._anew, "it has joined a pool")
-            return ["this node is one of a pool now: omdiscd starts anew"]
+            return ["this node has joined a pool: omdiscd restarts"]
         for name, (old, new) in differ.items():
             if name not in LIVE:
                 lines.append(f"{name} = {new!r}: when omdiscd is started again (now {old!r})")
@@ -73,7 +73,7 @@ class Reloader:
 
     def _keys(self, cluster: list[bytes]) -> list[str]:
         if bool(cluster) != self.has_key:
-            return ["the cluster key: when omdiscd is started again, as it decides whom it speaks with at all"]
+            return ["the cluster key: takes effect when omdiscd is restarted, as it decides where omdiscd listens"]
         if not cluster or cluster == self.seal.keys:
             return []
         self.seal.change(cluster)

@@ -211,7 +211,7 @@ def test_who_cannot_be_taken_by_anybody_stands_frozen_and_goes_on_afterwards(des
         assert s.answer() == 42
         desk.wait_for(lambda: row(desk, s.pid)["state"] == "running", what="home knows")
         r = desk.run("n2", "mosctl expel")
-        assert r.returncode == 3 and "stand frozen on n2, nothing of them is lost" in r.stderr
+        assert r.returncode == 3 and "are frozen on n2; none of their work is lost" in r.stderr
         desk.wait_for(lambda: row(desk, s.pid)["state"] == "frozen", what="home knows")
         desk.run("n2", "kill -9 $(pgrep -f '[s]ervant.py' | tail -1)", check=True)  # what kept it; it is tried again by itself
         desk.wait_for(lambda: where(desk, s.pid) != "n2", "it has left")
@@ -234,7 +234,7 @@ def test_for_whom_nobody_has_memory_is_stored_on_homes_disk_and_brought_back(des
             wait_state(desk, "out")
             assert where(desk, s.pid) == "n1" and not desk.alive("n2", here) and not logins.pool(desk, "n2")["frozen"]
             (event,) = [e for e in events(desk, "n1") if e.get("pid") == s.pid and e.get("outcome") == "stored"]
-            assert event["from"] == "n2" and "has not the memory" in event["reason"], event
+            assert event["from"] == "n2" and "lacks the memory" in event["reason"], event
             (images,) = stored(desk)
             size = desk.run("n1", f"du -sb /var/lib/mig/stored/{images}", check=True).stdout
             assert int(size.split()[0]) > 50 << 20, "its memory is there"

@@ -142,14 +142,14 @@ def test_a_wrong_line_is_told_what_is_wrong_with_it(bare: LabUnderTest) -> None:
     assert "mistyped" in refused(lab, "n3", line[:-1] + ("7" if line[-1] != "7" else "8"), 2)
     assert f"nobody listens on {addr} port 7231" in refused(lab, "n3", f"mosctl join {addr}:7231 {token}")
     assert f"nobody listens on {other} port 7230" in refused(lab, "n3", f"mosctl join {other} {token}")  # it is on loopback only
-    assert "is no address of a node" in refused(lab, "n3", f"mosctl join {addr}:x {token}", 2)
+    assert "is not the address of a node" in refused(lab, "n3", f"mosctl join {addr}:x {token}", 2)
     lab.run("n2", line, check=True)
     assert f"{other} port 7230 is not the node that made this invitation" in refused(lab, "n3", f"mosctl join {other} {token}")
     pid = lab.spawn(
         "n2", ["python3", "-c", "import socket; s = socket.create_server(('', 9999)); c = s.accept()[0]; c.sendall(b'220 hello\\r\\n')"]
     )
     lab.wait_for(lambda: ":9999" in lab.run("n2", "ss -ltn").stdout, what="somebody else listens")
-    assert f"what listens on {other} port 9999 is no omdiscd" in refused(lab, "n3", f"mosctl join {other}:9999 {token}")
+    assert f"the program on {other} port 9999 is not omdiscd" in refused(lab, "n3", f"mosctl join {other}:9999 {token}")
     lab.wait_for(lambda: not lab.alive("n2", pid), what="it has ended")
     assert lab.run("n3", line, uid=1000).returncode == 6
     assert "this is the machine that made the invitation" in refused(lab, "n1", line, 2)

@@ -40,5 +40,5 @@ def _limitation(fd: int, st: os.stat_result, *, shared: bool) -> str:
         case stat.S_IFCHR | stat.S_IFBLK if not os.isatty(fd) and st.st_rdev not in _HARMLESS:
             return f"the device {path}: what it does with that is neither undone nor repeated"
         case stat.S_IFREG if shared and access != os.O_RDONLY:
-            return f"{path}, which its parent has open too: if both write to it, the job cannot be started again"
+            return f"{path}, which its parent has open too: if both write to it, the job cannot be restarted"
     return ""

@@ -53,7 +53,7 @@ class Client:
         except (OSError, Lost) as e:
             self._sock.close()
             if paths.in_cell():
-                raise NoDaemon("this is part of a job that was moved to another machine, where no omdiscd is its own", hint=_AT_HOME) from e
+                raise NoDaemon("this is part of a job that was moved to another machine, with no access to omdiscd", hint=_AT_HOME) from e
             if isinstance(e, TimeoutError):
                 raise NoDaemon(f"omdiscd does not answer on this machine ({self._path})", hint=_BUSY) from e
             raise NoDaemon(f"omdiscd is not running on this machine ({self._path})", hint="start it as root: omdiscd") from e
@@ -169,5 +169,5 @@ class Client:
                 break
         reply = wire.loads(parts[-1])
         if not isinstance(reply, dict):
-            raise Lost("the daemon's answer is no map")
+            raise Lost("the daemon's answer is not a map")
         return reply

@@ -54,7 +54,7 @@ def diagnose() -> list[Check]:
         _program("deputy"),
         _program("relay"),
         _program("pages.so"),
-        _program("mospam", "logins are not told to omdiscd"),
+        _program("mospam", "logins are not reported to omdiscd"),
         _memory(),
         *_port(),
     ]

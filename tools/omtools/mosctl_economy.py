@@ -22,8 +22,8 @@ SWITCHES = {
     "nostay": ("enable automatic moves from this node again", "processes may leave this node by themselves"),
     "lstay": ("disable automatic moves of this node's own processes; guests may still leave", "this node's own processes stay"),
     "nolstay": ("enable automatic moves of this node's own processes", "this node's own processes may leave by themselves"),
-    "quiet": ("freeze the advertised load and stop balancing", "this node tells no new load and decides nothing"),
-    "noquiet": ("resume advertising the load and balancing", "this node tells its load and decides again"),
+    "quiet": ("freeze the advertised load and stop balancing", "this node's advertised load is frozen, and it does not balance"),
+    "noquiet": ("resume advertising the load and balancing", "this node advertises its load and balances again"),
 }
 """The help text and the confirmation message of each switch verb."""
 

@@ -85,7 +85,7 @@ def _resolve(text: str, port: int) -> tuple[str, int]:
         return str(socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)[0][4][0]), port
     except (OSError, ValueError, OverflowError) as e:
         why = e.strerror if isinstance(e, OSError) else "no such port"
-        raise BadInput(f"{text} is no address of a node: {why}", hint="mosctl invite prints it: ADDR:PORT") from e
+        raise BadInput(f"{text} is not the address of a node: {why}", hint="mosctl invite prints it: ADDR:PORT") from e
 
 
 # -- with the other node ----------------------------------------------------------------------------------------------------------
@@ -117,9 +117,9 @@ def _connect(addr: str, port: int, token: Token) -> socket.socket:
     except OSError as e:
         s.close()
         if isinstance(e, TimeoutError):
-            raise MigError(f"who listens on {where} says nothing; nothing was changed", hint="is that machine overloaded? Try again") from e
+            raise MigError(f"{where} accepts but is silent; nothing was changed", hint="is that machine overloaded? Try again") from e
         hint = "mosctl invite on the other machine tells its address and port"
-        raise MigError(f"what listens on {where} is no omdiscd; nothing was changed", hint=hint) from e
+        raise MigError(f"the program on {where} is not omdiscd; nothing was changed", hint=hint) from e
     if store.fingerprint(hashlib.sha256(tls.getpeercert(binary_form=True) or b"").digest()) != token.fingerprint:
         tls.close()
         raise MigError(
@@ -138,7 +138,7 @@ def _introduce(s: socket.socket, addr: str, token: Token) -> Welcome:
         reply = joining.Welcome.from_map(m)
         return Welcome(reply.node, reply.id, reply.port, reply.keys, reply.time - now)
     except TypeError as e:
-        raise MigError(f"{addr} answers what this mosctl does not understand; nothing was changed", hint="are both of one version?") from e
+        raise MigError(f"the answer of {addr} is not understood; nothing was changed", hint="do both run the same version?") from e
 
 
 def _fetch_keys(s: socket.socket, welcome: Welcome) -> list[bytes]:

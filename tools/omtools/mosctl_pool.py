@@ -132,7 +132,7 @@ def _expel(a: argparse.Namespace) -> int:
         return f"{i['pid']} ({i['comm']}) of {i['home']} {where}"
 
     where, there = (a.node, f" {a.node}") if a.node else ("the node", "")
-    left = f"{where} stays blocked and goes on sending its guests away; `mosctl noblock{there}` ends that"
+    left = f"{where} stays blocked and keeps evicting its guests; `mosctl noblock{there}` ends that"
     return _follow("expel", words, left, json=a.json, fast=a.fast, **({"node": a.node} if a.node else {}))
 
 

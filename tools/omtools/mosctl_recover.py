@@ -63,7 +63,7 @@ def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, 
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         again()
-    raise MigError(f"no process could get the number {wanted}, because others are started all the time", hint="try again")
+    raise MigError(f"PID {wanted} could not be obtained, because other processes keep being started", hint="try again")
 
 
 def _run_placeholder(ends: dict[int, int], terminal: int) -> NoReturn:

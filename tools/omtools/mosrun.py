@@ -293,7 +293,7 @@ def _register(o: Options) -> dict[str, str]:
     if o.anywhere and not o.quiet and "unknown" not in answer:
         _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --anywhere")
     elif unknown := answer.get("unknown") or () if not o.quiet else ():
-        _say(f"{', '.join(unknown)} does not tell what its CPU can do: {o.command[0]} may not be able to go there")
+        _say(f"{', '.join(unknown)} does not report its CPU features: {o.command[0]} may not be able to go there")
     return dict(answer.get("environment") or {})
 
 

@@ -114,7 +114,7 @@ def run(action: str, names: list[str], *, json: bool = False) -> int:
     for f, text in texts.items():
         new = added(text) if action == "install" else removed(text)
         if new == text:
-            print(f"{f}: {'has the line already' if action == 'install' else 'has no line of ours'}")
+            print(f"{f}: {'has the line already' if action == 'install' else 'has no mospam line'}")
         else:
             try:
                 _write(f, new)
@@ -122,5 +122,5 @@ def run(action: str, names: list[str], *, json: bool = False) -> int:
                 raise MigError(f"{f} cannot be written: {e.strerror}; it is unchanged") from e
             print(f"{f}: the line was {'added' if action == 'install' else 'removed'}")
     if action == "install":
-        print('It counts from the next login on. omdiscd.toml decides what follows: leave_on = "login" (see docs/adaptive-pool.md).')
+        print('It applies from the next login. omdiscd.toml decides what follows: leave_on = "login" (see docs/adaptive-pool.md).')
     return 0

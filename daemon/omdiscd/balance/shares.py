@@ -86,7 +86,7 @@ class Shares:
             except OSError as e:
                 if not self._warned:
                     self._warned = True
-                    log.warning("jobs share the CPU as everybody does: %s: %s", e.filename, e.strerror)
+                    log.warning("CPU shares by age are not applied: %s: %s", e.filename, e.strerror)
         for group in self._groups - used:
             with contextlib.suppress(OSError):  # not empty yet: retry next time
                 group.rmdir()

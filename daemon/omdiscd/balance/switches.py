@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 WORDS = {
     "stay": "nothing leaves this node by itself",
     "lstay": "this node's own processes do not leave by themselves; guests may",
-    "quiet": "this node tells no new load and decides nothing",
+    "quiet": "this node's advertised load is frozen, and it does not balance",
 }
 """What each switch means when it is on."""
 

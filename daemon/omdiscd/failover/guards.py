@@ -322,7 +322,7 @@ class Guards:
             output = await asyncio.to_thread(restart.output, kept, about, on_guard=True)
         here = await self._promote_replica(about, kept.name, output)
         self.events.add(
-            "guard", pid=about.pid, comm=about.comm, outcome="taken over", reason=f"its home is gone, {self._me().name} goes on with it"
+            "guard", pid=about.pid, comm=about.comm, outcome="taken over", reason=f"its home is gone, so {self._me().name} resumes it"
         )
         if (g := guard_state.of(about)) is not None:
             self._tasks.spawn(self._end_copies(g, about.pid))
@@ -349,7 +349,7 @@ class Guards:
         if not force and not (then.open and state in _GONE and await self._has_quorum(g, then.last)):
             why = f"{home} is {state}" if state not in _GONE else f"{home} does not answer, but may be running it all the same"
             hint = f"if {home} is switched off, or the job has ended there: mosctl recover --force {name}"
-            raise CannotMove(f"{about.comm} ({about.pid}) does not go on here", reasons=[why], hint=hint)
+            raise CannotMove(f"{about.comm} ({about.pid}) cannot resume here", reasons=[why], hint=hint)
         guard_state.note_claims(name, then._replace(last=max(then.last, then.over + 1), taken=True))
         self._taking.add(name)
         try:

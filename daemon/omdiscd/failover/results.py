@@ -66,7 +66,7 @@ class ResultFetcher:
             return
         if not answer.taken:
             error = MigError(f"{guard.name} no longer knows the job", hint=f"mosctl recover --force {kept.name}")
-            self._report_failure(about, "it had gone to its guard", {"error": error.to_wire()})
+            self._report_failure(about, "it had failed over to its guard", {"error": error.to_wire()})
             return
         if kept.elsewhere != "put back" and answer.mark is not None and answer.mark >= 0:
             report = await self._run_helper(kept, "--to", str(answer.mark))
@@ -82,7 +82,7 @@ class ResultFetcher:
         report = await self._run_helper(kept, "--fetch")
         name = g.node(g.guard).name
         if report.get("error"):
-            self._report_failure(about, f"its results cannot come from {name}", report)
+            self._report_failure(about, f"its results cannot be fetched from {name}", report)
             return
         conflicts, out = list(report["conflicts"]), report["output"]
         why = f"it has ended on {name}, its guard, and its files have come home"

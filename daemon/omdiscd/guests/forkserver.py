@@ -220,7 +220,7 @@ def _recv(sock: socket.socket, *known: type[M]) -> tuple[M, list[int]]:
     for kind in known:
         if fields(kind)[0][1] in m:
             return kind.from_map(m), fds
-    raise ConnectionError(f"it says {', '.join(m)}")
+    raise ConnectionError(f"unexpected message with the fields {', '.join(m)}")
 
 
 # -- the process itself -----------------------------------------------------------------------------------------------------------

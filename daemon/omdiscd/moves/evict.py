@@ -216,7 +216,7 @@ class Evictor:
         try:
             await k.send(End(why=why))
         except OSError as e:
-            log.warning("the keeper %s does not take the order: %s", k.path.stem, e)
+            log.warning("the keeper %s does not accept the order: %s", k.path.stem, e)
 
     async def _destinations(self, state: GuestState, failures: list[str]) -> AsyncIterator[tuple[NodeInfo, bool]]:
         """Yield a guest's possible destinations, best first, each with whether to store the guest on disk there.
@@ -249,7 +249,7 @@ class Evictor:
         if room := await self.targets.has_room(home, state.rss):
             yield home, False
         else:
-            failures.append(f"{home.name} has not the memory for its {state.rss >> 20} MiB")
+            failures.append(f"{home.name} lacks the memory for its {state.rss >> 20} MiB")
         yield home, True
         if not room:
             yield home, False

@@ -312,7 +312,7 @@ class Mover:
         try:
             if s.link is None and not await self._resolved(s):
                 raise OutcomeUnknown(
-                    f"process {s.pid} ({s.comm}) stands frozen: its last move was committed, and nobody has said what became of its copy",
+                    f"process {s.pid} ({s.comm}) stands frozen: its last move was committed, and the state of its copy is unknown",
                     hint="bring the node to which it went, or its network, back: it then resolves itself",
                 )
             reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)
@@ -376,7 +376,7 @@ class Mover:
                         raise MigError.from_wire(error or {"message": f"the helper of process {s.pid} failed; see {self._log_of(s)}"})
         except TimeoutError:
             raise OutcomeUnknown(
-                f"the move of process {s.pid} ({s.comm}) to {to.name} has no result yet", hint="it goes on; mosps shows its state"
+                f"the move of process {s.pid} ({s.comm}) to {to.name} has no result yet", hint="the move continues; mosps shows its state"
             ) from None
         raise await self._abandoned(s, to)
 

@@ -60,6 +60,6 @@ def check_memory(mode: str, limit_bps: int, *, leaving: bool = False) -> None:
     evictions.
     """
     if mode not in MODES and not (leaving and mode == LEAVING):
-        raise BadInput(f"there is no mode {mode!r}; memory travels by one of {', '.join(MODES)}")
+        raise BadInput(f"there is no mode {mode!r}; the memory transfer modes are {', '.join(MODES)}")
     if limit_bps < 0:
-        raise BadInput(f"{limit_bps} is not a number of bits a second")
+        raise BadInput(f"{limit_bps} is not a valid number of bits per second")

@@ -87,7 +87,7 @@ class AdminOrders:
         """Lift the administrator's block and stop expelling. The node may stay closed because its owner is present."""
         me = self._me()
         if by and self.blocked is not None and not self.blocked.by:
-            raise NotPermitted(f"{me.name} was blocked on {me.name} itself", hint=f"it is opened there only: mosctl noblock on {me.name}")
+            raise NotPermitted(f"{me.name} was blocked on {me.name} itself", hint=f"unblock it there: mosctl noblock on {me.name}")
         self.blocked = None
         remember(None)
         self.evictor.stop(ADMINISTRATOR)
@@ -130,8 +130,8 @@ class AdminOrders:
         if frozen:
             me = self._me().name
             raise CannotMove(
-                f"{moved} guests have left; {len(frozen)} could not and stand frozen on {me}, nothing of them is lost",
+                f"{moved} guests have left; {len(frozen)} could not and are frozen on {me}; none of their work is lost",
                 reasons=[f"{i['pid']} ({i['comm']}) of {i['home']}: {'; '.join(i['reasons'])}" for i in frozen.values()],
-                hint=f"they leave as soon as anybody takes them, or go on there after mosctl noblock {me}",
+                hint=f"they leave as soon as a node takes them, or resume there after mosctl noblock {me}",
             )
         return {"moved": moved}

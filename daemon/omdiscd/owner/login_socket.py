@@ -48,7 +48,7 @@ class LoginSocket:
                 notified = True
             else:
                 self.refused += 1
-                log.warning("process %d of user %d rang mospam's bell; it is not heard", pid, uid)
+                log.warning("process %d of user %d wrote to mospam's socket and is ignored", pid, uid)
         if notified:
             self.on_login()
 

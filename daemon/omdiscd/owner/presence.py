@@ -103,11 +103,11 @@ def _notes() -> list[Session]:
             if procfs.stat(s.pid).start == s.start and procfs.state(s.pid) not in (None, "Z", "X"):
                 out.append(s)
                 continue
-            log.info("the session of %s ended without a word: its process %d is gone", s.words(), s.pid)
+            log.info("the session of %s ended without a notification: its process %d is gone", s.words(), s.pid)
         except FileNotFoundError:
             continue  # closed in this moment
         except ProcessLookupError:
-            log.info("a session ended without a word: its process %s is gone", f.name)
+            log.info("a session ended without a notification: its process %s is gone", f.name)
         except (OSError, ValueError) as e:
             log.warning("%s is not a mospam record and is removed: %s", f, e)
         with contextlib.suppress(OSError):

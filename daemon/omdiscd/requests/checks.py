@@ -44,9 +44,9 @@ async def checks(config: Config, targets: Targets, discovery: Discovery) -> list
 
 
 def _key() -> Check:
-    remedy = "mosctl invite on a node of the pool prints the line to type here; typed here it begins a pool"
+    remedy = "mosctl invite on a node of the pool prints the command to run here; run here, it creates a pool"
     try:
         mode = stat.S_IMODE(paths.KEY.stat().st_mode)
     except FileNotFoundError:
-        return Check("key", False, f"there is no cluster key {paths.KEY}: this node speaks with nobody", remedy)
+        return Check("key", False, f"there is no cluster key {paths.KEY}: this node is in no pool", remedy)
     return Check("key", not mode & 0o077, f"cluster key {paths.KEY}, mode {mode:o}", f"chmod 600 {paths.KEY}")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 async def explain(s: Subject, balancer: Balancer) -> Explained:
     """Explain the balancer's decision on process ``s``: each node's price and verdict, and why the process stays or moves."""
     if not s.body:
-        text = f"process {s.pid} ({s.comm}) runs on {s.where}; the balancer there decides: mosctl why, typed there, tells more"
+        text = f"process {s.pid} ({s.comm}) runs on {s.where}; the balancer there decides: mosctl why, run there, shows more"
         return {"pid": s.pid, "comm": s.comm, "where": s.where, "text": text, "prices": [], "nodes": [], "reasons": [], "expects": ""}
     targets = balancer.targets
     reasons = await balancer.why_not(s.body)

@@ -211,7 +211,7 @@ class PeerServer:
         except (EOFError, TimeoutError):
             pass  # the peer has asked all that it wanted
         except (MigError, OSError, ValueError, TypeError, KeyError) as e:
-            self.strangers.say(log, source, f"its question makes no sense: {type(e).__name__}: {e}")
+            self.strangers.say(log, source, f"its request is malformed: {type(e).__name__}: {e}")
         finally:
             conn.close()
 

@@ -45,7 +45,7 @@ async def ask(n: NodeInfo, order: nodes.Steer, item: Item) -> dict[str, Any]:
                 else:
                     raise MigError(f"the omdiscd of {n.name} knows no orders of other nodes", hint=f"type it on {n.name}, or update it")
         except (EOFError, OSError, TimeoutError) as e:  # (a client that is gone is a ClientGone)
-            left = "; it stays blocked and goes on sending its guests away" if begun else "; whether it was done is not known"
+            left = "; it stays blocked and keeps evicting its guests" if begun else "; whether it was done is not known"
             raise MigError(f"the connection to {n.name} broke: {str(e) or 'no answer'}{left}", hint="mosctl status shows the nodes") from e
     if not done.ok:
         raise MigError.from_wire(done.error)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from omtools import doctor
 from omtools.setup import criu, criu_origin, debian, machine
-from omtools.setup.base import Place, SetupError
+from omtools.setup.base import Installation, SetupError
 
 from mig import paths
 
@@ -24,14 +24,14 @@ PATCHED = (OURS / "lib" / LIBRARY).read_bytes() + b"with a security fix"
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Place:
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installation:
     libexec = tmp_path / "libexec"
     libexec.mkdir()
     shutil.copy(OURS / "shim.so", libexec)
     monkeypatch.setenv("MIG_LIBEXEC", str(libexec))
     monkeypatch.setattr(criu, "_SYSTEM_PATH", str(tmp_path / "system"))
     monkeypatch.setattr(debian, "_sources", list)
-    return Place(Path(sys.executable), libexec)
+    return Installation(Path(sys.executable), libexec)
 
 
 def finding() -> doctor.Check:
@@ -39,12 +39,12 @@ def finding() -> doctor.Check:
     return check
 
 
-def installed(place: Place) -> bytes:
+def installed(place: Installation) -> bytes:
     assert criu.suits(place)
     return (place.libexec / "criu/lib" / LIBRARY).read_bytes()
 
 
-def test_a_copy_of_the_system_s_follows_its_libraries(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_of_the_system_s_follows_its_libraries(place: Installation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system = Path(shutil.copytree(OURS, tmp_path / "system"))
     monkeypatch.syspath_prepend(system / "python")
     monkeypatch.setattr(criu, "_SYSTEM_LOADER", system / "ld.so")
@@ -73,7 +73,7 @@ def publish(mirror: Path, suite: str, name: str, version: int, files: dict[str, 
 
 
 @pytest.mark.thorough
-def test_a_copy_from_the_mirror_gets_its_security_updates(place: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_copy_from_the_mirror_gets_its_security_updates(place: Installation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mirror, suite = tmp_path / "mirror", debian.os_release()["VERSION_CODENAME"]
     for name in (suite, f"{suite}-security"):
         for component in ("main", "universe"):
@@ -104,7 +104,7 @@ def test_a_copy_from_the_mirror_gets_its_security_updates(place: Place, tmp_path
     assert installed(place) == PATCHED and (place.libexec / "criu/criu").read_bytes() == (OURS / "criu").read_bytes()
 
 
-def test_a_copy_of_unknown_origin_is_due(place: Place) -> None:
+def test_a_copy_of_unknown_origin_is_due(place: Installation) -> None:
     (place.libexec / "criu").mkdir()
     (place.libexec / "criu/criu").touch()
     assert finding().ok is None and "--update" in finding().remedy

@@ -5,12 +5,12 @@ from __future__ import annotations
 import compileall
 from pathlib import Path
 
-from omtools.setup.base import Place
+from omtools.setup.base import Installation
 
 ROOT = Path(__file__).resolve().parents[3]
 VENV = ROOT / ".venv"
 STAMPS = VENV / "setup"
-PLACE = Place(VENV / "bin" / "python", VENV / "libexec" / "mig")
+PLACE = Installation(VENV / "bin" / "python", VENV / "libexec" / "mig")
 
 
 def compile_sources() -> None:

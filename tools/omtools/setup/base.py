@@ -23,7 +23,7 @@ class SetupError(Exception):
 
 
 @dataclass(frozen=True)
-class Place:
+class Installation:
     """An installation: the interpreter that has the project, and the directory for its helpers and its CRIU."""
 
     python: Path
@@ -75,7 +75,7 @@ def run(argv: Sequence[str | Path], *, cwd: Path | None = None, hint: str = "", 
         try:
             status = _wait(process, Path(command[0]).name, out.fileno(), timeout)
         except subprocess.TimeoutExpired as e:
-            raise SetupError(f"no end after {timeout:.0f} s: {' '.join(command)}", hint) from e
+            raise SetupError(f"timed out after {timeout:.0f} s: {' '.join(command)}", hint) from e
         finally:
             if process.poll() is None:
                 process.kill()

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from omtools.setup import criu_origin, debian, trial
-from omtools.setup.base import Place, SetupError, environment, need_root, put_stamp, run, say, stamped
+from omtools.setup.base import Installation, SetupError, environment, need_root, put_stamp, run, say, stamped
 from omtools.setup.criu_origin import Origin
 
 _SUITS = "suits"
@@ -53,13 +53,13 @@ class _Candidate:
     fetch: Callable[[], Path]
 
 
-def suits(place: Place) -> bool:
+def suits(place: Installation) -> bool:
     """Return whether the installation has a CRIU that passed the trial on this kernel and works with this version of the project."""
     home = place.libexec / "criu"
     return stamped(home / _SUITS, _key(home)) and not _our_problem(home, place.python)
 
 
-def install(place: Place) -> None:
+def install(place: Installation) -> None:
     """Put a CRIU that works on this kernel in place, and follow updates of the system's; raises :class:`SetupError` with what was tried."""
     home = place.libexec / "criu"
     if suits(place) or _present_one_suits(place):
@@ -70,7 +70,7 @@ def install(place: Place) -> None:
         _replace(place, None)
 
 
-def update(place: Place) -> bool:
+def update(place: Installation) -> bool:
     """Replace the CRIU if it or one of its libraries has changed where it came from; whether it was replaced.
 
     Raises :class:`SetupError` if that source cannot be reached or its CRIU fails the trial; the present one then stays.
@@ -79,7 +79,7 @@ def update(place: Place) -> bool:
     return _replace(place, criu_origin.load(place.libexec / "criu"))
 
 
-def _present_one_suits(place: Place) -> bool:
+def _present_one_suits(place: Installation) -> bool:
     """Rerun the trial on the installed CRIU and return whether it passes. Needed after a kernel or project upgrade, or a manual install."""
     home = place.libexec / "criu"
     need_root("to try out CRIU")
@@ -92,7 +92,7 @@ def _present_one_suits(place: Place) -> bool:
     return True
 
 
-def _replace(place: Place, present: Origin | None) -> bool:
+def _replace(place: Installation, present: Origin | None) -> bool:
     """Install the first candidate that passes the trial, unless it is the ``present`` one; whether one was installed."""
     home = place.libexec / "criu"
     tried: list[str] = []

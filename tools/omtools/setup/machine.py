@@ -9,18 +9,18 @@ from pathlib import Path
 from mig import binaries as binaries
 from mig import installation, paths
 from omtools.setup import criu, criu_origin, debian, helpers, starter
-from omtools.setup.base import Place, SetupError, say
+from omtools.setup.base import Installation, SetupError, say
 from omtools.web import install as page
 
 _FUSE = "/dev/fuse"
 
 
-def here() -> Place:
+def here() -> Installation:
     """Return the paths of the running installation."""
-    return Place(Path(sys.executable), paths.libexec())
+    return Installation(Path(sys.executable), paths.libexec())
 
 
-def lacks(place: Place) -> list[str]:
+def lacks(place: Installation) -> list[str]:
     """Describe what the installation is missing, without changing anything."""
     found = []
     if stale := _stale(place):
@@ -38,7 +38,7 @@ def lacks(place: Place) -> list[str]:
     return found
 
 
-def bring(place: Place) -> None:
+def bring(place: Installation) -> None:
     """Install whatever is missing, printing each step. Raises :class:`SetupError`."""
     stale = _stale(place)
     if _packaged():
@@ -57,7 +57,7 @@ def bring(place: Place) -> None:
         raise SetupError(f"there is no {_FUSE}; all else is in place", "in a container: its settings have to allow the device")
 
 
-def closed(place: Place) -> str:
+def closed(place: Installation) -> str:
     """Return the directory above this installation that other users cannot enter, so that only root can run the commands; "" if none."""
     for part in (place.python.parent, place.python.resolve().parent, place.libexec):
         for d in (*reversed(part.parents), part):
@@ -70,12 +70,12 @@ def _packaged() -> bool:
     return installation.kind() == "package"
 
 
-def _lacks_page(place: Place) -> bool:
+def _lacks_page(place: Installation) -> bool:
     """Return whether the web page is wanted here and is missing or outdated.  The Debian package brings its own."""
     return not _packaged() and page.is_wanted() and not page.is_current(page.local_directory(), place.python)
 
 
-def _stale(place: Place) -> list[str]:
+def _stale(place: Installation) -> list[str]:
     if _packaged():
         return [n for n in binaries.SOURCES if not (place.libexec / n).exists()]
     return helpers.stale(place.libexec)
