@@ -24,7 +24,7 @@ from mig.cell.agent_link import AgentLink
 from mig.cell.held_files import add_ghosts
 from mig.cell.stored import StoredKeeper, StoredSource
 from mig.checkpoints.disk import State
-from mig.checkpoints.full_images import Pages, put_together
+from mig.checkpoints.full_images import MergedPages, merge_memory
 from mig.criu import images
 from mig.errors import MigError, MoveFailed
 from mig.memory.checkpoint_pages import Memory
@@ -54,7 +54,7 @@ class CheckpointKeeper(StoredKeeper):
         """Path of the checkpoint's memory that is not in the images. The path may not exist."""
         self.lacking: list[Any] | None = None
         """The memory missing from the images, by process, if it can be sent by post-copy. Otherwise None."""
-        self._pages: dict[str, Pages] | None = None
+        self._pages: dict[str, MergedPages] | None = None
 
     async def _receive_guest(self) -> None:
         self._begin()
@@ -78,10 +78,10 @@ class CheckpointKeeper(StoredKeeper):
         self.sockets = self._state.sockets
         self.journal.forget()  # no source will ask
 
-    def pages(self) -> dict[str, Pages]:
+    def pages(self) -> dict[str, MergedPages]:
         """Give up post-copy: make the images list all memory, and return the pages that each page image is to contain."""
         if self._pages is None:
-            self._pages = put_together(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
+            self._pages = merge_memory(Path(self.img), Memory.load(self.memory)) if self.memory.exists() else {}
             self.lacking = None
         return self._pages
 

@@ -229,7 +229,7 @@ class Kept:
         (self.directory / _IN_ORDER).write_text(str(number or ""))
         _sync(self.directory)
 
-    def left(self) -> int:
+    def shutdown_number(self) -> int:
         """Return the number that :meth:`leave` recorded, or 0."""
         with contextlib.suppress(FileNotFoundError):
             return int((self.directory / _IN_ORDER).read_text() or 0)
@@ -249,7 +249,7 @@ class Kept:
         fresh.rename(self.directory / _ELSEWHERE)
         _sync(self.directory)
 
-    def comes_back(self) -> None:
+    def clear_takeover(self) -> None:
         """Remove the record of a takeover, because the job continues here."""
         (self.directory / _ELSEWHERE).unlink(missing_ok=True)
 
@@ -306,7 +306,7 @@ class Kept:
         for other in self.directory.glob(f"*{UNFINISHED}"):
             if other != d:
                 shutil.rmtree(other, ignore_errors=True)
-        self.give_up(number)
+        self.abort(number)
         if old is not None:
             with contextlib.suppress(Damaged):
                 return Memory.load(d / _MEMORY, new=True)
@@ -341,7 +341,7 @@ class Kept:
         files.sync(str(self.directory.parent))
         return sum(size for size, _ in sums.values()) + memory
 
-    def give_up(self, number: int) -> None:
+    def abort(self, number: int) -> None:
         """Abort the unfinished checkpoint ``number``, keeping its memory for the next one to reuse."""
         d = self.directory / f"{number}{UNFINISHED}"
         if not (d / _MEMORY / THERE).exists():

@@ -13,7 +13,7 @@ _WIDEST = 64 << 20
 """Maximum bytes in one pagemap entry, as in CRIU."""
 
 
-class Pages:
+class MergedPages:
     """The contents of a ``pages-*.img``: CRIU's own pages merged with those of ``memory`` in address order.
 
     Each of ``pieces`` says whether it is in the memory of process ``pid`` rather than in the file ``own``, and its start and end there.
@@ -48,7 +48,7 @@ class Pages:
                     yield contents
 
 
-def put_together(img: Path, memory: Memory) -> dict[str, Pages]:
+def merge_memory(img: Path, memory: Memory) -> dict[str, MergedPages]:
     """Add the ranges of ``memory`` to the pagemaps in ``img``, and return the new contents for each pages image, by file name."""
     out = {}
     for pid, ranges in memory.ranges.items():
@@ -66,5 +66,5 @@ def put_together(img: Path, memory: Memory) -> dict[str, Pages]:
         places.sort(key=lambda p: p[0])
         images.write_page_map(path, [e for _, e, _ in places])
         name = f"pages-{number}.img"
-        out[name] = Pages(img / name, memory, pid, [piece for _, _, piece in places if piece[1] < piece[2]])
+        out[name] = MergedPages(img / name, memory, pid, [piece for _, _, piece in places if piece[1] < piece[2]])
     return out

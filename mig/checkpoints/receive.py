@@ -43,13 +43,13 @@ _AT_ONCE = 256
 _LOOK_S = 1.0
 
 
-class Pages:
+class PageReceiver:
     """The receiver of one checkpoint's pages into ``memory``.  ``pids`` are the guest's processes, in the order of their indices."""
 
     def __init__(self, memory: Memory, source: MemorySource, pids: list[int]) -> None:
         self.memory = memory
         self.places = {index: int(pid) for index, pid in enumerate(pids)}
-        self.came = 0
+        self.received = 0
         """Bytes of memory received so far."""
         self.error: Exception | None = None
         self.known = Fingerprints(memory.key)
@@ -93,7 +93,7 @@ class Pages:
                 if not self._stream.more:
                     poll.poll(_LOOK_S * 1000)
                 files = {p << 47 - WINDOW | w: fd for p, w, fd in self._files()}
-                self.came += self._stream.keep(files, window=WINDOW, known=self.known.handle)
+                self.received += self._stream.keep(files, window=WINDOW, known=self.known.handle)
                 for f in self._stream.frames():
                     self._frame(f)
         except Exception as e:  # whatever it is, somebody waits for us
@@ -111,7 +111,7 @@ class Pages:
                     f = self._unpacked.unpack(f, raw_length(f))
                 self.memory.write(self._pid(f), f.addr, f.payload)
                 self.known.split(f.process, f.addr, f.payload, keep=True)
-                self.came += f.length
+                self.received += f.length
                 if f.kind is Kind.DATA:
                     self._there.setdefault(f.process, []).append((f.addr, f.addr + f.length))
             case Kind.STORED:
@@ -175,13 +175,13 @@ class Arrival:
         """The manifest of the guest's files, set once the guest is frozen."""
         self.sync: Callable[[list[Any]], None] = lambda manifest: None
         """A callback that syncs the file copies that the manifest refers to."""
-        self._pages: Pages | None = None
+        self._pages: PageReceiver | None = None
         self._memory: Memory | None = None
 
     @property
     def progress(self) -> int:
         """A counter that grows as long as data arrives."""
-        return self._pages.came if self._pages is not None else 0
+        return self._pages.received if self._pages is not None else 0
 
     def give_up(self, why: str) -> None:
         """Abort the checkpoint by shutting down the keeper's connection.  Idempotent, and callable from any thread."""
@@ -213,7 +213,7 @@ class Arrival:
             if self._pages is not None:
                 self._pages.close(whole=whole)
             if not whole:
-                self.kept.give_up(self.number)
+                self.kept.abort(self.number)
             self.comes.close()
 
     async def _receive(self, conn: socket.socket) -> int:
@@ -239,7 +239,7 @@ class Arrival:
         await wire.asend(conn, **Ready().to_map())
         return size
 
-    def _begin(self, ahead: PagesAhead) -> Pages:
+    def _begin(self, ahead: PagesAhead) -> PageReceiver:
         """Prepare a memory store that equals the last checkpoint's, and start receiving the pages that differ."""
         last = self.kept.last_memory()
         memory = self._memory = self.kept.memory_for(self.number, self.size)
@@ -252,6 +252,6 @@ class Arrival:
                 memory.clear()
             finally:
                 last.close()
-        found = Pages(memory, ahead.source, ahead.pids)
+        found = PageReceiver(memory, ahead.source, ahead.pids)
         found.start(self._hang_up)
         return found

@@ -53,7 +53,7 @@ async def refused(kept: Kept, about: About) -> Refused | None:
 
 async def _back(kept: Kept, g: Guarded) -> nodes.Permit:
     """Tell the guard that home is back, and return its reply.  Raises one of :data:`SILENT`."""
-    return await ask(g.node(g.guard), nodes.AskPermit(job=g.job, back=max(time.time_ns(), kept.left() + 1)), nodes.Permit)
+    return await ask(g.node(g.guard), nodes.AskPermit(job=g.job, back=max(time.time_ns(), kept.shutdown_number() + 1)), nodes.Permit)
 
 
 async def _refused_at_guard(about: About) -> Refused | None:
@@ -89,11 +89,11 @@ async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> A
     """
     g, elsewhere = state.of(about), kept.elsewhere
     if g is None or not await yields(kept, about, heard=heard):
-        kept.comes_back()
+        kept.clear_takeover()
         yield
         return
     kept.note(dataclasses.replace(about, guarded={}))
-    kept.comes_back()
+    kept.clear_takeover()
     try:
         yield
     except BaseException:

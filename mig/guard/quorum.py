@@ -28,7 +28,7 @@ MARGIN_S = 4.0
 """Seconds that a grantor waits beyond a lease's end: the guest's host checks four times a second, but may be late under load."""
 
 
-class Word(NamedTuple):
+class Promise(NamedTuple):
     """A witness's promise to the guard.  It covers all claims up to ``claim``, except those up to ``over``, which the guard has
     abandoned.
     """
@@ -63,7 +63,7 @@ class Claims(NamedTuple):
         return self.last > self.over
 
 
-def majority(witnesses: Collection[int]) -> int:
+def quorum_size(witnesses: Collection[int]) -> int:
     """Return the size of a quorum of ``witnesses``."""
     return len(witnesses) // 2 + 1
 
@@ -71,7 +71,7 @@ def majority(witnesses: Collection[int]) -> int:
 # -- a witness ----------------------------------------------------------------------------------------------------------------------
 
 
-def promise(word: Word, claim: int, until: float, now: float) -> tuple[Word, float]:
+def promise(word: Promise, claim: int, until: float, now: float) -> tuple[Promise, float]:
     """Decide a witness's answer to ``claim``, when its last lease to home expires at ``until``.
 
     Returns its new promise, and the seconds after which to ask again: 0 if it has promised, infinity if it never will for this claim.
@@ -80,12 +80,12 @@ def promise(word: Word, claim: int, until: float, now: float) -> tuple[Word, flo
         return word, math.inf
     if not word.binds and until > now:
         return word, until - now
-    return Word(max(claim, word.claim), word.over), 0.0
+    return Promise(max(claim, word.claim), word.over), 0.0
 
 
-def release(word: Word, claim: int) -> Word:
+def release(word: Promise, claim: int) -> Promise:
     """Return a witness's promise after the guard has abandoned ``claim``."""
-    return Word(word.claim, max(claim, word.over))
+    return Promise(word.claim, max(claim, word.over))
 
 
 # -- the guard ----------------------------------------------------------------------------------------------------------------------
@@ -116,7 +116,7 @@ def begin(c: Claims, until: float, now: float) -> Claims:
 def may_take(c: Claims, words: Collection[int], home: int, guard: int, witnesses: Collection[int]) -> bool:
     """Return whether the guard has a quorum for a takeover.  ``words`` are the witnesses that have promised for this claim."""
     given = {*words, guard} | ({home} if c.left > c.back else set())
-    return c.open and len(given & set(witnesses)) >= majority(witnesses)
+    return c.open and len(given & set(witnesses)) >= quorum_size(witnesses)
 
 
 def standing(job: str, home: int, guard: int, nodes: Mapping[int, str]) -> str:
@@ -137,7 +137,7 @@ def allowed(until: Mapping[int, float], home: int, guard: int, witnesses: Collec
     ``left``: home has promised at its shutdown, and the guard has not acknowledged its return.  ``free``: the guard has shut down
     cleanly.
     """
-    needed = majority(witnesses) - (not left)
+    needed = quorum_size(witnesses) - (not left)
     if free or (len(witnesses) <= 2 and not left):
         return math.inf
     others = sorted((until.get(w, 0.0) for w in witnesses if w != home), reverse=True)

@@ -13,7 +13,7 @@ from mig import logs, process_names, wire
 from mig.checkpoints.disk import KEPT, About, Kept
 from mig.errors import MigError, MoveFailed
 from mig.guard import replicate, state
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.messages.guard import Counts, Ready, Refused
 
 log = logging.getLogger(__name__)
@@ -31,22 +31,22 @@ def take(conn: socket.socket, about: About) -> int:
             raise MoveFailed(f"{about.comm} ({about.pid}) was taken over here")
         kept.note(about)
         wire.send(conn, **Ready().to_map())
-        store = Store(kept.directory / "files")
+        store = Replica(kept.directory / "files")
         _settle(store, kept)
         store.receive(conn)
         number = replicate.receive(conn, kept, _room(kept))
-        store.settle(number)
+        store.commit(number)
         kept.drop(n for n in kept.numbers() if n < kept.needed(KEPT))
         return number
 
 
-def _settle(store: Store, kept: Kept) -> None:
+def _settle(store: Replica, kept: Kept) -> None:
     """Finish a commit that a crash has interrupted: a tree of files is committed once its checkpoint's memory is complete too."""
     for number in reversed(kept.numbers()):
         if number == store.mark:
             return
         if (store.directory / str(number)).exists():
-            store.settle(number)
+            store.commit(number)
             return
 
 

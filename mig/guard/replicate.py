@@ -107,7 +107,7 @@ def receive(conn: socket.socket, kept: Kept, most: int) -> int:
         _receive_memory(conn, memory)
         kept.finish(m.number, State.from_map(m.state), memory.size if memory is not None else 0)
     except BaseException:
-        kept.give_up(m.number)
+        kept.abort(m.number)
         raise
     finally:
         if memory is not None:

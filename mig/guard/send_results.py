@@ -14,7 +14,7 @@ import stat
 from mig import logs, process_names, timeouts, wire
 from mig.guard import replicate, state
 from mig.guard.files import results
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.messages.guard import Output, Ready
 
 
@@ -22,7 +22,7 @@ def give(conn: socket.socket, job: str) -> None:
     """Send the job's file changes, then its output."""
     kept = state.job(job)
     wire.send(conn, **Ready().to_map())
-    results.give(conn, Store(kept.directory / "files"), str(state.tree(job)))
+    results.give(conn, Replica(kept.directory / "files"), str(state.tree(job)))
     fd = _output(state.taken(job).output, kept.about().uid)
     size = os.fstat(fd).st_size if fd >= 0 else 0
     wire.send(conn, **Output(size=size).to_map())
@@ -67,7 +67,7 @@ def main() -> int:
         conn.settimeout(timeouts.UNDOING())
         if a.lacks:
             wire.send(conn, **Ready().to_map())
-            Store(state.tree(a.job).parent).fetch(conn)
+            Replica(state.tree(a.job).parent).fetch(conn)
         elif a.checkpoint:
             give_checkpoint(conn, a.job)
         else:

@@ -9,7 +9,7 @@
             taken       :class:`Taken`, once it has been taken over
             ended       its exit status, once it has exited here
             yielded     its home has taken it back: ``held`` until the restart there is confirmed, then ``over``
-        <job>.word      :class:`mig.guard.quorum.Word`
+        <job>.word      :class:`mig.guard.quorum.Promise`
         <job>.over      a job of this node that has ended, which its guard does not know yet: :class:`Guarded`
 
 Each file is msgpack.  Every write is synced before the function returns.
@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 from mig import paths, wire
 from mig.checkpoints.disk import About, Damaged, Kept
 from mig.errors import BadInput
-from mig.guard.quorum import Claims, Word
+from mig.guard.quorum import Claims, Promise
 from mig.homefs.undo import files
 from mig.model import Mapped, NodeInfo
 from mig.records import record
@@ -99,9 +99,9 @@ def note_claims(name: str, c: Claims) -> None:
     _write(job(name).directory / "claims", list(c))
 
 
-def word(name: str) -> Word:
+def word(name: str) -> Promise:
     """Read this node's promise as a witness of the job ``name``."""
-    return Word(*_read(job(name).directory.with_suffix(".word"), Word()))
+    return Promise(*_read(job(name).directory.with_suffix(".word"), Promise()))
 
 
 def tidy(age_s: float) -> None:
@@ -112,7 +112,7 @@ def tidy(age_s: float) -> None:
                 f.unlink()
 
 
-def note_word(name: str, w: Word) -> None:
+def note_word(name: str, w: Promise) -> None:
     """Store this node's promise as a witness.  Call this before sending it."""
     GUARDS.mkdir(mode=0o700, exist_ok=True)
     _write(job(name).directory.with_suffix(".word"), list(w))
@@ -186,7 +186,7 @@ def over() -> Iterator[Guarded]:
             yield Guarded.from_map(wire.unpack(f.read_bytes()))
 
 
-def told(g: Guarded) -> None:
+def clear_over(g: Guarded) -> None:
     """Record that the guard knows that the job has ended."""
     job(g.job).directory.with_suffix(".over").unlink(missing_ok=True)
 

@@ -13,7 +13,7 @@ from mig.checkpoints.disk import DIRECTORY, Damaged, Kept
 from mig.checkpoints.files import marks
 from mig.errors import MoveFailed
 from mig.guard import state
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import pidfd
 from mig.model import ProcessId
@@ -24,7 +24,7 @@ def lacks(name: str) -> bool:
     return (state.tree(name).parent / marks.LACKING).exists()
 
 
-def stand_in(name: str) -> ProcessId | None:
+def deputy(name: str) -> ProcessId | None:
     """Return the local deputy of a job that was taken over, or None if it is not running."""
     tree = str(state.tree(name))
     for kept in disk.everything():
@@ -45,7 +45,7 @@ def forget(name: str) -> None:
     state.forget(name)
 
 
-def over(name: str, groups: list[int], output: str = "") -> Kept:
+def take_over(name: str, groups: list[int], output: str = "") -> Kept:
     """Take the job over and return its new checkpoint directory.  The caller must have stored the takeover in its claims.
 
     ``groups`` are the groups that its deputy may have here; ``output`` is as in :class:`mig.guard.state.Taken`.  Blocks; raises
@@ -58,13 +58,13 @@ def over(name: str, groups: list[int], output: str = "") -> Kept:
 
 
 def _over(name: str, kept: Kept, here: Kept, groups: list[int], output: str) -> Kept:
-    store = Store(kept.directory / "files")
+    store = Replica(kept.directory / "files")
     whole = [n for n in kept.numbers() if n == store.mark or (store.directory / str(n)).exists()]
     if not whole and not here.numbers():
         raise MoveFailed(f"the copy of job {name} is not whole", reasons=["its files and its memory do not belong together"])
     tree = state.tree(name)
     if whole:
-        store.settle(whole[-1])
+        store.commit(whole[-1])
         store.lay_out(tree)
         here.undo.mkdir(mode=0o700, parents=True, exist_ok=True)
         here.leave()

@@ -20,7 +20,7 @@ Threads of the file server:
 
 * The main thread answers the home agent (:mod:`mig.agent.fileserver`); another one accepts connections.
 * Each connection has a thread ("homefs").  A request thread switches its own file system ids and umask.  It defers a reply
-  (:class:`.operations.Later`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
+  (:class:`.operations.Deferred`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
 * "sharing" receives lease breaks, fanotify and inotify events.  "looker" and "held" scan /proc with root's privileges.
 * Short-lived threads wait for a file lock ("lock-wait"), or for the keeper's answer about a file offset ("position").
 * With an undo log, "settling", "safety" and "early" write to disk in the background; "writers" and "mappers" detect other writers.
@@ -34,16 +34,16 @@ Lock order.  A thread that holds a lock may only take locks that are indented fu
             UndoLog._lock
               Generation._copying, Generation._forcing
                 Generation._lock, Generation._closing
-          Safety._writing
-            Safety._lock
-          Changes._lock
+          MarkSyncer._writing
+            MarkSyncer._lock
+          DirectoryWatcher._lock
             HomeServer._lock
-              Notices._lock
+              Invalidator._lock
               GuestLocks.lock
                 NodeTable._lock
-                  Looker._news
-          Sharing._lock
-            Looker._news
+                  OpenerScanner._wakeup
+          SharingTracker._lock
+            OpenerScanner._wakeup
 
 All other locks of the package are leaves.  On a guard, the lock under which blanks are filled (:mod:`mig.guard.files.partial`) comes
 before ``File.lock``.  The "writers" thread must take no lock that a request may hold while it opens a file, because every open of a
@@ -51,7 +51,7 @@ watched file waits for that thread.
 
 Cache modes.  A host never caches write(2): FUSE's writeback cache is off.  It caches directory entries and attributes for one second,
 and home invalidates them earlier when inotify reports a change.  The contents of an open regular file are in one of four modes
-(:class:`.coherence.file_state.Standing`):
+(:class:`.coherence.file_state.CacheMode`):
 
 * ALONE: nobody at home can change the file unnoticed, so the host caches its pages.  A process at home that opens the file for writing
   waits until the host has invalidated them.

@@ -18,15 +18,15 @@ import msgpack
 from mig.homefs import protocol as p
 from mig.homefs.guest import Key
 from mig.homefs.nodes import NodeTable
-from mig.homefs.operations import Later, Request
+from mig.homefs.operations import Deferred, Request
 from mig.kernel import pidfd, syscalls
 from mig.kernel.fullio import write_all
 
-Do = Callable[[Request], bytes | int | Later]
+Do = Callable[[Request], bytes | int | Deferred]
 Table = dict[int, Do]
 
 
-class Using:
+class AccessLog:
     """The access log of one guest: the directories that it has searched and the files that it has opened."""
 
     def __init__(self) -> None:
@@ -83,21 +83,21 @@ class Using:
             os.close(self._fd)
 
 
-class Noticed:
+class AccessLogLayer:
     """The layer of a mount's dispatch table that records lookups, opens and creations in the access log."""
 
-    def __init__(self, nodes: NodeTable, using: Using) -> None:
-        self._nodes, self._using = nodes, using
+    def __init__(self, nodes: NodeTable, using: AccessLog) -> None:
+        self._nodes, self._log = nodes, using
         self._seen: set[int] = set()
         """Nodes that are already logged.  A mount never reuses a node id."""
 
-    def over(self, table: Table) -> Table:
+    def wrap(self, table: Table) -> Table:
         """Return ``table`` with handlers that also log the files that they access."""
         looks = {op: self._at(table[op]) for op in (p.LOOKUP, p.OPEN, p.OPENDIR)}
         return table | looks | {op: self._made(table[op]) for op in (p.CREATE, p.MKDIR)}
 
     def _at(self, do: Do) -> Do:
-        def noted(q: Request) -> bytes | int | Later:
+        def noted(q: Request) -> bytes | int | Deferred:
             if q.node in self._seen:
                 return do(q)
             node = q.node
@@ -112,7 +112,7 @@ class Noticed:
         return noted
 
     def _made(self, do: Do) -> Do:
-        def noted(q: Request) -> bytes | int | Later:
+        def noted(q: Request) -> bytes | int | Deferred:
             reply = do(q)
             if isinstance(reply, bytes):
                 self.note(p.U64.unpack_from(reply)[0])
@@ -122,10 +122,10 @@ class Noticed:
 
     def note(self, node: int) -> None:
         """Record that the guest uses ``node``."""
-        self._using.note(self._nodes.get(node).fd)
+        self._log.note(self._nodes.get(node).fd)
         self._seen.add(node)
 
-    def note_known(self) -> None:
+    def note_existing(self) -> None:
         """Record the directories and open files that the guest accessed before logging started."""
         for node in list(self._nodes.by_id.values()):
             if node.handles or not node.regular:

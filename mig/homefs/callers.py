@@ -1,7 +1,7 @@
 """Requests whose meaning depends on the calling thread, which only the guest's keeper can inspect.
 
 A guest's root is one file system, so it cannot tell home's mount points by ``st_dev``.  A program that was told to stay on one file
-system would cross them; :class:`Borders` fails that with EXDEV.
+system would cross them; :class:`MountPointLayer` fails that with EXDEV.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Protocol
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Table
 from mig.homefs.nodes import NodeTable
-from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.operations import Deferred, Operations, Request
 
 log = logging.getLogger(__name__)
 
@@ -48,18 +48,18 @@ def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None], na
     then(what == AT_POSITION)
 
 
-class Borders:
+class MountPointLayer:
     """The layer of a mount's dispatch table that keeps one-file-system programs (``find -xdev``) out of home's mount points."""
 
     def __init__(self, operations: Operations, ask: AskCaller, is_guest: Callable[[int], bool]) -> None:
         """``is_guest``: whether a request with this uid may be the guest's own, not CRIU's."""
         self._o, self._ask, self._is_guest = operations, ask, is_guest
 
-    def over(self, table: Table) -> Table:
+    def wrap(self, table: Table) -> Table:
         """Return ``table`` with an OPENDIR handler that checks for mount points."""
         inner = table[p.OPENDIR]
 
-        def opendir(r: Request) -> bytes | int | Later:
+        def opendir(r: Request) -> bytes | int | Deferred:
             reply = inner(r)
             if self._o.keeper_answers and self._is_guest(r.uid) and isinstance(reply, bytes) and _is_mount_point(self._o.nodes, r.node):
                 return self._checked(r.node, r.pid, reply)
@@ -67,7 +67,7 @@ class Borders:
 
         return table | {p.OPENDIR: opendir}
 
-    def _checked(self, number: int, tid: int, opened: bytes) -> Later:
+    def _checked(self, number: int, tid: int, opened: bytes) -> Deferred:
         node, refused = self._o.nodes.get(number), False
 
         def begin(answer: Callable[[], None]) -> None:
@@ -86,7 +86,7 @@ class Borders:
                 node.handles -= 1
             raise OSError(errno.EXDEV, "another file system")
 
-        return Later(begin, reply)
+        return Deferred(begin, reply)
 
 
 def _is_mount_point(nodes: NodeTable, number: int) -> bool:

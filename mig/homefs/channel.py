@@ -13,8 +13,8 @@ from typing import Protocol
 from mig.homefs import protocol as p
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
-from mig.homefs.nodes import Misnamed
-from mig.homefs.operations import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Later, Operations, Request
+from mig.homefs.nodes import StaleEntryError
+from mig.homefs.operations import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, Operations, Request
 from mig.kernel import libc
 
 log = logging.getLogger(__name__)
@@ -31,21 +31,21 @@ class Rights(Protocol):
     def uses(self, node: int) -> None: ...
 
 
-class Home(Protocol):
+class ReplyOrder(Protocol):
     """The mount's interface for ordering replies after the invalidations that changes at home have caused."""
 
-    over: bool
+    fenced: bool
 
-    def hear(self) -> None: ...
-    def is_known(self) -> bool: ...
+    def process_changes(self) -> None: ...
+    def is_coherent(self) -> bool: ...
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None: ...
-    def begin_anew(self, answer: Callable[[], None], *, locked: bool) -> None: ...
+    def restart_lookup(self, answer: Callable[[], None], *, locked: bool) -> None: ...
 
 
 class Channel:
     """Serves one connection; :meth:`run` in a thread of its own, whose credentials and umask it changes."""
 
-    def __init__(self, sock: socket.socket, operations: Operations, groups: Groups, rights: Rights, home: Home) -> None:
+    def __init__(self, sock: socket.socket, operations: Operations, groups: Groups, rights: Rights, home: ReplyOrder) -> None:
         self._sock, self._operations, self._groups, self._rights, self._home = sock, operations, groups, rights, home
         self._guest = rights.guest
         self._sending = threading.Lock()
@@ -69,10 +69,10 @@ class Channel:
                 if op == p.RELEASE:
                     closed.append(buffer[pos : pos + length])
                 else:
-                    self._one(buffer[pos : pos + length], request, credentials)
+                    self._dispatch(buffer[pos : pos + length], request, credentials)
                 pos += length
             for message in closed:  # RELEASE comes last, because no process waits for its reply
-                self._one(message, request, credentials)
+                self._dispatch(message, request, credentials)
             if pos == have:
                 have = 0
             elif pos:
@@ -81,8 +81,8 @@ class Channel:
         if have:
             raise EOFError("the connection ended within a message")
 
-    def _one(self, m: memoryview, r: Request, credentials: Credentials) -> None:
-        if self._home.over:
+    def _dispatch(self, m: memoryview, r: Request, credentials: Credentials) -> None:
+        if self._home.fenced:
             raise EOFError("the guest runs elsewhere now")
         _, op, r.unique, r.node, uid, gid, r.pid, _, _ = p.IN_HEADER.unpack_from(m)
         r.uid = uid
@@ -93,7 +93,7 @@ class Channel:
                 self._special(op, r, credentials)
                 return
             if op in IN_ORDER:
-                self._home.hear()  # the host may have used a directory entry that home has just changed
+                self._home.process_changes()  # the host may have used a directory entry that home has just changed
             if op in AS_GUEST:
                 who = self._guest.act_as(uid, gid)
                 if who is None:
@@ -105,12 +105,12 @@ class Channel:
             try:
                 reply = do(r)
             except PermissionError:
-                beyond = self._beyond(op, r, uid, credentials)
+                beyond = self._retry_as_root(op, r, uid, credentials)
                 if beyond is None:
                     raise
                 reply = beyond
-        except Misnamed:
-            self._home.begin_anew(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED)
+        except StaleEntryError:
+            self._home.restart_lookup(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED)
         except OSError as e:
             if op in IN_ORDER:
                 self._home.in_order(partial(self._fail_late, r.unique, e.errno or errno.EIO), locked=op not in UNLOCKED)
@@ -120,9 +120,9 @@ class Channel:
             log.exception("request %d failed", op)
             self._fail(r.unique, errno.EIO)
         else:
-            if isinstance(reply, Later):
+            if isinstance(reply, Deferred):
                 reply.begin(partial(self._answer_late, r.unique, reply.reply))
-            elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_known():
+            elif op in IN_ORDER and isinstance(reply, bytes) and not self._home.is_coherent():
                 self._home.in_order(partial(self._answer_late, r.unique, reply), locked=op not in UNLOCKED)
             else:
                 self._answer(r, reply)
@@ -146,9 +146,9 @@ class Channel:
         except OSError:
             pass  # the connection is gone, and the mount with it
 
-    def _beyond(self, op: int, r: Request, uid: int, credentials: Credentials) -> bytes | Later | None:
+    def _retry_as_root(self, op: int, r: Request, uid: int, credentials: Credentials) -> bytes | Deferred | None:
         """Retry a denied request as root if it executes an unreadable program or reopens a file that the guest holds; else return None."""
-        out: bytes | Later | None
+        out: bytes | Deferred | None
         o, rights = self._operations, self._rights
         own = r.node in o.nodes.by_id and not o.nodes.by_id[r.node].lent
         node = r.node

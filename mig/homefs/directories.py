@@ -11,7 +11,7 @@ from collections.abc import Collection
 from struct import Struct
 
 from mig.homefs import protocol as p
-from mig.homefs.handles import Name, OpenDirectory
+from mig.homefs.handles import DirEntry, OpenDirectory
 from mig.homefs.nodes import NodeTable
 from mig.kernel import syscalls
 
@@ -24,14 +24,14 @@ def seek(directory: OpenDirectory, position: int, hidden: Collection[bytes]) -> 
     if position and position == directory.position:
         return
     if position and (known := [i for i, n in enumerate(directory.names, 1) if n.next == position]):
-        directory.given = known[0]
+        directory.sent = known[0]
     else:
-        directory.names, directory.given = _read(directory.fd, position, hidden), 0
+        directory.names, directory.sent = _read(directory.fd, position, hidden), 0
     directory.position = position
 
 
-def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[Name]:
-    out: list[Name] = []
+def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[DirEntry]:
+    out: list[DirEntry] = []
     buffer = ctypes.create_string_buffer(_BUFFER)
     os.lseek(fd, position, os.SEEK_SET)
     while n := syscalls.getdents(fd, buffer):
@@ -40,7 +40,7 @@ def _read(fd: int, position: int, hidden: Collection[bytes]) -> list[Name]:
             ino, following, length, kind = _ENTRY.unpack_from(data, at)
             name = data[at + _ENTRY.size : data.index(0, at + _ENTRY.size)]
             if name not in hidden:
-                out.append(Name(name, kind, ino, following))
+                out.append(DirEntry(name, kind, ino, following))
             at += length
     return out
 
@@ -49,15 +49,15 @@ def pack_names(directory: OpenDirectory, size: int, nodes: NodeTable | None) -> 
     """Pack as many of the next names as fit into ``size`` bytes.  With ``nodes``, each is preceded by its entry (READDIRPLUS)."""
     out = bytearray()
     plus = p.ENTRY_SIZE if nodes is not None else 0
-    while directory.given < len(directory.names):
-        n = directory.names[directory.given]
+    while directory.sent < len(directory.names):
+        n = directory.names[directory.sent]
         padding = -len(n.name) % 8
         if len(out) + plus + p.DIRENT.size + len(n.name) + padding > size:
             break
         if nodes is not None:
             out += bytes(plus) if n.name in (b".", b"..") else _entry(nodes, directory.node, n.name)
         out += p.DIRENT.pack(n.ino, n.next, len(n.name), n.kind) + n.name + bytes(padding)
-        directory.given, directory.position = directory.given + 1, n.next
+        directory.sent, directory.position = directory.sent + 1, n.next
     return bytes(out)
 
 

@@ -84,14 +84,14 @@ class Holdings:
     """
 
     open: dict[Key, int] = field(default_factory=dict)
-    ways: set[Key] = field(default_factory=set)
+    ancestors: set[Key] = field(default_factory=set)
 
     def hold(self, key: Key, access: int) -> None:
         """Record that the file ``key`` is held with ``access``."""
         self.open[key] = self.open.get(key, 0) | access
 
 
-class Held:
+class OriginalFiles:
     """The files that the guest's frozen original holds as descriptors, mappings, program or working directory.
 
     CRIU reopens them by name on the host, which the guest itself may no longer be allowed to do.  A thread that keeps root's privileges
@@ -162,5 +162,5 @@ def scan(pids: Iterable[int]) -> Holdings:
                     st = os.lstat(target)
                 except OSError:
                     continue
-                out.ways.add((st.st_dev, st.st_ino))
+                out.ancestors.add((st.st_dev, st.st_ino))
     return out

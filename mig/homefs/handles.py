@@ -48,7 +48,7 @@ class OpenFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Name:
+class DirEntry:
     """A directory entry; ``next`` is the directory offset of the following one."""
 
     name: bytes
@@ -64,8 +64,8 @@ class OpenDirectory:
     fd: int
     node: int
     key: Key
-    names: list[Name] = field(default_factory=list)
-    given: int = 0
+    names: list[DirEntry] = field(default_factory=list)
+    sent: int = 0
     position: int = -1
 
 

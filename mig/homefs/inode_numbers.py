@@ -16,7 +16,7 @@ _NEW = 1 << 60
 """Offset for the inode numbers of files created in a replica of home's tree, which could otherwise collide with home's."""
 
 
-class Numbers:
+class InodeNumbers:
     """The allocator of unique inode numbers for the files that one host has looked up."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Numbers:
         self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
         """Maps each file in a replica of home's tree to its key at home, which a program that has it open may remember (SQLite does)."""
 
-    def take(self, key: tuple[int, int]) -> int:
+    def allocate(self, key: tuple[int, int]) -> int:
         """Allocate the inode number to show for the file ``key``: home's own, unless that is already in use."""
         device, number = self.origins.get(key, key)
         if self.origins and key not in self.origins:

@@ -12,28 +12,28 @@ from functools import partial
 from typing import Protocol
 
 from mig import timeouts
-from mig.homefs.access_log import Noticed, Table, Using
-from mig.homefs.callers import AskCaller, Borders
+from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
+from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
-from mig.homefs.coherence.contents import Sharing
-from mig.homefs.coherence.dir_watch import Changes
-from mig.homefs.coherence.invalidate import Notices
-from mig.homefs.coherence.mappings import Ask, Mapped
-from mig.homefs.coherence.writeback_errors import Unwritten
+from mig.homefs.coherence.contents import SharingTracker
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.invalidate import Invalidator
+from mig.homefs.coherence.mappings import Ask, SharedMappings
+from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.guest import Guest, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
 from mig.homefs.locks.table import LockTable
-from mig.homefs.node import Validity
+from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
-from mig.homefs.special.home_only import HomeOnly
-from mig.homefs.special.service_sockets import Files, Offer, Offered
-from mig.homefs.special.synthetic import Synthetic
+from mig.homefs.special.home_only import HomeOnlyLayer
+from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
+from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.undo.writer.log import UndoLog
-from mig.homefs.undo.writer.requests import Noted
+from mig.homefs.undo.writer.requests import UndoLayer
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 class Layer(Protocol):
     """A wrapper around some handlers of a mount's dispatch table."""
 
-    def over(self, table: Table) -> Table: ...
+    def wrap(self, table: Table) -> Table: ...
 
 
 class SharedState(Protocol):
@@ -50,24 +50,24 @@ class SharedState(Protocol):
     root_fd: int
     max_open: int
     guest: Guest
-    validity: Validity
-    synthetic: Synthetic
-    sharing: Sharing
-    changes: Changes
-    unwritten: Unwritten
+    validity: CacheTimeouts
+    synthetic: SyntheticFiles
+    sharing: SharingTracker
+    changes: DirectoryWatcher
+    unwritten: WritebackErrors
     guest_locks: GuestLocks
     descriptions: Descriptions
-    services: Files
+    services: ServiceFiles
     own_pipes: set[Key]
     undo_log: UndoLog
-    using: Using
+    access_log: AccessLog
     ask: Ask
     ask_caller: AskCaller
     ask_dying: AskDying
     offer: Offer
 
-    def kept(self, key: Key) -> bool: ...
-    def drop(self, key: Key, then: Callable[[], None]) -> None: ...
+    def is_cached(self, key: Key) -> bool: ...
+    def invalidate(self, key: Key, then: Callable[[], None]) -> None: ...
     def extra_layer(self, mount: Mount) -> Layer | None: ...
 
 
@@ -76,73 +76,75 @@ class Mount:
 
     def __init__(self, name: str, server: SharedState) -> None:
         self.name = name
-        self.nodes = NodeTable(server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.standing, server.changes)
+        self.nodes = NodeTable(
+            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes
+        )
         self.handles = HandleTable()
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
-        self.mapped = Mapped(server.sharing.who_shares, server.ask, server.unwritten)
-        self.offered = Offered(server.services, server.offer)
+        self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
+        self.proxies = SocketProxies(server.services, server.offer)
         self.operations = Operations(
-            self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.drop, server.kept, self.in_order,
-            self.offered,
+            self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached, self.in_order,
+            self.proxies,
         )  # fmt: skip
-        self.noted = Noted(self.operations, server.undo_log, server.sharing.peace)
-        self._noticed, self._using = Noticed(self.nodes, server.using), server.using
+        self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
+        self._access_layer, self._access_log = AccessLogLayer(self.nodes, server.access_log), server.access_log
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
-        self._borders = Borders(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
-        self._home_only = HomeOnly(self.operations, server.ask_caller)
+        self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
+        self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
-        self.over = False
+        self.fenced = False
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
-        self.notices = Notices()
+        self.invalidator = Invalidator()
         self._changes = server.changes
 
     def switch(self, *, notes: bool) -> None:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
-        self.noted.switch(on=notes)
-        self.operations.table = self._home_only.over(self._borders.over(self._positions.over(self.operations.table)))
+        self.undo_layer.switch(on=notes)
+        self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self.operations.table)))
         if self._parts is not None:
-            self.operations.table = self._parts.over(self.operations.table)
-        if self._using.on:
-            self.operations.table = self._noticed.over(self.operations.table)
+            self.operations.table = self._parts.wrap(self.operations.table)
+        if self._access_log.on:
+            self.operations.table = self._access_layer.wrap(self.operations.table)
 
     def uses(self, node: int) -> None:
         """Add to the access log a node that was opened outside the dispatch table."""
-        if self._using.on:
-            self._noticed.note(node)
+        if self._access_log.on:
+            self._access_layer.note(node)
 
     def note_use(self) -> None:
-        """Start recording this mount's accesses in the access log (:class:`mig.homefs.access_log.Using`)."""
-        self.switch(notes=self.noted.on)
-        self._noticed.note_known()
+        """Start recording this mount's accesses in the access log (:class:`mig.homefs.access_log.AccessLog`)."""
+        self.switch(notes=self.undo_layer.on)
+        self._access_layer.note_existing()
 
-    def is_known(self) -> bool:
+    def is_coherent(self) -> bool:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
-        return self._changes.are_told() and not self.notices.waiting
+        return self._changes.is_caught_up() and not self.invalidator.waiting
 
-    def hear(self) -> None:
+    def process_changes(self) -> None:
         """Process pending change events, so that the next request takes them into account."""
-        if not self._changes.are_told():
+        if not self._changes.is_caught_up():
             self._changes.catch_up()
 
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer`` once the host has processed the invalidations for all changes at home so far.  ``locked``: see
-        :meth:`Notices.after`.
+        :meth:`Invalidator.after`.
         """
         self._changes.catch_up()
-        self.notices.after(answer, locked=locked)
+        self.invalidator.after(answer, locked=locked)
 
-    def begin_anew(self, answer: Callable[[], None], *, locked: bool) -> None:
+    def restart_lookup(self, answer: Callable[[], None], *, locked: bool) -> None:
         """Call ``answer``, which sends ESTALE to restart the host's path walk, once the host has dropped its stale entries.  ``locked``:
-        see :meth:`Notices.after`.
+        see :meth:`Invalidator.after`.
         """
-        gone = self.nodes.gone()
+        gone = self.nodes.stale_entries()
 
         def forgotten() -> None:
-            self.nodes.settle(gone)
+            self.nodes.forget_stale(gone)
             answer()
 
         if not self.operations.expires_only:
@@ -150,7 +152,7 @@ class Mount:
             wait.daemon = True
             wait.start()
             return
-        self.notices.after(forgotten, locked=locked)
+        self.invalidator.after(forgotten, locked=locked)
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]:
         """See :meth:`NodeTable.stale`."""
@@ -160,14 +162,14 @@ class Mount:
         """See :meth:`NodeTable.all_stale`."""
         return self.nodes.all_stale()
 
-    def tell(self, messages: Iterable[bytes]) -> None:
+    def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
-        self.notices.tell(messages)
-        gone = self.nodes.gone(new=True)
+        self.invalidator.send(messages)
+        gone = self.nodes.stale_entries(new=True)
         if gone and self.operations.expires_only:
             names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
-            self.notices.tell(names, in_order=False)
+            self.invalidator.send(names, in_order=False)
 
     def expire(self, *, heard: bool = True) -> bool:
         """Expire the host's cached entries and attributes, and return whether it confirmed in time.  Without ``heard``, watched
@@ -176,35 +178,35 @@ class Mount:
         Before Linux 6.2 the host cannot expire entries, so this waits until they time out.
         """
         same, changed = self.operations.opened_ahead()
-        if changed and not self._done([invalidate.stale_file(node) for node in changed]):
+        if changed and not self._invalidate_and_wait([invalidate.stale_file(node) for node in changed]):
             return False
-        names, nodes, last = self.nodes.trusted(heard=heard)
+        names, nodes, last = self.nodes.cached_metadata(heard=heard)
         nodes = {node: until for node, until in nodes.items() if node not in same}
         if names and not self.operations.expires_only:
             time.sleep(max(0.0, last - time.monotonic()))
             return True
         messages = [invalidate.stale_name(parent, name) for parent, name in names]
-        done = self._done(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
+        done = self._invalidate_and_wait(messages + [invalidate.stale_file(node, attributes_only=True) for node in nodes])
         if done:
             self.nodes.expired(nodes)
         return done
 
-    def _done(self, messages: list[bytes]) -> bool:
+    def _invalidate_and_wait(self, messages: list[bytes]) -> bool:
         """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self.notices.tell(messages, answers.put, in_order=False)
+        self.invalidator.send(messages, answers.put, in_order=False)
         try:
             return answers.get(timeout=timeouts.BARRIER())
         except queue.Empty:
             log.warning("mount %s did not confirm in time that its names are expired", self.name)
             return False
 
-    def misnamed(self, validity: Validity, *, tell: bool) -> list[str]:
+    def misnamed(self, validity: CacheTimeouts, *, tell: bool) -> list[str]:
         """See :meth:`mig.homefs.server.HomeServer.misnamed`."""
         names = self.nodes.misnamed(ever=tell)
         if names and tell:
             if self.operations.expires_only:
-                self._done([invalidate.stale_name(parent, name) for parent, name in names])
+                self._invalidate_and_wait([invalidate.stale_name(parent, name) for parent, name in names])
             else:
                 time.sleep(validity.entry_s)
         return list(names.values())
@@ -221,6 +223,6 @@ class Mount:
         """Release locks, open files and nodes."""
         self._positions.close()
         self.locks.close()
-        self.offered.close()
+        self.proxies.close()
         self.handles.close()
         self.nodes.close()

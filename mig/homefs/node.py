@@ -61,7 +61,7 @@ class Node:
     asked: int = 0  # counts GETATTR replies before reads while the file was shared
     version: Version | None = None  # at the last close: what the host's page cache stands for
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
-    told: Version | None = None  # of the attributes sent last
+    sent_version: Version | None = None  # of the attributes sent last
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
@@ -72,7 +72,7 @@ class Node:
 
 
 @dataclass(slots=True)
-class Validity:
+class CacheTimeouts:
     """The timeouts, in seconds, for which a host may cache directory entries and attributes."""
 
     entry_s: float = 1.0

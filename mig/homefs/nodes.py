@@ -10,14 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from mig.homefs.coherence.cached_entries import ARRIVED_S, Granted, Name
-from mig.homefs.coherence.dir_watch import Changes
-from mig.homefs.coherence.file_state import Standing
+from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
-from mig.homefs.coherence.stale_entries import Away, Gone
-from mig.homefs.inode_numbers import Numbers
-from mig.homefs.node import SETTLE_NS, Node, S, Validity, passable, settled, version
-from mig.homefs.special.synthetic import Synthetic
+from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
+from mig.homefs.inode_numbers import InodeNumbers
+from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
+from mig.homefs.special.synthetic import SyntheticFiles
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -26,7 +26,7 @@ NAMELESS = 1 << 40
 """Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
 
 
-class Misnamed(OSError):
+class StaleEntryError(OSError):
     """The host may have reached a node through a stale directory entry.  The entry must be invalidated before the host gets ESTALE."""
 
     def __init__(self) -> None:
@@ -42,30 +42,30 @@ class NodeTable:
     def __init__(
         self,
         root_fd: int,
-        synthetic: Synthetic,
-        validity: Validity,
+        synthetic: SyntheticFiles,
+        validity: CacheTimeouts,
         max_open: int,
-        standing: Callable[[tuple[int, int]], Standing | None],
-        changes: Changes,
+        standing: Callable[[tuple[int, int]], CacheMode | None],
+        changes: DirectoryWatcher,
     ) -> None:
         """``standing`` returns the cache mode of a file that the guest has open."""
         st = os.fstat(root_fd)
-        key, self.numbers = (st.st_dev, st.st_ino), Numbers()
-        root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.take(key), 0, b"", lookups=PINNED)
+        key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers()
+        root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._validity = validity
         self._max_open = max_open
-        self._standing = standing
+        self._cache_mode = standing
         self._open = 1
         self._next = ROOT_ID + 1
         self._tick = 0
         self._lock = threading.RLock()
-        self._granted = Granted(validity.entry_s)
-        self._away = Away()
-        self._kept: dict[Name, int] = {}
+        self._entries = CachedEntries(validity.entry_s)
+        self._stale = StaleEntries()
+        self._dentries: dict[Name, int] = {}
         """The node of each entry in the host's dentry cache, expired or not."""
         self._prune_kept_at = 4096
         self._changes = changes
@@ -94,9 +94,9 @@ class NodeTable:
 
     def directory(self, node_id: int) -> Node:
         """Return the directory in which a name is about to be looked up or created, and watch it for changes.  Raises like :meth:`own`
-        and :meth:`by_name`.
+        and :meth:`check_not_stale`.
         """
-        self.by_name(self.own(node_id))
+        self.check_not_stale(self.own(node_id))
         return self.watched(node_id)
 
     def watched(self, node_id: int) -> Node:
@@ -106,10 +106,10 @@ class NodeTable:
         return node
 
     def path(self, node_id: int) -> str:
-        """Return a /proc path to the node's file, which bypasses the permissions of its ancestors.  Raises like :meth:`by_name`."""
+        """Return a /proc path to the node's file, which bypasses the permissions of its ancestors.  Raises like :meth:`check_not_stale`."""
         node = self.own(node_id)
         if not node.handles:  # otherwise the call may be on a descriptor, for which the kernel repeats no lookup
-            self.by_name(node)
+            self.check_not_stale(node)
         return f"/proc/self/fd/{node.fd}"
 
     def knows(self, key: tuple[int, int]) -> bool:
@@ -145,7 +145,7 @@ class NodeTable:
             return None
         return self.adopt(fd, parent, name, lent=not held, known=False)
 
-    def again(self, node_id: int) -> bytes:
+    def alias_entry(self, node_id: int) -> bytes:
         """Return an uncacheable entry for another name of a known node, and count one lookup."""
         with self._lock:
             node = self.get(node_id)
@@ -163,7 +163,7 @@ class NodeTable:
         with self._lock:
             node = self._by_key.get(key)
             if node is None:
-                node = Node(self._next, fd, key, self.numbers.take(key), parent, name, lent=lent, passable=passable(st))
+                node = Node(self._next, fd, key, self.numbers.allocate(key), parent, name, lent=lent, passable=passable(st))
                 node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
                 self._next += 1
                 self.by_id[node.id] = self._by_key[key] = node
@@ -180,11 +180,11 @@ class NodeTable:
             if pinned:
                 node.handles |= NAMELESS
             node.used = self._tick
-            keep = self._grant_attributes(node, st, self._standing_of(node), until)
-            self._keeps_name((parent, name), node.id)
+            keep = self._grant_attributes(node, st, self._mode_of(node), until)
+            self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
-            keep_name = known and not asked and self._granted.grant((parent, name), node.id, until)
+            keep_name = known and not asked and self._entries.grant((parent, name), node.id, until)
         return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
 
     def attributes(self, node_id: int, *, to_read: bool = False) -> bytes:
@@ -195,55 +195,55 @@ class NodeTable:
         """
         node, now = self.get(node_id), time.monotonic()
         if not to_read and not node.handles:
-            self.by_name(node)
-        standing = self._standing_of(node)
+            self.check_not_stale(node)
+        standing = self._mode_of(node)
         st = os.stat(node.fd)
         keep = self._grant_attributes(node, st, standing, now)
         back = 0
-        if to_read and standing in (Standing.SHARED, Standing.LATELY_SHARED):
+        if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
             back = node.asked
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
 
-    def by_name(self, node: Node) -> None:
-        """Raise :class:`Misnamed` if the host may have reached ``node`` through a stale directory entry."""
-        if self._away.leads_to(node.id):
-            raise Misnamed
+    def check_not_stale(self, node: Node) -> None:
+        """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
+        if self._stale.leads_to(node.id):
+            raise StaleEntryError
 
-    def confirms(self, parent: int, name: bytes) -> None:
+    def check_revalidation(self, parent: int, name: bytes) -> None:
         """Raise ``OSError`` (``ESTALE``) if this LOOKUP revalidates a cached entry in a directory that may itself be stale.
 
         The host's kernel answers any error in a revalidation with a fresh LOOKUP, and passes on only the result of that.
         """
-        if self._away.leads_to(parent):
+        if self._stale.leads_to(parent):
             with self._lock:
-                known = self._kept.pop((parent, name), 0) in self.by_id
+                known = self._dentries.pop((parent, name), 0) in self.by_id
             if known:
                 raise OSError(errno.ESTALE, "not known by this name")
 
-    def _keeps_name(self, name: Name, node: int) -> None:
-        self._kept[name] = node
-        if len(self._kept) > self._prune_kept_at:  # other names of files that it has forgotten
-            self._kept = {k: v for k, v in self._kept.items() if v in self.by_id}
-            self._prune_kept_at = max(4096, 2 * len(self._kept))
+    def _add_dentry(self, name: Name, node: int) -> None:
+        self._dentries[name] = node
+        if len(self._dentries) > self._prune_kept_at:  # other names of files that it has forgotten
+            self._dentries = {k: v for k, v in self._dentries.items() if v in self.by_id}
+            self._prune_kept_at = max(4096, 2 * len(self._dentries))
 
-    def gone(self, *, new: bool = False) -> list[Gone]:
+    def stale_entries(self, *, new: bool = False) -> list[StaleSet]:
         """Return the stale entries that the host may still have cached; with ``new``, only those added since the last such call."""
         with self._lock:
-            return self._away.new() if new else self._away.all()
+            return self._stale.new() if new else self._stale.all()
 
-    def settle(self, gone: Iterable[Gone]) -> None:
+    def forget_stale(self, gone: Iterable[StaleSet]) -> None:
         """Record that the host has dropped the stale entries ``gone``."""
         with self._lock:
-            self._away.settle(gone)
+            self._stale.remove(gone)
 
-    def _standing_of(self, node: Node) -> Standing | None:
-        return self._standing(node.key) if node.regular and node.handles else None
+    def _mode_of(self, node: Node) -> CacheMode | None:
+        return self._cache_mode(node.key) if node.regular and node.handles else None
 
-    def _grant_attributes(self, node: Node, st: os.stat_result, standing: Standing | None, now: float) -> bool:
+    def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
-        keep = standing is not Standing.SHARED and (now >= node.bare_until or node.handles > 0)
-        node.told = version(st)
+        keep = standing is not CacheMode.SHARED and (now >= node.bare_until or node.handles > 0)
+        node.sent_version = version(st)
         node.attrs_until = now + self._validity.attr_s if keep else 0.0
         return keep
 
@@ -252,7 +252,7 @@ class NodeTable:
         node = self._by_key.get(key)
         return None if node is None else node.id
 
-    def keeps(self, key: tuple[int, int]) -> int | None:
+    def cached_id(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key`` if the host may have cached its pages or attributes."""
         node = self._by_key.get(key)
         return node.id if node is not None and (node.read or node.attrs_until) else None
@@ -266,21 +266,21 @@ class NodeTable:
     def renaming(self, *names: Name) -> Iterator[None]:
         """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation."""
         with self._lock:
-            were = {name: self._granted.withdraw(name) for name in names}
+            were = {name: self._entries.withdraw(name) for name in names}
         try:
             yield
         except OSError:
             with self._lock:
                 for name, was in were.items():
-                    self._granted.restore(name, was)
+                    self._entries.restore(name, was)
             raise
         with self._lock:
             for name in names:
-                self._kept.pop(name, None)
+                self._dentries.pop(name, None)
         for directory, _ in names:
             self.changed(directory)
 
-    def contents(self, node_id: int) -> None:
+    def mark_cached(self, node_id: int) -> None:
         """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:
             node.read = True
@@ -303,7 +303,7 @@ class NodeTable:
             out = self._stale_attributes(above, None, now) if renamed or not name else []
             if not name:
                 return out + self._stale_way(above)
-            node = self.by_id.get(self._granted.node((above.id, name)))
+            node = self.by_id.get(self._entries.node((above.id, name)))
             if node is None and renamed:
                 return out
             try:
@@ -316,7 +316,7 @@ class NodeTable:
                 return out
             if st is not None and (st.st_dev, st.st_ino) == node.key:
                 return out if renamed else out + self._stale_attributes(node, st, now)
-            return out + self._misname([(above.id, name)], self._granted.taken_away((above.id, name)), now)
+            return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
 
     def _stale_way(self, directory: Node) -> list[bytes]:
         """Return the invalidations for all paths through ``directory`` if its permissions have changed.
@@ -328,10 +328,10 @@ class NodeTable:
         if now == directory.passable:
             return []
         directory.passable = now
-        return self._misname(self._granted.names_in(directory.id), self._granted.below(directory.id), time.monotonic())
+        return self._misname(self._entries.names_in(directory.id), self._entries.below(directory.id), time.monotonic())
 
     def _misname(self, names: list[Name], numbers: set[int], now: float) -> list[bytes]:
-        self._away.add(names, numbers, now + self._validity.entry_s + ARRIVED_S)
+        self._stale.add(names, numbers, now + self._validity.entry_s + ARRIVED_S)
         out = []
         for number in numbers:
             if (node := self.by_id.get(number)) is not None:
@@ -343,7 +343,7 @@ class NodeTable:
     def _stale_attributes(node: Node, st: os.stat_result | None, now: float) -> list[bytes]:
         if node.attrs_until <= now:
             return []
-        if st is not None and version(st) == node.told and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
+        if st is not None and version(st) == node.sent_version and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
             return []  # unchanged since it was sent, or changed by the guest itself
         node.attrs_until = 0.0
         return [stale_file(node.id, attributes_only=True)]
@@ -351,7 +351,7 @@ class NodeTable:
     def all_stale(self) -> list[bytes]:
         """Return invalidations for everything that may be stale, for use when change events were lost."""
         with self._lock:
-            granted = [(self.by_id[parent].key, name) for parent, name in self._granted.names() if parent in self.by_id]
+            granted = [(self.by_id[parent].key, name) for parent, name in self._entries.names() if parent in self.by_id]
             nodes = [n.id for n in self.by_id.values() if n.attrs_until > 0]
         return [m for directory, name in granted for m in self.stale(directory, name, renamed=True)] + [
             stale_file(node, attributes_only=True) for node in nodes
@@ -367,8 +367,8 @@ class NodeTable:
             node = self._by_key.get((st.st_dev, st.st_ino))
             if node is not None:
                 node.parent, node.name = parent, name
-                self._granted.grant((parent, name), node.id, time.monotonic())
-                self._keeps_name((parent, name), node.id)
+                self._entries.grant((parent, name), node.id, time.monotonic())
+                self._add_dentry((parent, name), node.id)
 
     def forget(self, node_id: int, count: int) -> None:
         """FORGET: the host dropped ``count`` lookups of the node."""
@@ -380,8 +380,8 @@ class NodeTable:
             if node.lookups <= 0:
                 del self.by_id[node_id]
                 del self._by_key[node.key]
-                if self._kept.get((node.parent, node.name)) == node.id:
-                    del self._kept[node.parent, node.name]
+                if self._dentries.get((node.parent, node.name)) == node.id:
+                    del self._dentries[node.parent, node.name]
                 self.numbers.free(node.number)
                 if node.fd >= 0:
                     self._open -= 1
@@ -394,7 +394,7 @@ class NodeTable:
         """
         with self._lock:
             leads = {(n.parent, n.name): n.id for n in self.by_id.values()} if ever else {}
-            leads |= self._granted.leads()
+            leads |= self._entries.leads()
         out = {}
         for (parent, name), number in leads.items():
             node = self.by_id.get(number)
@@ -421,7 +421,7 @@ class NodeTable:
             parent = above.parent
         return os.fsdecode(b"/" + b"/".join(reversed(parts)))
 
-    def trusted(self, *, heard: bool = True) -> tuple[list[Name], dict[int, float], float]:
+    def cached_metadata(self, *, heard: bool = True) -> tuple[list[Name], dict[int, float], float]:
         """Return the entries that the host may have cached, the expiry time of each node's cached attributes, and the latest expiry
         (monotonic).
 
@@ -430,14 +430,14 @@ class NodeTable:
         """
         now = time.monotonic()
         with self._lock:
-            heard_of = set() if heard else {n.id for n in self.by_id.values() if self._changes.hears(n.key)}
-            granted = self._granted.take(heard_of.__contains__)
+            heard_of = set() if heard else {n.id for n in self.by_id.values() if self._changes.reports_all(n.key)}
+            granted = self._entries.take(heard_of.__contains__)
             names = [k for k, until in granted.items() if until > now and k[0] in self.by_id]
             nodes = {n.id: n.attrs_until for n in self.by_id.values() if n.attrs_until > now and n.id not in heard_of}
         return names, nodes, max([now, *granted.values(), *nodes.values()])
 
     def expired(self, nodes: dict[int, float]) -> None:
-        """Record that the host has dropped the attributes that :meth:`trusted` returned, and keep them uncached for a while.
+        """Record that the host has dropped the attributes that :meth:`cached_metadata` returned, and keep them uncached for a while.
 
         The host opens these files next, and the guest's original has some open for writing.  With nothing cached, those opens wait for
         no invalidation.

@@ -16,17 +16,17 @@ from functools import partial
 
 from mig.homefs import directories, ioctls
 from mig.homefs import protocol as p
-from mig.homefs.coherence.contents import REMOTE, Revoke, Sharing
-from mig.homefs.coherence.file_state import Standing
-from mig.homefs.coherence.mappings import Mapped
+from mig.homefs.coherence.contents import REMOTE, Revoke, SharingTracker
+from mig.homefs.coherence.file_state import CacheMode
+from mig.homefs.coherence.mappings import SharedMappings
 from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks.table import LockTable
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.special.databases import Databases
-from mig.homefs.special.service_sockets import Offered
-from mig.homefs.special.synthetic import Synthetic
+from mig.homefs.special.service_sockets import SocketProxies
+from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import openers, syscalls
 
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
@@ -40,7 +40,7 @@ InOrder = Callable[[Callable[[], None]], None]
 
 
 @dataclass(frozen=True)
-class Later:
+class Deferred:
     """A deferred reply.  ``begin`` starts the work and calls its argument when done; ``reply`` is the body, or a function that then
     builds it.
     """
@@ -75,22 +75,22 @@ class Operations:
         nodes: NodeTable,
         handles: HandleTable,
         locks: LockTable,
-        mapped: Mapped,
-        synthetic: Synthetic,
-        sharing: Sharing,
+        mapped: SharedMappings,
+        synthetic: SyntheticFiles,
+        sharing: SharingTracker,
         drop: Revoke,
         kept: Callable[[Key], bool],
         in_order: InOrder,
-        offered: Offered,
+        offered: SocketProxies,
     ) -> None:
         self.nodes, self.handles, self.locks, self._mapped, self._synthetic = nodes, handles, locks, mapped, synthetic
-        self._sharing, self._drop, self._kept, self.in_order = sharing, drop, kept, in_order
+        self._sharing, self._invalidate, self._is_cached, self.in_order = sharing, drop, kept, in_order
         self._ahead: dict[int, Version | None] = {}
-        self._offered = offered
+        self._proxies = offered
         self.databases = Databases()
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
-        self.table: dict[int, Callable[[Request], bytes | int | Later]] = {
+        self.table: dict[int, Callable[[Request], bytes | int | Deferred]] = {
             p.LOOKUP: self.lookup, p.GETATTR: self.getattr, p.SETATTR: self.setattr, p.READLINK: self.readlink, p.SYMLINK: self.symlink,
             p.MKNOD: self.mknod, p.MKDIR: self.mkdir, p.UNLINK: self.unlink, p.RMDIR: self.rmdir, p.RENAME: self.rename,
             p.RENAME2: self.rename2, p.LINK: self.link, p.OPEN: self.open, p.CREATE: self.create, p.READ: self.read, p.WRITE: self.write,
@@ -111,21 +111,21 @@ class Operations:
     def destroy(self, r: Request) -> bytes:
         return b""
 
-    def lookup(self, r: Request) -> bytes | Later:
-        self.nodes.confirms(r.node, name := _name(r.body))
+    def lookup(self, r: Request) -> bytes | Deferred:
+        self.nodes.check_revalidation(r.node, name := _name(r.body))
         entry = self.nodes.lookup(r.node, name, automount=True)
         node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
         if node is None or not node.socket:
             return entry
 
         def begin(answer: Callable[[], None]) -> None:
-            self._offered.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
+            self._proxies.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
 
-        return Later(begin, entry)
+        return Deferred(begin, entry)
 
     def readlink(self, r: Request) -> bytes:
         node = self.nodes.get(r.node)
-        self.nodes.by_name(node)
+        self.nodes.check_not_stale(node)
         return os.readlink(b"", dir_fd=node.fd)
 
     def symlink(self, r: Request) -> bytes:
@@ -137,7 +137,7 @@ class Operations:
         mode, rdev, umask, _ = p.MKNOD_IN.unpack_from(r.body)
         name = _name(r.body, p.MKNOD_IN.size)
         if self.is_toolbox(r.node):
-            return self.nodes.again(self._offered.node(name))
+            return self.nodes.alias_entry(self._proxies.node(name))
         # the thread has an umask of its own: home applies it, or the directory's default ACL instead
         os.umask(umask)
         os.mknod(name, mode, os.makedev(rdev >> 8 & 0xFFF, rdev & 0xFF | rdev >> 12 & 0xFFF00), dir_fd=self.nodes.directory(r.node).fd)
@@ -202,7 +202,7 @@ class Operations:
             self._mapped.begins_to_read(key, r.pid)
         return self.nodes.attributes(r.node, to_read=bool(flags & p.GETATTR_FH))
 
-    def setattr(self, r: Request) -> bytes | Later:
+    def setattr(self, r: Request) -> bytes | Deferred:
         valid, _, fh, size, _, at, mt, _, an, mn, _, mode, _, uid, gid, _ = p.SETATTR_IN.unpack_from(r.body)
         self.nodes.changed(r.node)
         path = self.nodes.path(r.node)
@@ -222,7 +222,7 @@ class Operations:
             syscalls.utimensat(path.encode(), a, m)
         reply = self.nodes.attributes(r.node)
         # the host must know a directory's new permissions before the guest continues
-        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Later(self.in_order, reply)
+        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
 
     def getxattr(self, r: Request) -> bytes:
         size, _ = p.XATTR_IN.unpack_from(r.body)
@@ -258,7 +258,7 @@ class Operations:
         syscalls.access(self.nodes.path(r.node), mask & 7)
         return b""
 
-    def open(self, r: Request) -> bytes | Later:
+    def open(self, r: Request) -> bytes | Deferred:
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         if _only_flushes(r, flags) and READS | WRITES in self.handles.modes((node := self.nodes.get(r.node)).key):
             node.handles += 1  # the descriptor is O_PATH: it allows nothing, so nothing is checked, and the host keeps its pages
@@ -273,12 +273,12 @@ class Operations:
         node = self.nodes.own(r.node)
         return bool(flags & p.FMODE_EXEC) and os.access(f"/proc/self/fd/{node.fd}", os.X_OK, effective_ids=True)
 
-    def open_to_execute(self, r: Request) -> bytes | Later:
+    def open_to_execute(self, r: Request) -> bytes | Deferred:
         """Open as root a program that the guest may execute but not read, as the kernel does for execve(2)."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         return self._open(r, self.nodes.own(r.node), os.O_RDONLY, flags)
 
-    def open_held(self, r: Request, access: Callable[[Key], int | None]) -> bytes | Later | None:
+    def open_held(self, r: Request, access: Callable[[Key], int | None]) -> bytes | Deferred | None:
         """Open a file as root if ``access`` shows that the guest already holds it with the requested mode; else return None."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         node = self.nodes.get(r.node)
@@ -315,24 +315,27 @@ class Operations:
             self._sharing.created(node.key, fd, wanted)
         return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0)
 
-    def _open(self, r: Request, node: Node, mode: int, flags: int) -> bytes | Later:
+    def _open(self, r: Request, node: Node, mode: int, flags: int) -> bytes | Deferred:
         """Open the node's file as ``mode`` says; ``flags`` are the guest's."""
         path, mode = f"/proc/self/fd/{node.fd}", mode & ~_NOT_AT_HOME | os.O_CLOEXEC
         if _to_be_bound(r, flags):
             mode &= ~ioctls.TO_BE_BOUND
-        self.nodes.by_name(node)
+        self.nodes.check_not_stale(node)
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
         fd = self._sharing.open(node.key, path, mode)
-        now, standing = version(os.fstat(fd)), self._sharing.standing(node.key)
-        kept = node.version == now or (standing is Standing.ALONE and node.handles and node.opened == now)
-        node.opened = now if standing is Standing.ALONE and not mode & os.O_ACCMODE else None
-        keeps = standing in (Standing.ALONE, Standing.UNKNOWN) and kept
-        known, node.version = node.told if node.attrs_until > time.monotonic() else now, now if standing is Standing.UNKNOWN else None
+        now, standing = version(os.fstat(fd)), self._sharing.cache_mode(node.key)
+        kept = node.version == now or (standing is CacheMode.ALONE and node.handles and node.opened == now)
+        node.opened = now if standing is CacheMode.ALONE and not mode & os.O_ACCMODE else None
+        keeps = standing in (CacheMode.ALONE, CacheMode.UNKNOWN) and kept
+        known, node.version = (
+            node.sent_version if node.attrs_until > time.monotonic() else now,
+            now if standing is CacheMode.UNKNOWN else None,
+        )
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0)
-        if known == now and not (standing is Standing.SHARED and self._kept(node.key)):
+        if known == now and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
-        return Later(partial(self._drop, node.key), reply)
+        return Deferred(partial(self._invalidate, node.key), reply)
 
     def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int) -> bytes:
         node.handles += 1
@@ -363,24 +366,24 @@ class Operations:
             unchanged = was == version(os.stat(node.fd))
             if unchanged and self._sharing.untouched(node.key):
                 same.add(number)
-            elif not unchanged or self._sharing.standing(node.key) is not Standing.UNKNOWN:  # on NFS its times are all that can be known
+            elif not unchanged or self._sharing.cache_mode(node.key) is not CacheMode.UNKNOWN:  # on NFS its times are all that can be known
                 node.opened = node.version = None
                 changed.add(number)
         return same, changed
 
-    def read(self, r: Request) -> int | Later:
+    def read(self, r: Request) -> int | Deferred:
         fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
         f = self.handles.file(fh)
-        self.nodes.contents(r.node)
+        self.nodes.mark_cached(r.node)
         if self._sharing.shared(f.key) and not self._mapped.reads(f.key, r.pid, f.fd):
             answer = partial(self._mapped.answer, f.key, f.fd, min(size, p.MAX_WRITE), offset)
-            return Later(partial(self._mapped.touched, f.key, f.fd), answer)
+            return Deferred(partial(self._mapped.touched, f.key, f.fd), answer)
         return f.read_into(r.data[:size], offset)
 
     def write(self, r: Request) -> bytes:
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         data = r.body[p.READ_IN.size : p.READ_IN.size + size]
-        self.nodes.contents(r.node)
+        self.nodes.mark_cached(r.node)
         if flags & p.WRITE_CACHE:
             n = self._mapped.write_back((f := self.handles.file(fh)).key, f.fd, f.flags, data, offset)
         elif r.through >= 0:
@@ -423,7 +426,7 @@ class Operations:
         number = p.RELEASE_IN.unpack_from(r.body)[0]
         self.locks.release(number)
         node = self.nodes.by_id.get(r.node)
-        if node is not None and node.regular and self._sharing.standing(node.key) is Standing.ALONE:
+        if node is not None and node.regular and self._sharing.cache_mode(node.key) is CacheMode.ALONE:
             node.version = settled(node.opened or version(os.stat(node.fd)))
         if self.handles.release(number) is not None and node is not None:
             node.handles -= 1
@@ -433,7 +436,7 @@ class Operations:
 
     def opendir(self, r: Request) -> bytes:
         node = self.nodes.own(r.node)
-        self.nodes.by_name(node)
+        self.nodes.check_not_stale(node)
         return self._opened_directory(r, node, os.O_RDONLY)
 
     def _opened_directory(self, r: Request, node: Node, mode: int) -> bytes:

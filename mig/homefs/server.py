@@ -21,25 +21,25 @@ from collections.abc import Callable
 from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
-from mig.homefs.access_log import Using
+from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import AskCaller, nobody_knows
 from mig.homefs.channel import Channel
 from mig.homefs.coherence import invalidate
-from mig.homefs.coherence.contents import Sharing
-from mig.homefs.coherence.dir_watch import Changes
-from mig.homefs.coherence.mappings import Ask, Listener, NobodyListens, nobody_asks
-from mig.homefs.coherence.writeback_errors import Unwritten
+from mig.homefs.coherence.contents import SharingTracker
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.mappings import Ask, Listener, NullListener, nobody_asks
+from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.credentials import Groups
-from mig.homefs.guest import Guest, Held, Key
+from mig.homefs.guest import Guest, Key, OriginalFiles
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
 from mig.homefs.mount import Layer, Mount
-from mig.homefs.node import Validity
+from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import unlinked
 from mig.homefs.special.file_offsets import Descriptions
-from mig.homefs.special.service_sockets import Files, Offer, nobody_offers
-from mig.homefs.special.socket_names import GuestNames
-from mig.homefs.special.synthetic import Synthetic
+from mig.homefs.special.service_sockets import Offer, ServiceFiles, nobody_offers
+from mig.homefs.special.socket_names import SavedSockets
+from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.undo.rollback import rights
 from mig.homefs.undo.rollback.restore import Result
 from mig.homefs.undo.writer.log import UndoLog
@@ -73,7 +73,7 @@ class HomeServer:
         root: str = "/",
         *,
         groups: Groups | None = None,
-        validity: Validity | None = None,
+        validity: CacheTimeouts | None = None,
         secure: Callable[[socket.socket], socket.socket] | None = None,
         ask: Ask = nobody_asks,
         offer: Offer = nobody_offers,
@@ -89,21 +89,21 @@ class HomeServer:
         if len(token) != p.TOKEN_SIZE:
             raise ValueError(f"the token must have {p.TOKEN_SIZE} bytes")
         self._token, self._secure, self.ask, self.offer, self.ask_dying = token, secure, ask, offer, ask_dying
-        self.services, self.parts, self.using = Files(), parts, Using()
+        self.services, self.parts, self.access_log = ServiceFiles(), parts, AccessLog()
         self.groups: Groups = {} if groups is None else groups
         self.guest = Guest()
-        self.held = Held()
+        self.held = OriginalFiles()
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
-        self.names = GuestNames()
+        self.names = SavedSockets()
         self.guest_locks = GuestLocks()
-        self.validity = validity or Validity()
+        self.validity = validity or CacheTimeouts()
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         # nodes of two mounts, and as many again for open files, sockets and duplicates
         self.max_open = (hard if hard != resource.RLIM_INFINITY else 1 << 20) // 3
         self.root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        self.synthetic = Synthetic(self.root_fd)
+        self.synthetic = SyntheticFiles(self.root_fd)
         self._lock = threading.Lock()
         self.undo_log = UndoLog(self.validity.hidden, os.path.realpath(root))
         self._mounts: dict[str, Mount] = {}
@@ -111,12 +111,12 @@ class HomeServer:
         """Mounts that still have a connection thread."""
         self._ended = threading.Condition(self._lock)
         self._known: set[str] = set()
-        self._over: set[str] = set()
+        self._fenced: set[str] = set()
         """Names of fenced mounts, which may not reconnect."""
-        self.changes = Changes(self.mounts)
-        listener = listener or NobodyListens()
-        self.unwritten = Unwritten(listener.unwritten)
-        self.sharing = Sharing(self.drop, self.changes, stand_in, self.using.is_copied_by, listener.opened)
+        self.changes = DirectoryWatcher(self.mounts)
+        listener = listener or NullListener()
+        self.unwritten = WritebackErrors(listener.unwritten)
+        self.sharing = SharingTracker(self.invalidate, self.changes, stand_in, self.access_log.is_copied_by, listener.opened)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 
@@ -179,7 +179,7 @@ class HomeServer:
                 if kind == p.REQUESTS:
                     Channel(s, mount.operations, self.groups, MountRights(self, mount, source), mount).run()
                 else:
-                    mount.notices.run(s)
+                    mount.invalidator.run(s)
             except (OSError, EOFError) as e:
                 log.info("a connection of mount %s ended: %s", name, e)
             finally:
@@ -187,7 +187,7 @@ class HomeServer:
 
     def _join(self, name: str, s: socket.socket, kind: bytes) -> Mount:
         with self._lock:
-            if name in self._over:
+            if name in self._fenced:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, "the guest runs elsewhere now")
             mount = self._mounts.get(name)
             if mount is None:
@@ -196,7 +196,7 @@ class HomeServer:
             self._served.add(mount)
             mount.sockets.append(s)
             if kind == p.NOTIFICATIONS:
-                mount.notices.connected(s)
+                mount.invalidator.connected(s)
             return mount
 
     def _leave(self, mount: Mount, s: socket.socket, kind: bytes) -> None:
@@ -207,7 +207,7 @@ class HomeServer:
                 del self._mounts[mount.name]
             last = not mount.sockets
         if self.undo_log.on:
-            self.guest_locks.outlive(mount.locks)
+            self.guest_locks.keep_for_restart(mount.locks)
         mount.locks.close()  # a thread of ours that waits for a lock must not get it now
         mount.shut_down()
         if last:
@@ -248,13 +248,13 @@ class HomeServer:
         for key in {key for m in self.mounts() for key in unlinked.files(m.handles, self.validity.hidden) if self.sharing.shared(key)}:
             self.let_go(key)
 
-    def kept(self, key: Key) -> bool:
+    def is_cached(self, key: Key) -> bool:
         """Return whether any host may have pages or attributes of this file cached."""
-        return any(m.nodes.keeps(key) is not None for m in self.mounts())
+        return any(m.nodes.cached_id(key) is not None for m in self.mounts())
 
-    def drop(self, key: Key, then: Callable[[], None]) -> None:
+    def invalidate(self, key: Key, then: Callable[[], None]) -> None:
         """Invalidate a file's cache on every host, and call ``then`` when all have acknowledged."""
-        told = [(m, node) for m in self.mounts() if (node := m.nodes.keeps(key)) is not None]
+        told = [(m, node) for m in self.mounts() if (node := m.nodes.cached_id(key)) is not None]
         if not told:
             return then()
         left = iter(range(len(told) - 1, -1, -1))  # next() is atomic: hosts answer in threads of their own
@@ -264,12 +264,12 @@ class HomeServer:
                 then()
 
         for mount, node in told:
-            mount.notices.tell([invalidate.stale_file(node)], dropped)
+            mount.invalidator.send([invalidate.stale_file(node)], dropped)
 
     def let_go(self, key: Key) -> bool:
         """Invalidate a shared mapped file on every host while the guest is frozen, and return whether all acknowledged in time."""
         done = threading.Event()
-        self.drop(key, done.set)
+        self.invalidate(key, done.set)
         if not done.wait(timeouts.BARRIER()):
             return False
         for m in self.mounts():
@@ -326,7 +326,7 @@ class HomeServer:
     def note_use(self, file: str) -> None:
         """Start the access log in ``file`` (:class:`mig.messages.file_server.NoteUse`).  Raises :class:`MigError`."""
         try:
-            self.using.begin(file)
+            self.access_log.begin(file)
         except OSError as e:
             raise MigError(f"what the guest uses of home's files cannot be noted in {file}: {e.strerror}") from e
         with self._lock:
@@ -338,8 +338,8 @@ class HomeServer:
         """Fence all mounts and roll home's files back to the mark ``to`` (:class:`mig.messages.file_server.Undo`).  Raises
         :class:`MigError`.
         """
-        self._end_mounts()
-        self.unwritten.undone()
+        self._fence_mounts()
+        self.unwritten.clear()
         if conflicts := self.descriptions.conflicts(to):
             return Result(conflicts)
         try:
@@ -350,12 +350,12 @@ class HomeServer:
             self.descriptions.rewind(to)
         return result
 
-    def _end_mounts(self) -> None:
+    def _fence_mounts(self) -> None:
         """Fence all mounts: after this returns, no request of their hosts is running or will run."""
         with self._ended:
-            self._over |= self._known
+            self._fenced |= self._known
             for m in self._served:
-                m.over = True
+                m.fenced = True
                 m.shut_down()
             if not self._ended.wait_for(lambda: not self._served, timeouts.DROPPED()):
                 raise MigError("a request of the guest's host is still being done at home")
@@ -369,7 +369,7 @@ class HomeServer:
         for m in self.mounts():
             m.shut_down()
         self.undo_log.close()
-        self.using.close()
+        self.access_log.close()
         self.sharing.end()
         self.changes.close()
         self.held.close()
@@ -396,7 +396,7 @@ class MountRights:
         """Return True if the guest holds the file, False if it is only an ancestor of a held file, else None."""
         if self.access(key) is not None:
             return True
-        return False if key in self._server.held.holdings().ways else None
+        return False if key in self._server.held.holdings().ancestors else None
 
     def uses(self, node: int) -> None:
         """Add ``node`` to the access log."""

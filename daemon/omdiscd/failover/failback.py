@@ -64,7 +64,7 @@ class FailbackHandler:
         """Terminate this node's copy of ``job`` as at a shutdown, keeping its checkpoint."""
         while str(state.tree(job)) in self._beginning:
             await asyncio.sleep(_POLL_S)
-        if (who := await asyncio.to_thread(takeover.stand_in, job)) is None:
+        if (who := await asyncio.to_thread(takeover.deputy, job)) is None:
             return
         log.info("job %s fails back to its home: process %d is terminated here", job, who.pid)
         if (agent := self._agent(who.pid)) is not None and agent.state is not None:

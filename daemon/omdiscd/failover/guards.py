@@ -174,7 +174,7 @@ class Guards:
         with contextlib.suppress(MigError):
             if claim := guard_state.claims(job).last:
                 self._tasks.spawn(self._withdraw_claim(guard_state.of(guard_state.job(job).about()), claim))
-        if (who := await asyncio.to_thread(takeover.stand_in, job)) is not None:
+        if (who := await asyncio.to_thread(takeover.deputy, job)) is not None:
             os.kill(who.pid, signal.SIGKILL)  # the job ends with it
             await asyncio.sleep(_RETRY_S)
         await asyncio.to_thread(takeover.forget, job)
@@ -268,7 +268,7 @@ class Guards:
             for g in guard_state.over():
                 with contextlib.suppress(*SILENT):
                     await ask(g.node(g.guard), nodes.Over(job=g.job), nodes.Heard)
-                    guard_state.told(g)
+                    guard_state.clear_over(g)
             await asyncio.sleep(_REPORT_S)
 
     async def _check_failover(self, kept: Kept, about: About) -> None:
@@ -332,7 +332,7 @@ class Guards:
         """Turn the replica of job ``name`` into a local checkpoint, and return that checkpoint's store."""
         self._taking.add(name)
         try:
-            return await asyncio.to_thread(takeover.over, name, self._groups(about), output)
+            return await asyncio.to_thread(takeover.take_over, name, self._groups(about), output)
         finally:
             self._taking.discard(name)
 

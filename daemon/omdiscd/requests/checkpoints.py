@@ -195,7 +195,7 @@ class CheckpointOperations:
         name = call.read(c.Drop).checkpoint
         if guarded(name):
             about = self._guarded(call, name)
-            if (who := await asyncio.to_thread(takeover.stand_in, name.partition("/")[0])) is not None:
+            if (who := await asyncio.to_thread(takeover.deputy, name.partition("/")[0])) is not None:
                 raise BadInput(f"{about.comm} ({who.pid}) still runs here; nothing was done")
             await asyncio.to_thread(state.forget, name.partition("/")[0])
             return {"dropped": f"{name}, the copy of {about.comm} ({about.pid}) that this node had as its guard,"}

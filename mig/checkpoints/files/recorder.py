@@ -41,8 +41,8 @@ class _Tracked(NamedTuple):
     mount: Mount
     inner: Layer | None
 
-    def over(self, table: Table) -> Table:
-        return self.recorder.over(self.inner.over(table) if self.inner else table, self.mount)
+    def wrap(self, table: Table) -> Table:
+        return self.recorder.wrap(self.inner.wrap(table) if self.inner else table, self.mount)
 
 
 class Recorder:
@@ -62,7 +62,7 @@ class Recorder:
         if not self._tracks_since:
             self._tracks_since = time.time_ns()
             for mount in self._server.mounts():
-                mount.switch(notes=mount.noted.on)
+                mount.switch(notes=mount.undo_layer.on)
         self._began = m.began or self._began
         if m.number is not None:
             self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
@@ -72,11 +72,11 @@ class Recorder:
                 self._tracker.add(os.path.realpath(path) if m.number is None else path)
         return self._tracker.log.unwritten
 
-    def over(self, table: Table, mount: Mount) -> Table:
+    def wrap(self, table: Table, mount: Mount) -> Table:
         """Return ``table`` with the tracking handlers for ``mount``, if tracking is on."""
         if not self._tracks_since:
             return table
-        return self._tracker.over(table, mount.operations, is_root=0 in self._server.guest.uids)
+        return self._tracker.wrap(table, mount.operations, is_root=0 in self._server.guest.uids)
 
     @property
     def _user(self) -> User:

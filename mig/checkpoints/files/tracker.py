@@ -13,7 +13,7 @@ from mig.checkpoints.files.accesses import Writer
 from mig.checkpoints.files.entry import SMALL, Entry, digest
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.operations import Deferred, Operations, Request
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 
@@ -66,7 +66,7 @@ class Tracker:
             path = os.readlink(b"/proc/self/fd/%d" % fd).removeprefix(self.root)
         return path.removesuffix(_DELETED), not path.endswith(_DELETED)
 
-    def over(self, table: Table, o: Operations, *, is_root: bool) -> Table:
+    def wrap(self, table: Table, o: Operations, *, is_root: bool) -> Table:
         """Return ``table`` with tracking handlers.  Unless the guest ``is_root``, root's requests come from a restore and are not
         tracked.
         """
@@ -74,11 +74,11 @@ class Tracker:
         def then(op: int, note: _Note) -> Do:
             do = table[op]
 
-            def tracked(q: Request) -> bytes | int | Later:
+            def tracked(q: Request) -> bytes | int | Deferred:
                 node = q.node  # CREATE changes it
                 reply = do(q)
                 if q.uid or is_root:
-                    answer = reply.reply if isinstance(reply, Later) else reply
+                    answer = reply.reply if isinstance(reply, Deferred) else reply
                     note(o, q, node, answer if isinstance(answer, bytes) else b"")
                 return reply
 
@@ -92,7 +92,7 @@ class Tracker:
         }  # fmt: skip
         write = table[p.WRITE]
 
-        def written(q: Request) -> bytes | int | Later:  # pages of a mapping are written in root's name
+        def written(q: Request) -> bytes | int | Deferred:  # pages of a mapping are written in root's name
             self._change(o.handles.file(p.U64.unpack_from(q.body)[0]).key)
             return write(q)
 

@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from mig.errors import MigError
 from mig.guard.files import disk_space, local_copies
-from mig.guard.files.changes import Changes, Link, Thing
-from mig.guard.files.file_handles import Known
+from mig.guard.files.changes import Changes, FileInfo, Link
+from mig.guard.files.file_handles import HandleJournal
 from mig.guard.files.table import BLOCK
 from mig.homefs.undo.rollback import rights
 from mig.homefs.undo.writer import durable
@@ -27,7 +27,7 @@ _PLACE = 1 << 62
 """First number for the directories in which files are parked during renames."""
 
 
-class Putting:
+class ResultApplier:
     """One attempt to apply ``changes`` to home's tree ``root``.  Needs root; raises ``OSError``.
 
     ``notes`` is the journal for resuming after a crash.  ``apart`` is the directory for the job's versions of conflicting files, created
@@ -39,10 +39,10 @@ class Putting:
         """The conflicting paths, as the job knows them."""
         self._changes, self._apart = changes, os.fsencode(apart)
         self._root = os.fsencode(os.path.realpath(root)).rstrip(b"/")
-        self._known = Known(notes)
+        self._journal = HandleJournal(notes)
         self._paths = {number: thing.origin for number, thing in changes.things.items() if thing.origin}
         self._apart_of: dict[int, int] = {}
-        self._begun = self._known.is_again
+        self._begun = self._journal.is_again
         """Whether anything at home may have been changed."""
         self._renamed_only = set[int]()
         """Files whose contents the job has not changed, and others have: they stay as they are."""
@@ -50,27 +50,27 @@ class Putting:
         gone = {t.origin for link in changes.gone if stat.S_ISDIR((t := changes.things[link.thing]).mode)}
         self._places = {link.above: _surviving(changes.things[link.above].origin, gone) for link in changes.gone}
         """For each directory, its nearest ancestor that is not removed, in which files are parked during renames."""
-        if not self._known.is_again:
+        if not self._journal.is_again:
             for number, path in self._paths.items():
-                self._known.look(number, self._root + path)
+                self._journal.add_path(number, self._root + path)
             for n, path in enumerate(sorted(set(self._places.values())), 1):
-                self._known.look(_PLACE + n, self._root + path)
-            self._known.sync()
+                self._journal.add_path(_PLACE + n, self._root + path)
+            self._journal.sync()
         numbers = {path: _PLACE + n for n, path in enumerate(sorted(set(self._places.values())), 1)}
         self._place_of = {directory: self._fds.get(numbers[path], -1) for directory, path in self._places.items()}
 
     @property
     def _fds(self) -> dict[int, int]:
-        return self._known.fds
+        return self._journal.fds
 
-    def there(self) -> Iterator[tuple[int, int]]:
+    def changed_files(self) -> Iterator[tuple[int, int]]:
         """Yield the number and a readable descriptor (-1 if home has none) of each regular file whose contents the job may have changed."""
         for number, thing in self._changes.things.items():
             if thing.changed and thing.is_here:
                 with _Opened(self._fds.get(number, -1), os.O_RDONLY) as fd:
                     yield number, fd
 
-    def check_room(self, blocks: Iterable[tuple[int, int, int]]) -> None:
+    def check_space(self, blocks: Iterable[tuple[int, int, int]]) -> None:
         """Check that ``blocks`` fit on home's disks (:func:`mig.guard.files.disk_space.check`).  Call before :meth:`put_names`."""
         disk_space.check(self._changes, self._fds, blocks)
 
@@ -100,7 +100,7 @@ class Putting:
                     self._renamed_only.add(number)
             elif not self._may_change(number, thing):
                 self._set_apart(number, thing)
-            elif _is_unchanged(thing) and number not in self._known.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
+            elif _is_unchanged(thing) and number not in self._journal.changing and not _is_as_it_was(os.stat(self._fds[number]), thing):
                 self._renamed_only.add(number)
 
     def _is(self, number: int, st: os.stat_result | None) -> bool:
@@ -136,7 +136,7 @@ class Putting:
             return  # that was done before
         if st is not None and stat.S_ISDIR(st.st_mode) and stat.S_ISDIR(thing.mode) and number not in self._fds:
             fd = os.open(link.name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-            self._known.add(number, fd, self._root + path)
+            self._journal.add(number, fd, self._root + path)
         elif directory < 0 or st is not None:
             self._set_apart(number, thing)
         elif number in self._aside:
@@ -147,21 +147,23 @@ class Putting:
         elif thing.origin:
             self._set_apart(number, thing)  # others have deleted or moved it
         else:
-            self._known.add(number, _make(thing, link.name, directory), self._root + path)
+            self._journal.add(number, _make(thing, link.name, directory), self._root + path)
 
     # -- what others have changed, too ---------------------------------------------------------------------------------------------------
 
-    def _may_change(self, number: int, thing: Thing, *, deletes: bool = False) -> bool:
+    def _may_change(self, number: int, thing: FileInfo, *, deletes: bool = False) -> bool:
         """Return whether the file can be changed without a conflict: either nobody else has changed it, or the job has not."""
         st = os.stat(self._fds[number])
-        return number in self._known.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
+        return (
+            number in self._journal.changing or _is_as_it_was(st, thing) or _is_as_now(st, thing) or (_is_unchanged(thing) and not deletes)
+        )
 
     def _conflict(self, number: int) -> bytes:
         path = self._paths.get(number, b"")
         self.conflicts.append(os.fsdecode(path))
         return path
 
-    def _set_apart(self, number: int, thing: Thing) -> None:
+    def _set_apart(self, number: int, thing: FileInfo) -> None:
         """Record a conflict, and redirect the job's version of the file into the ``apart`` directory if the guard has its contents."""
         path = self._conflict(number)
         if stat.S_ISDIR(thing.mode) or not (thing.is_here or stat.S_ISLNK(thing.mode)) or number in self._apart_of:
@@ -199,13 +201,13 @@ class Putting:
             except PermissionError:
                 self._set_apart(number, self._changes.things[number])
             else:
-                self._known.changes(number)
+                self._journal.begin_change(number)
         return _Opened(self._file(number), os.O_WRONLY)
 
     def _file(self, number: int) -> int:
         return self._apart_of.get(number, self._fds.get(number, -1))
 
-    def _written(self) -> Iterator[tuple[int, Thing]]:
+    def _written(self) -> Iterator[tuple[int, FileInfo]]:
         """Yield the files that must end up as the job has left them."""
         for number, thing in self._changes.things.items():
             if thing.changed and self._file(number) >= 0 and number not in self._renamed_only:
@@ -257,7 +259,7 @@ class Putting:
 
     def close(self, *, over: bool) -> None:
         """Close all descriptors.  ``over``: everything is applied and synced, so the journal is removed."""
-        self._known.close(over=over or not self._begun)
+        self._journal.close(over=over or not self._begun)
         for fd in self._apart_of.values():
             os.close(fd)
 
@@ -298,7 +300,7 @@ def _look(directory: int, name: bytes) -> os.stat_result | None:
         return None
 
 
-def _is_as_it_was(st: os.stat_result, thing: Thing) -> bool:
+def _is_as_it_was(st: os.stat_result, thing: FileInfo) -> bool:
     """Return whether a file at home is still as it was at the checkpoint."""
     mode, size, mtime = thing.was
     if stat.S_IFMT(st.st_mode) != stat.S_IFMT(mode):
@@ -306,17 +308,17 @@ def _is_as_it_was(st: os.stat_result, thing: Thing) -> bool:
     return not stat.S_ISREG(mode) or (st.st_size, st.st_mtime_ns) == (size, mtime)
 
 
-def _is_as_now(st: os.stat_result, thing: Thing) -> bool:
+def _is_as_now(st: os.stat_result, thing: FileInfo) -> bool:
     """Return whether a file at home is already as the job has left it, from an earlier attempt."""
     return (st.st_mode, st.st_size, st.st_mtime_ns) == (thing.mode, thing.size, thing.mtime)
 
 
-def _is_unchanged(thing: Thing) -> bool:
+def _is_unchanged(thing: FileInfo) -> bool:
     """Return whether the job has left the file's mode, size and mtime unchanged."""
     return (thing.mode, thing.size, thing.mtime) == thing.was
 
 
-def _make(thing: Thing, name: bytes, directory: int) -> int:
+def _make(thing: FileInfo, name: bytes, directory: int) -> int:
     if stat.S_ISDIR(thing.mode):
         os.mkdir(name, 0o700, dir_fd=directory)
     elif stat.S_ISLNK(thing.mode):
@@ -326,7 +328,7 @@ def _make(thing: Thing, name: bytes, directory: int) -> int:
     return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
 
 
-def _set_attributes(fd: int, thing: Thing, *, keeps_mode: bool) -> bool:
+def _set_attributes(fd: int, thing: FileInfo, *, keeps_mode: bool) -> bool:
     """Set those attributes of ``thing`` that differ.  Returns False if the job's user lacks permission."""
     path, st = f"/proc/self/fd/{fd}", os.fstat(fd)
     try:

@@ -15,13 +15,13 @@ import msgpack
 
 from mig.checkpoints.files.marks import BLANK, shown_as
 from mig.errors import MigError
-from mig.guard.files.scan import look_at
+from mig.guard.files.scan import stat_file
 from mig.guard.files.table import Entry, Table
 
 _BLANK = BLANK.encode()
 
 
-class Thing(NamedTuple):
+class FileInfo(NamedTuple):
     """A file or directory as the job has left it."""
 
     mode: int
@@ -59,7 +59,7 @@ class Changes:
     first.
     """
 
-    things: dict[int, Thing] = field(default_factory=dict)
+    things: dict[int, FileInfo] = field(default_factory=dict)
     gone: list[Link] = field(default_factory=list)
     new: list[Link] = field(default_factory=list)
 
@@ -72,7 +72,7 @@ class Changes:
         """Deserialize and validate the result of :meth:`pack`.  Raises :class:`MigError`."""
         try:
             things, gone, new = msgpack.unpackb(packed, use_list=False, strict_map_key=False)
-            out = cls({int(n): Thing(*t) for n, t in things}, [Link(*a) for a in gone], [Link(*a) for a in new])
+            out = cls({int(n): FileInfo(*t) for n, t in things}, [Link(*a) for a in gone], [Link(*a) for a in new])
             for link in out.gone + out.new:
                 if link.name in (b"", b".", b"..") or b"/" in link.name or not {link.above, link.thing} <= out.things.keys():
                     raise ValueError(f"{link.name!r} is no name in a directory")
@@ -82,7 +82,7 @@ class Changes:
 
 
 @dataclass
-class Laid:
+class Layout:
     """The record of a tree's creation: the time (ns since 1970), and the inode number of each table entry."""
 
     when: int
@@ -92,12 +92,12 @@ class Laid:
 class _Now:
     """A scan of the tree's current state."""
 
-    def __init__(self, tree: str, laid: Laid, table: Table) -> None:
+    def __init__(self, tree: str, laid: Layout, table: Table) -> None:
         self._since = laid.when
         self.was = dict[int, tuple[Entry, bytes]]()
         for entry, inode, path in zip(table.entries, laid.inodes, table.paths(), strict=True):
             self.was.setdefault(inode, (entry, path or b"/"))
-        self.things: dict[int, Thing] = {}
+        self.things: dict[int, FileInfo] = {}
         self.links: dict[tuple[int, bytes], int] = {}
         """The file number behind each entry.  Files that the job created have negative numbers, because they may reuse a deleted file's
         inode.
@@ -122,7 +122,7 @@ class _Now:
                     waiting.append(path)
 
     def _add(self, path: bytes) -> int:
-        fact = look_at(path)
+        fact = stat_file(path)
         st = fact.st
         if (known := self._number.get(st.st_ino)) is not None:
             return known
@@ -130,7 +130,7 @@ class _Now:
         is_same = entry is not None and stat.S_IFMT(shown_as(entry.mode)) == stat.S_IFMT(st.st_mode) and entry.target == fact.target
         number = self._number[st.st_ino] = st.st_ino if is_same else -st.st_ino
         xattrs = {name: value for name, value in fact.xattrs.items() if name != _BLANK}
-        self.things[number] = Thing(
+        self.things[number] = FileInfo(
             st.st_mode, st.st_uid, st.st_gid, st.st_size, st.st_atime_ns, st.st_mtime_ns, st.st_rdev, fact.target, xattrs,
             st.st_ctime_ns > self._since or not is_same, stat.S_ISREG(st.st_mode) and _BLANK not in fact.xattrs,
             origin if is_same else b"", (entry.mode, entry.size, entry.mtime) if entry and is_same else (0, 0, 0),
@@ -138,7 +138,7 @@ class _Now:
         return number
 
 
-def changes(tree: str, table: Table, laid: Laid) -> Changes:
+def changes(tree: str, table: Table, laid: Layout) -> Changes:
     """Return all changes to ``tree`` since it was laid out."""
     now, out = _Now(tree, laid, table), Changes()
     was = {(laid.inodes[e.parent], e.name): inode for e, inode in zip(table.entries, laid.inodes, strict=True) if e.parent >= 0}
@@ -154,6 +154,6 @@ def changes(tree: str, table: Table, laid: Laid) -> Changes:
     return out
 
 
-def _gone(e: Entry, path: bytes) -> Thing:
+def _gone(e: Entry, path: bytes) -> FileInfo:
     was = e.mode, e.size, e.mtime
-    return Thing(e.mode, e.uid, e.gid, e.size, e.atime, e.mtime, e.rdev, e.target, e.xattrs, False, False, path, was)
+    return FileInfo(e.mode, e.uid, e.gid, e.size, e.atime, e.mtime, e.rdev, e.target, e.xattrs, False, False, path, was)

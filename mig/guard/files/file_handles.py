@@ -16,7 +16,7 @@ from mig.kernel.fullio import pread_all, write_all
 _THERE, _CHANGING, _BY_PATH, _LEFT = 0, 1, 2, 3
 
 
-class Known:
+class HandleJournal:
     """O_PATH descriptors of files by number, journaled in ``file``.  Raises ``OSError``."""
 
     def __init__(self, file: str) -> None:
@@ -71,7 +71,7 @@ class Known:
             else:
                 os.close(fd)
 
-    def look(self, number: int, path: bytes) -> None:
+    def add_path(self, number: int, path: bytes) -> None:
         """Register the file at ``path``, if there is one, as ``number``.  Call before anything is changed."""
         if (fd := _opened(path)) >= 0:
             self.add(number, fd, path)
@@ -86,7 +86,7 @@ class Known:
         else:
             self._note(_THERE, number, _top(path, os.fstat(fd).st_dev), handle)
 
-    def changes(self, number: int) -> None:
+    def begin_change(self, number: int) -> None:
         """Record that the contents of the file ``number`` are about to be changed."""
         if number not in self._noted:
             self._noted.add(number)

@@ -20,14 +20,14 @@ import msgpack
 
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.guard.files import local_copies
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import Key
 from mig.homefs.mount import Mount
 from mig.homefs.node import Node
-from mig.homefs.operations import Later, Request
+from mig.homefs.operations import Deferred, Request
 from mig.homefs.server import HomeServer
 from mig.kernel import syscalls
 
@@ -60,7 +60,7 @@ class Partial:
 
         return layer
 
-    def over(self, table: Table) -> Table:
+    def wrap(self, table: Table) -> Table:
         """Return ``table`` with handlers that first fill the blanks that they need."""
         return table | {
             p.LOOKUP: self._inside(table[p.LOOKUP], named=True), p.OPENDIR: self._inside(table[p.OPENDIR], named=False),
@@ -74,7 +74,7 @@ class Partial:
     def _inside(self, do: Do, *, named: bool) -> Do:
         """Wrap a handler that needs a directory's entries.  ``named``: the request is for one name in it."""
 
-        def looks(q: Request) -> bytes | int | Later:
+        def looks(q: Request) -> bytes | int | Deferred:
             if q.node not in self._whole:
                 node = self._nodes.get(q.node)
                 if (made := _mark(node)) is not None and not self._fill(node, made):
@@ -86,19 +86,19 @@ class Partial:
         return looks
 
     def _opens(self, do: Do) -> Do:
-        def opens(q: Request) -> bytes | int | Later:
+        def opens(q: Request) -> bytes | int | Deferred:
             return self._needs(opens, do, q, empties=bool(p.OPEN_IN.unpack_from(q.body)[0] & os.O_TRUNC))
 
         return opens
 
     def _resizes(self, do: Do) -> Do:
-        def resizes(q: Request) -> bytes | int | Later:
+        def resizes(q: Request) -> bytes | int | Deferred:
             valid, _, _, size, *_ = p.SETATTR_IN.unpack_from(q.body)
             return self._needs(resizes, do, q, empties=not size) if valid & p.FATTR_SIZE else do(q)
 
         return resizes
 
-    def _needs(self, again: Do, do: Do, q: Request, *, empties: bool) -> bytes | int | Later:
+    def _needs(self, again: Do, do: Do, q: Request, *, empties: bool) -> bytes | int | Deferred:
         """Run ``do`` once the file has its contents, which are not needed if the request ``empties`` it."""
         node = self._nodes.get(q.node)
         made = _mark(node) if node.regular else None
@@ -113,7 +113,7 @@ class Partial:
     def _lists(self, do: Do) -> Do:
         mark = BLANK.encode() + b"\0"
 
-        def lists(q: Request) -> bytes | int | Later:
+        def lists(q: Request) -> bytes | int | Deferred:
             if _mark(self._nodes.get(q.node)) is None:
                 return do(q)
             size, rest = p.XATTR_IN.unpack_from(q.body)
@@ -174,7 +174,7 @@ class Partial:
 
     # -- waiting ---------------------------------------------------------------------------------------------------------------------
 
-    def _wait(self, do: Do, q: Request, path: bytes) -> Later:
+    def _wait(self, do: Do, q: Request, path: bytes) -> Deferred:
         """Report ``path`` as missing, and return a deferred reply that repeats the request once it has arrived."""
         again = Request(q.node, q.unique, q.uid, q.pid, body=memoryview(bytes(q.body)), buffer=memoryview(b""))
         who = syscalls.setfsuid(-1), syscalls.setfsgid(-1)
@@ -196,13 +196,13 @@ class Partial:
             Credentials(self._server.groups, self._server.guest).become(*who)
             return _now(do(again))
 
-        return Later(begin, reply)
+        return Deferred(begin, reply)
 
 
 def _hidden(do: Do, at: int) -> Do:
     """Wrap an xattr handler so that it hides the blank marker.  ``at`` is the offset of the attribute's name in the request."""
 
-    def hides(q: Request) -> bytes | int | Later:
+    def hides(q: Request) -> bytes | int | Deferred:
         if p.name_at(q.body, at) == BLANK.encode():
             raise OSError(errno.ENODATA, "no such attribute")
         return do(q)
@@ -210,8 +210,8 @@ def _hidden(do: Do, at: int) -> Do:
     return hides
 
 
-def _now(reply: bytes | int | Later) -> bytes:
-    while isinstance(reply, Later):
+def _now(reply: bytes | int | Deferred) -> bytes:
+    while isinstance(reply, Deferred):
         done = threading.Event()
         reply.begin(done.set)
         done.wait()
@@ -222,7 +222,7 @@ def _now(reply: bytes | int | Later) -> bytes:
 
 def _origins(root: str) -> dict[Key, Key]:
     """Map the key of each file in the tree to its key at home."""
-    store = Store(os.path.dirname(root))
+    store = Replica(os.path.dirname(root))
     device = os.stat(root).st_dev
     return {(device, inode): entry.key for entry, inode in zip(store.table.entries, store.laid().inodes, strict=True)}
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from mig import wire
 from mig.errors import MigError
 from mig.guard.files import contents, local_copies
-from mig.guard.files.apply_results import Putting
+from mig.guard.files.apply_results import ResultApplier
 from mig.guard.files.as_user import as_user
 from mig.guard.files.changes import Changes, changes
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.guard.files.table import BLOCK, DIGEST, MOST, blocks
 from mig.homefs.undo import files
 from mig.kernel import syscalls
@@ -27,7 +27,7 @@ _WHOLE = "came-back-whole"
 
 
 @dataclass
-class Taken:
+class Outcome:
     """The outcome of a transfer of results.  ``conflicts`` lists paths that others at home have changed too, and that were left alone."""
 
     files: int = 0
@@ -35,7 +35,7 @@ class Taken:
     conflicts: list[str] = field(default_factory=list)
 
 
-def give(conn: socket.socket, store: Store, tree: str) -> None:
+def give(conn: socket.socket, store: Replica, tree: str) -> None:
     """Send the job's changes to ``tree`` from the guard, and return once home has verified them on its disk.
 
     Nothing may change the tree any more.  Raises like :func:`take`.
@@ -68,7 +68,7 @@ def _paths(tree: str) -> dict[int, str]:
     return {os.lstat(p).st_ino: p for d, _, names in os.walk(tree) for p in (f"{d}/{name}" for name in names)}
 
 
-def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Taken:
+def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Outcome:
     """Receive and apply the job's changes at home, whose files must be rolled back to the checkpoint of the takeover.
 
     ``kept`` is the job's checkpoint directory, needed until the guard has the acknowledgement.  ``apart`` receives the job's versions of
@@ -80,7 +80,7 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Take
     packed_changes = wire.recv_exact(conn, _within(told.size))
     if (whole := Path(kept, _WHOLE)).exists():  # the guard has not heard of it
         wire.send(conn, **replicas.Arrived(bytes=0).to_map())
-        return Taken(**wire.unpack(whole.read_bytes()))
+        return Outcome(**wire.unpack(whole.read_bytes()))
     changed = Changes.unpack(packed_changes)
     workdir.room_on_disk(Path(kept), told.files)
     taken = as_user(kept, lambda: _take(conn, kept, changed, root, apart))
@@ -88,14 +88,14 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Take
     return taken
 
 
-def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: str) -> Taken:
+def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: str) -> Outcome:
     """Spool, apply and verify the changes.  Runs as the job's user, so it can do no more than the job could."""
-    taken, is_over = Taken(), False
+    taken, is_over = Outcome(), False
     with syscalls.as_root():
         spool = os.fdopen(os.open(kept, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), "w+b")
-    putting = Putting(root, changed, f"{kept}/came-back", apart)
+    putting = ResultApplier(root, changed, f"{kept}/came-back", apart)
     try:
-        digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.there()]
+        digests = [(number, local_copies.digests(fd, os.fstat(fd).st_size) if fd >= 0 else b"") for number, fd in putting.changed_files()]
         packed = wire.dumps({"own": digests})
         wire.send(conn, **replicas.Own(size=len(packed)).to_map())
         conn.sendall(packed)
@@ -109,7 +109,7 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
             sizes += [(_number(key), number * BLOCK, len(data))] if data else []
         contents.end(contents.InFile(spool))
         spool.seek(0)
-        putting.check_room(sizes)
+        putting.check_space(sizes)
         putting.put_names()
         for key, number, data in contents.receive(contents.InFile(spool)):
             putting.write(_number(key), data or b"", number * BLOCK)

@@ -49,7 +49,7 @@ class Fact:
 
 
 @dataclass
-class Seen:
+class ScanResult:
     """The result of a scan."""
 
     root: Key
@@ -66,20 +66,20 @@ class TooMany(Exception):
     """The scan has found more than :data:`MOST_NAMES` names."""
 
 
-class Look:
+class Scanner:
     """A scanner of the tree below ``root``.  Needs root's privileges.  Methods raise :class:`TooMany`."""
 
     def __init__(self, root: str, used: Set[Key], near: Set[Key] = frozenset(), user: User = ROOT) -> None:
         """``used``: what the job has accessed.  ``near``: directories whose files it may need soon.  ``user``: the job's user."""
         top = os.fsencode(os.path.realpath(root))
-        fact = look_at(top)
-        self.seen = Seen((fact.st.st_dev, fact.st.st_ino))
+        fact = stat_file(top)
+        self.seen = ScanResult((fact.st.st_dev, fact.st.st_ino))
         self.seen.facts[self.seen.root] = fact
         self.used, self._near, self.user = used, near, user
         self._below: deque[tuple[Key, bool]] = deque()
         """Unused subdirectories of used ones, each with whether its parent holds modules."""
 
-    def at(self, directories: Iterable[tuple[Key, bytes]]) -> None:
+    def scan(self, directories: Iterable[tuple[Key, bytes]]) -> None:
         """Scan ``directories`` (key, current path) and, recursively, their used subdirectories."""
         waiting = deque(directories)
         while waiting:
@@ -93,11 +93,11 @@ class Look:
     def find(self, directory: Key, paths: Sequence[bytes]) -> None:
         """Scan a used directory that may be renamed back and forth between ``paths``."""
         for _ in range(_QUICK):
-            self.at((directory, path) for path in paths)
+            self.scan((directory, path) for path in paths)
             if directory in self.seen.names or not paths:
                 return
 
-    def beside(self) -> None:
+    def scan_unused(self) -> None:
         """Scan directories that the job has not used, up to :data:`BESIDE`: first those below modules, then the others."""
         for parts, most in BESIDE.items():
             end = len(self.seen.facts) + most
@@ -161,7 +161,7 @@ class Look:
         for name, inode in listed:
             path = above.rstrip(b"/") + b"/" + name
             try:
-                fact = look_at(name, fd, path)
+                fact = stat_file(name, fd, path)
             except FileNotFoundError:
                 continue  # taken away just now
             except OSError as e:
@@ -176,7 +176,7 @@ class Look:
         return out
 
 
-def look_at(name: bytes, directory: int | None = None, path: bytes = b"") -> Fact:
+def stat_file(name: bytes, directory: int | None = None, path: bytes = b"") -> Fact:
     """Return the attributes, symlink target and extended attributes of one file."""
     st = os.stat(name, dir_fd=directory, follow_symlinks=False)
     fact = Fact(st, path or name)

@@ -21,11 +21,11 @@ from mig.checkpoints.home_files import user_of
 from mig.errors import MigError
 from mig.guard.files import contents, scan
 from mig.guard.files.as_user import as_user, readable
-from mig.guard.files.scan import Fact, Look, Seen, TooMany, look_at
+from mig.guard.files.scan import Fact, Scanner, ScanResult, TooMany, stat_file
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Content, Key, Table, blocks
-from mig.guard.files.tree_at_mark import Log, tree_then
+from mig.guard.files.tree_at_mark import Log, table_at_mark
 from mig.homefs import access_log
-from mig.homefs.undo.old_contents import Past
+from mig.homefs.undo.old_contents import Snapshot
 from mig.homefs.undo.records import Found
 from mig.homefs.undo.rollback.rights import acting_as
 from mig.kernel import ready, syscalls
@@ -51,8 +51,8 @@ class Sent:
     bytes: int = 0
 
 
-class Then(Log, Protocol):
-    """The part of :class:`Past` that the sender uses."""
+class SnapshotView(Log, Protocol):
+    """The part of :class:`Snapshot` that the sender uses."""
 
     now: dict[Key, bytes]
     kept: dict[Key, str]
@@ -62,7 +62,7 @@ class Then(Log, Protocol):
     def read(self) -> None: ...
     def read_made(self) -> None: ...
     def read_names(self) -> None: ...
-    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None: ...
+    def revert(self, key: Key, buffer: memoryview, offset: int) -> None: ...
 
 
 def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = (), near: Iterable[str] = (), root: str = "/") -> Sent:
@@ -73,7 +73,7 @@ def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = ()
 
     Raises :class:`MigError`, ``OSError`` and ``EOFError``, after which ``conn`` is unusable.
     """
-    past = Past(f"{kept}/undo", mark)
+    past = Snapshot(f"{kept}/undo", mark)
     try:
         with access_log.copying(f"{kept}/used"):
             return _send(conn, kept, past, mark, extra, near, root)
@@ -81,12 +81,12 @@ def send(conn: socket.socket, kept: str, mark: int, *, extra: Iterable[str] = ()
         past.close()
 
 
-def _send(conn: socket.socket, kept: str, past: Past, mark: int, extra: Iterable[str], near: Iterable[str], root: str) -> Sent:
+def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: Iterable[str], near: Iterable[str], root: str) -> Sent:
     have = replicas.Have.from_map(wire.recv(conn))
     old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
     # the host may have written anything into the images from which these paths are
     used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
-    look = Look(root, used, access_log.used_by_name(near, ways=False), user_of(Kept(Path(kept))))
+    look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(Kept(Path(kept))))
     table = _tree(past, mark, look, kept, old.contents.keys())
     before = _before(kept, old.mark, mark)
     try:
@@ -96,11 +96,11 @@ def _send(conn: socket.socket, kept: str, past: Past, mark: int, extra: Iterable
             before.close()
 
 
-def _before(kept: str, mark: int, until: int) -> Past | None:
+def _before(kept: str, mark: int, until: int) -> Snapshot | None:
     """Return the undo log's view from the guard's last ``mark``, or None if home no longer has it."""
     if not 0 <= mark < until:
         return None
-    past = Past(f"{kept}/undo", mark)
+    past = Snapshot(f"{kept}/undo", mark)
     try:
         past.read()
     except MigError:
@@ -109,8 +109,8 @@ def _before(kept: str, mark: int, until: int) -> Past | None:
     return past
 
 
-class Present:
-    """A substitute for :class:`Past` that shows home's files as they are now, for when the job does not change them."""
+class LiveView:
+    """A substitute for :class:`Snapshot` that shows home's files as they are now, for when the job does not change them."""
 
     def __init__(self) -> None:
         self.found: dict[Key, Found] = {}
@@ -126,7 +126,7 @@ class Present:
 
     read_made = read_names = read
 
-    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
+    def revert(self, key: Key, buffer: memoryview, offset: int) -> None:
         """Leave ``buffer`` as it is."""
 
 
@@ -139,24 +139,24 @@ def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
     have = replicas.Have.from_map(wire.recv(conn))
     wire.recv_exact(conn, _within(have.size))
     used = as_user(kept, lambda: access_log.used_by_name((root.rstrip("/") + path for path in wanted), may=os.R_OK))
-    look = Look(root, used, user=user_of(Kept(Path(kept))))
-    return _Sending(conn, Present(), _tree(Present(), 0, look, kept), look).run(Table())
+    look = Scanner(root, used, user=user_of(Kept(Path(kept))))
+    return _Sending(conn, LiveView(), _tree(LiveView(), 0, look, kept), look).run(Table())
 
 
-def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozenset()) -> Table:
+def _tree(past: SnapshotView, mark: int, look: Scanner, kept: str, had: Set[Key] = frozenset()) -> Table:
     """Scan home's files and return their table as of ``mark``.  ``had`` are the files that the guard already has, including unused ones."""
     seen, lacking = look.seen, set[Key]()
     try:
-        look.at([(seen.root, seen.facts[seen.root].path)])
+        look.scan([(seen.root, seen.facts[seen.root].path)])
         for n in range(_TRIES):
             if n == 1:
-                look.beside()
+                look.scan_unused()
                 had &= seen.facts.keys()
                 may_read = readable(kept, ((key, seen.facts[key].path) for key in had.union(seen.parts)))
                 seen.parts = [key for key in seen.parts if key in may_read]
                 look.used |= may_read & had
             past.read_names()
-            table, lacking = tree_then(mark, past.began, seen, past, look.used, _gone(past))
+            table, lacking = table_at_mark(mark, past.began, seen, past, look.used, _gone(past))
             if not lacking and n:
                 return table
             for key in lacking:
@@ -166,16 +166,16 @@ def _tree(past: Then, mark: int, look: Look, kept: str, had: Set[Key] = frozense
     raise MigError("directories that the job uses are renamed all the time", reasons=[_name(past, key) for key in list(lacking)[:5]])
 
 
-def _gone(past: Then) -> dict[Key, Fact]:
+def _gone(past: SnapshotView) -> dict[Key, Fact]:
     """Return the attributes of the deleted files that the undo log preserves."""
     gone = {}
     for key, path in past.kept.items():
         with contextlib.suppress(FileNotFoundError):
-            gone[key] = look_at(os.fsencode(path))
+            gone[key] = stat_file(os.fsencode(path))
     return gone
 
 
-def places(key: Key, seen: Seen, past: Then) -> Iterator[bytes]:
+def places(key: Key, seen: ScanResult, past: SnapshotView) -> Iterator[bytes]:
     """Yield the paths at which the file ``key`` may be now, allowing for renames of its ancestors since the scan."""
     if now := past.now.get(key):
         yield now
@@ -185,13 +185,13 @@ def places(key: Key, seen: Seen, past: Then) -> Iterator[bytes]:
         yield from (path.rstrip(b"/") + b"/" + name for path in itertools.islice(places(directory, seen, past), 1))
 
 
-def _name(past: Then, key: Key) -> str:
+def _name(past: SnapshotView, key: Key) -> str:
     found = past.found.get(key)
     return os.fsdecode(found.path) if found else f"inode {key[1]}"
 
 
 class _Sending:
-    def __init__(self, conn: socket.socket, past: Then, table: Table, look: Look, before: Past | None = None) -> None:
+    def __init__(self, conn: socket.socket, past: SnapshotView, table: Table, look: Scanner, before: Snapshot | None = None) -> None:
         self._conn, self._past, self._table, self._seen, self._before = conn, past, table, look.seen, before
         self._user = look.user
         self._buffer = memoryview(bytearray(_AT_ONCE * BLOCK))
@@ -252,7 +252,7 @@ class _Sending:
             changed = self._before.changed(key, was[:3], self._table.mark, content.ctime)
         for at in range(0, content.size, len(self._buffer)):
             end = min(at + len(self._buffer), content.size)
-            if changed is None or changed.is_in(at, end):
+            if changed is None or changed.overlaps(at, end):
                 yield at, end
 
     def _read(self, fd: int, key: Key, buffer: memoryview, at: int) -> None:
@@ -262,7 +262,7 @@ class _Sending:
             done += n
         buffer[done:] = bytes(len(buffer) - done)
         self._past.read()
-        self._past.put_back(key, buffer, at)
+        self._past.revert(key, buffer, at)
 
     def _blocks(self, key: Key, data: memoryview, first: int, there: bytes) -> None:
         for n in range(blocks(len(data))):

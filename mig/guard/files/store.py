@@ -10,7 +10,7 @@
         new/        new files
         blocks      changed blocks of the other files
 
-:meth:`Store.settle` commits a tree, and can be repeated after a crash.
+:meth:`Replica.commit` commits a tree, and can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from mig import wire
 from mig.checkpoints.files.marks import BLANK, LACKING, LISTED, MADE, MORE, Listed
 from mig.errors import MigError
 from mig.guard.files import build_tree, contents, local_copies
-from mig.guard.files.changes import Laid
+from mig.guard.files.changes import Layout
 from mig.guard.files.table import BLOCK, DIGEST, MOST, Entry, Key, Table, blocks
 from mig.guard.files.tree_at_mark import SETTLE_NS
 from mig.homefs.undo import files
@@ -40,7 +40,7 @@ from mig.migration import workdir
 _ZEROS = bytes(BLOCK)
 
 
-class Store:
+class Replica:
     """The replica of one job's files in ``directory``, which must be on one file system and accessible only to root.
 
     All methods block, and raise :class:`MigError` or ``OSError``.
@@ -62,7 +62,7 @@ class Store:
     def receive(self, conn: socket.socket, *, most: int = 1 << 62) -> int:
         """Receive a tree from :func:`mig.guard.files.send.send`, and return its checkpoint's number.
 
-        The tree is then on disk but not committed (:meth:`settle`); an earlier uncommitted one is dropped.  ``most`` limits the total
+        The tree is then on disk but not committed (:meth:`commit`); an earlier uncommitted one is dropped.  ``most`` limits the total
         size of the files in bytes.  Also raises ``EOFError``; after an error ``conn`` is unusable.
         """
         if not (self.directory / "contents").exists():
@@ -94,7 +94,7 @@ class Store:
 
     # -- what counts -----------------------------------------------------------------------------------------------------------------
 
-    def settle(self, number: int) -> None:
+    def commit(self, number: int) -> None:
         """Commit the tree of the checkpoint ``number`` and drop all others.  Idempotent: call it again after a crash."""
         self._drop_others(number)
         new = self.directory / str(number)
@@ -165,20 +165,20 @@ class Store:
         """
         wire.send(conn, **replicas.Wanted(paths=self.lacking()).to_map())
         place = self.directory / MORE / str(time.time_ns())
-        more = Store(place)
-        more.settle(more.receive(conn))
+        more = Replica(place)
+        more.commit(more.receive(conn))
         more.lay_out(place / "tree")
         (self.directory / LACKING).unlink(missing_ok=True)
 
-    def laid(self) -> Laid:
+    def laid(self) -> Layout:
         """Return the record that :meth:`lay_out` has stored.  Raises :class:`MigError` if there is none."""
         try:
             when, inodes = msgpack.unpackb((self.directory / "laid").read_bytes())
         except (OSError, ValueError) as e:
             raise MigError(f"the job's files were not laid out in {self.directory}") from e
-        return Laid(when, inodes)
+        return Layout(when, inodes)
 
-    def given(self) -> tuple[Table, Laid]:
+    def given(self) -> tuple[Table, Layout]:
         """Return the table and the inode numbers of everything that came from home, including entries that were fetched later."""
         laid, entries = self.laid(), list(self.table.entries)
         places = {inode: n for n, inode in enumerate(laid.inodes)}
@@ -201,7 +201,7 @@ class Store:
 class _TreeReceiver:
     """The receiver of one tree."""
 
-    def __init__(self, store: Store, conn: socket.socket) -> None:
+    def __init__(self, store: Replica, conn: socket.socket) -> None:
         self._store, self._conn, self._old = store, conn, store.table
         tree = replicas.Tree.from_map(wire.recv(conn))
         if not 0 < tree.size <= MOST:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Mapping, Set
 from typing import Protocol
 
-from mig.guard.files.scan import Fact, Seen
+from mig.guard.files.scan import Fact, ScanResult
 from mig.guard.files.table import Content, Entry, Key, Table
 from mig.homefs.undo.records import Found
 
@@ -17,7 +17,7 @@ _NOTHING = (0, 0)
 
 
 class Log(Protocol):
-    """The part of :class:`mig.homefs.undo.old_contents.Past` that this module uses."""
+    """The part of :class:`mig.homefs.undo.old_contents.Snapshot` that this module uses."""
 
     found: dict[Key, Found]
     made: set[Key]
@@ -25,7 +25,7 @@ class Log(Protocol):
     names: dict[Key, dict[bytes, Key]]
 
 
-def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone: Mapping[Key, Fact]) -> tuple[Table, set[Key]]:
+def table_at_mark(mark: int, began: int, seen: ScanResult, log: Log, used: Set[Key], gone: Mapping[Key, Fact]) -> tuple[Table, set[Key]]:
     """Return the table as of ``mark``, and the files for which the scan lacks information.
 
     ``began`` is the time of the mark in ns since 1970.  ``gone`` has the attributes of files that were deleted since.
@@ -37,7 +37,7 @@ def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone:
     done, waiting = {seen.root}, deque([(0, seen.root)])
     while waiting:
         above, directory = waiting.popleft()
-        for name, key in sorted(names_then(seen, log, directory).items()):
+        for name, key in sorted(names_at_mark(seen, log, directory).items()):
             found = log.found.get(key)
             fact = gone.get(key) if key in log.made or key in gone else seen.facts.get(key)
             mode = found.mode if found else fact.st.st_mode if fact else 0
@@ -61,7 +61,7 @@ def tree_then(mark: int, began: int, seen: Seen, log: Log, used: Set[Key], gone:
     return table, lacking
 
 
-def names_then(seen: Seen, log: Log, directory: Key) -> dict[bytes, Key]:
+def names_at_mark(seen: ScanResult, log: Log, directory: Key) -> dict[bytes, Key]:
     """Return the entries that ``directory`` had at the mark."""
     found = {} if directory in log.removed else seen.names.get(directory, {})
     # a neighbour's new file may have the inode of one that the job has made and deleted since the mark

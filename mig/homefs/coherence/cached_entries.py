@@ -15,7 +15,7 @@ BUSY_S = 10.0
 
 
 @dataclass(slots=True)
-class Granted:
+class CachedEntries:
     """The entries that the host of one mount may have cached.  Does no I/O; the caller must serialize access."""
 
     entry_s: float
@@ -48,7 +48,7 @@ class Granted:
         if was is not None:
             self._names[name] = was
 
-    def taken_away(self, name: Name) -> set[int]:
+    def mark_stale(self, name: Name) -> set[int]:
         """Record that home has removed or replaced ``name``.  Returns the old node and its descendants, which the host may still reach
         through it.
         """

@@ -21,9 +21,9 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from mig import timeouts
-from mig.homefs.coherence.dir_watch import MOUNT_TABLE, Changes
-from mig.homefs.coherence.file_state import UNKNOWN, Standing, Use
-from mig.homefs.coherence.find_openers import Found, Looker
+from mig.homefs.coherence.dir_watch import MOUNT_TABLE, DirectoryWatcher
+from mig.homefs.coherence.file_state import UNKNOWN, CacheMode, FileState
+from mig.homefs.coherence.find_openers import Found, OpenerScanner
 from mig.homefs.guest import Key
 from mig.kernel import openers
 
@@ -69,28 +69,28 @@ class Once:
             self._call()
 
 
-class Sharing:
+class SharingTracker:
     """The tracker of the cache mode of each file that the guest has open.  Thread-safe, and shared by all mounts.
 
     ``openers.block_signals`` must have been called in the main thread.
     """
 
     def __init__(
-        self, revoke: Revoke, changes: Changes, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
+        self, revoke: Revoke, changes: DirectoryWatcher, guest: int, copies: Callable[[int], bool], opened: Callable[[Key, str, int], None]
     ) -> None:
         """Start the event thread, which also polls ``changes``.
 
-        ``guest``: see :class:`Looker`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no invalidation.
-        ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
+        ``guest``: see :class:`OpenerScanner`.  ``copies`` tells whether a PID only reads data as of a checkpoint, which needs no
+        invalidation. ``opened``: see :meth:`mig.homefs.coherence.mappings.Listener.opened`.
         """
         self._revoke, self._changes, self._opened = revoke, changes, opened
-        self._uses: dict[Key, Use] = {}
-        self._fds: dict[int, tuple[Use, bool]] = {}
+        self._uses: dict[Key, FileState] = {}
+        self._fds: dict[int, tuple[FileState, bool]] = {}
         self._remote: dict[int, bool] = {}
         self._lock = threading.RLock()
         self._waiting: list[tuple[float, Once]] = []  # until when (monotonic) somebody at home waits for hosts
         self._pid, self._copies = os.getpid(), copies
-        self._looker = Looker(guest)
+        self._scanner = OpenerScanner(guest)
         self._end = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._signals = openers.signals()
         self._events: openers.Openers | None = None
@@ -112,9 +112,9 @@ class Sharing:
                 self._about_to_write(use, path)
             fd = os.open(path, flags)  # without the lock: our own thread has to allow it
         except BaseException:
-            self._gone(use, writes=writes)
+            self._release(use, writes=writes)
             raise
-        self._have(use, fd, writes=writes)
+        self._register(use, fd, writes=writes)
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._may_be_mapped(use, fd)
         return fd
@@ -125,7 +125,7 @@ class Sharing:
         use = self._begin(key, writes=writes)
         if writes and use.writers == 1:
             self._watch(use, fd, maybe_others=lambda: not openers.is_only_one(fd))
-        self._have(use, fd, writes=writes)
+        self._register(use, fd, writes=writes)
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._may_be_mapped(use, fd)
 
@@ -146,35 +146,35 @@ class Sharing:
             if use.users == 1:
                 self._forget(use, fd)
         os.close(fd)
-        self._gone(use, writes=writes)
+        self._release(use, writes=writes)
 
-    def standing(self, key: Key) -> Standing | None:
+    def cache_mode(self, key: Key) -> CacheMode | None:
         """Return the cache mode of a file, or None if the guest does not have it open."""
         use = self._uses.get(key)
         if use is None:
             return None
         if use.undisturbed:
-            return Standing.ALONE
+            return CacheMode.ALONE
         now = time.monotonic()
-        if not use.sole and use.knowable and now - use.looked > DOUBT_S:
-            use.looked = now
-            self._look(use)
-        return use.standing(now)
+        if not use.exclusive and use.knowable and now - use.scanned_at > DOUBT_S:
+            use.scanned_at = now
+            self._scan(use)
+        return use.cache_mode(now)
 
     def shared(self, key: Key) -> bool:
         """Return whether the file is shared with home, so that hosts revalidate before each read."""
         use = self._uses.get(key)
-        return use is not None and not use.undisturbed and self.standing(key) is Standing.SHARED
+        return use is not None and not use.undisturbed and self.cache_mode(key) is CacheMode.SHARED
 
     def untouched(self, key: Key) -> bool:
         """Return whether nobody, including the guest, can have written the file since the guest opened it."""
         use = self._uses.get(key)
         return use is not None and use.undisturbed and not use.written
 
-    def peace(self, key: Key) -> int:
+    def exclusive_generation(self, key: Key) -> int:
         """Return a counter that changes whenever another process may have written the file; 0 if it is shared now or not open."""
         use = self._uses.get(key)
-        return use.peace if use is not None and use.sole else 0
+        return use.generation if use is not None and use.exclusive else 0
 
     def who_shares(self, key: Key, found: Found) -> None:
         """Call ``found``, in any thread, with the PID of a process at home that writes the file or maps it shared.
@@ -188,33 +188,33 @@ class Sharing:
             again.daemon = True
             again.start()
         elif use is not None and use.uncertain:
-            self._look(use, then=found)
+            self._scan(use, then=found)
         else:
             found(0 if use is None else use.other)
 
     def others(self, keys: Collection[Key], readers: Collection[Key]) -> dict[Key, int]:
-        """See :meth:`Looker.now`."""
-        return self._looker.now(keys, readers)
+        """See :meth:`OpenerScanner.scan_now`."""
+        return self._scanner.scan_now(keys, readers)
 
     def end(self) -> None:
         """Stop the event thread and unblock all processes at home that wait in open(2)."""
         os.eventfd_write(self._end, 1)
         self._thread.join(timeouts.DROPPED())
-        self._looker.close()
+        self._scanner.close()
 
     # -- our own descriptors ---------------------------------------------------------------------------------------------------------
 
-    def _begin(self, key: Key, *, writes: bool) -> Use:
+    def _begin(self, key: Key, *, writes: bool) -> FileState:
         with self._lock:
             use = self._uses.get(key)
             if use is None:
-                use = self._uses[key] = Use(key)
+                use = self._uses[key] = FileState(key)
             use.users += 1
             use.writers += writes
             use.written |= writes
             return use
 
-    def _about_to_write(self, use: Use, path: str) -> None:
+    def _about_to_write(self, use: FileState, path: str) -> None:
         """Switch from the lease, which an open for writing breaks, to fanotify events, and check for earlier writers."""
         try:
             probe = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -223,13 +223,13 @@ class Sharing:
         try:
             self._watch(use, probe, maybe_others=lambda: not self._has_no_writer(probe))
             with self._lock:
-                self._give_up_lease(use)  # or we would wait for ourselves
+                self._drop_lease(use)  # or we would wait for ourselves
         finally:
             os.close(probe)
 
     @staticmethod
-    def _give_up_lease(use: Use) -> None:
-        """Drop the lease, unless it is already being broken; :meth:`_broken` drops it then."""
+    def _drop_lease(use: FileState) -> None:
+        """Drop the lease, unless it is already being broken; :meth:`_on_lease_break` drops it then."""
         if use.lease >= 0 and openers.has_lease(use.lease):
             openers.drop_lease(use.lease)
             use.lease = -1
@@ -240,7 +240,7 @@ class Sharing:
             openers.drop_lease(fd)
         return taken
 
-    def _watch(self, use: Use, fd: int, maybe_others: Callable[[], bool]) -> None:
+    def _watch(self, use: FileState, fd: int, maybe_others: Callable[[], bool]) -> None:
         """Watch opens of the file ``fd`` with fanotify.  ``maybe_others`` then tells whether another process may already have it open."""
         with self._lock:
             # The kernel opens the file as root for each event, and denies the open that it is about if a server squashes root.
@@ -252,25 +252,25 @@ class Sharing:
             except OSError as e:
                 log.debug("who else uses this file cannot be told: %s", e)
         if use.found:
-            use.looked = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
-            self._look(use, after_s=GATHER_S)
+            use.scanned_at = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
+            self._scan(use, after_s=GATHER_S)
 
-    def _may_be_mapped(self, use: Use, fd: int) -> None:
+    def _may_be_mapped(self, use: FileState, fd: int) -> None:
         """Record that ``fd`` allows a writable mapping, and scan for readers at home, which matter from now on."""
         with self._lock:
             unknown = not use.mappers and use.watched and not use.found and not openers.is_only_one(fd)
             use.mappers.add(fd)
             if unknown:
-                use.found, use.looked = UNKNOWN, time.monotonic()
+                use.found, use.scanned_at = UNKNOWN, time.monotonic()
         if unknown:
-            self._look(use, after_s=GATHER_S)
+            self._scan(use, after_s=GATHER_S)
 
-    def _forget(self, use: Use, fd: int) -> None:
+    def _forget(self, use: FileState, fd: int) -> None:
         if use.watched and self._events is not None:
             self._events.forget(f"/proc/self/fd/{fd}")
             use.watched = False
 
-    def _have(self, use: Use, fd: int, *, writes: bool) -> None:
+    def _register(self, use: FileState, fd: int, *, writes: bool) -> None:
         with self._lock:
             self._fds[fd] = use, writes
             if not writes:
@@ -282,20 +282,20 @@ class Sharing:
                 use.knowable = False
             self._settle(use)
 
-    def _gone(self, use: Use, *, writes: bool) -> None:
+    def _release(self, use: FileState, *, writes: bool) -> None:
         with self._lock:
-            was_sole = use.sole
+            was_sole = use.exclusive
             use.users -= 1
             use.writers -= writes
             if use.users:
                 self._settle(use)
             else:
                 self._uses.pop(use.key, None)
-                self._looker.forget(use.key)
-        if was_sole and use.users and not use.sole:
+                self._scanner.forget(use.key)
+        if was_sole and use.users and not use.exclusive:
             self._revoke(use.key, lambda: None)
 
-    def _settle(self, use: Use) -> None:
+    def _settle(self, use: FileState) -> None:
         """Protect a file that the guest only reads: with a lease if possible, else with fanotify events."""
         if use.lease >= 0 or use.writers or not use.readers or not use.knowable:
             return
@@ -316,20 +316,20 @@ class Sharing:
 
     # -- what home does --------------------------------------------------------------------------------------------------------------
 
-    def _look(self, use: Use, then: Found = lambda pid: None, after_s: float = 0.0) -> None:
+    def _scan(self, use: FileState, then: Found = lambda pid: None, after_s: float = 0.0) -> None:
         """Schedule a scan for processes that opened the file before it was watched."""
 
         def found(pid: int) -> None:
-            was_sole = use.sole
+            was_sole = use.exclusive
             with self._lock:
                 use.seen(pid, time.monotonic())
-            if was_sole and not use.sole:
+            if was_sole and not use.exclusive:
                 self._revoke(use.key, lambda: None)
             then(pid)
 
-        self._looker.look(use.key, found, after_s=after_s, readers=bool(use.mappers))
+        self._scanner.schedule(use.key, found, after_s=after_s, readers=bool(use.mappers))
 
-    def _may_map(self, use: Use, reader: int) -> None:
+    def _may_map(self, use: FileState, reader: int) -> None:
         """Check shortly whether ``reader``, which has opened a file that the guest writes, also maps it."""
 
         def found(pid: int) -> None:
@@ -338,7 +338,7 @@ class Sharing:
                     use.found = pid
                 self._revoke(use.key, lambda: None)
 
-        self._looker.look(use.key, found, after_s=SETTLE_S, among=reader)
+        self._scanner.schedule(use.key, found, after_s=SETTLE_S, among=reader)
 
     def _listen(self) -> None:
         poll = select.poll()
@@ -359,7 +359,7 @@ class Sharing:
                 break
             if self._events is not None and self._events.fd in ready:
                 for e in self._events.read():
-                    self._heard(self._events, e)
+                    self._on_event(self._events, e)
             if self._changes.fd in ready:
                 self._changes.catch_up()
                 poll.unregister(self._changes.fd)
@@ -367,7 +367,7 @@ class Sharing:
             if mount_table in ready:
                 self._changes.catch_up()
             if self._signals in ready:
-                self._broken(*openers.broken(self._signals))
+                self._on_lease_break(*openers.broken(self._signals))
             for until, go_on in self._waiting:
                 if until <= time.monotonic() and not go_on.made:
                     log.warning("a program at home opened a file although the guest's host did not answer: the guest may read what it was")
@@ -385,9 +385,9 @@ class Sharing:
         self._waiting.append((time.monotonic() + timeouts.DROPPED(), once))
         self._revoke(key, once)
 
-    def _broken(self, fds: list[int], lost: bool) -> None:
+    def _on_lease_break(self, fds: list[int], lost: bool) -> None:
         """Handle broken leases: processes at home are waiting to open these files for writing."""
-        waited_for: list[tuple[Use, int]] = []
+        waited_for: list[tuple[FileState, int]] = []
         with self._lock:
             leased = {use.lease: use for use in self._uses.values() if use.lease >= 0}
             for fd in [fd for fd in leased if not openers.has_lease(fd)] if lost else fds:
@@ -397,9 +397,9 @@ class Sharing:
         for use, fd in waited_for:
             self._watch(use, fd, maybe_others=lambda: False)
             use.opened_for_writing(UNKNOWN, time.monotonic())
-            self._drop(use.key, partial(_let_go, fd))
+            self._drop(use.key, partial(_release_lease, fd))
 
-    def _heard(self, events: openers.Openers, e: openers.Event) -> None:
+    def _on_event(self, events: openers.Openers, e: openers.Event) -> None:
         """Handle a fanotify event: a process opens or has closed a watched file."""
         if e.pid == self._pid or self._copies(e.pid):
             events.allow(e.fd) if e.asks else os.close(e.fd)
@@ -414,20 +414,20 @@ class Sharing:
             with self._lock:
                 look = use.closed(wrote=e.wrote)
             if look:
-                self._look(use, after_s=SETTLE_S)
+                self._scan(use, after_s=SETTLE_S)
             return
         writes = openers.opens_to_write(e.pid)
         if writes:
             with self._lock:
                 use.opened_for_writing(e.pid, time.monotonic())
-                self._give_up_lease(use)
+                self._drop_lease(use)
         if not writes and not use.writers:
             events.allow(e.fd)  # two readers
             return
         if not writes and use.mappers:
             with self._lock:
                 use.opened_for_reading(now := time.monotonic())
-                use.looked = now
+                use.scanned_at = now
         path = os.readlink(f"/proc/self/fd/{e.fd}")
 
         def allow() -> None:
@@ -440,6 +440,6 @@ class Sharing:
             self._may_map(use, e.pid)
 
 
-def _let_go(fd: int) -> None:
+def _release_lease(fd: int) -> None:
     openers.drop_lease(fd)
     os.close(fd)

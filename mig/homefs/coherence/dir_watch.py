@@ -22,22 +22,22 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 """Reports POLLPRI once, to each open file, after a mount or unmount."""
 
 
-class Told(Protocol):
+class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
-    def tell(self, messages: Iterable[bytes]) -> None: ...
+    def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
 
 
-class Changes:
+class DirectoryWatcher:
     """The inotify watcher of the directories of all mounts."""
 
-    def __init__(self, mounts: Callable[[], Iterable[Told]]) -> None:
+    def __init__(self, mounts: Callable[[], Iterable[WatchedMount]]) -> None:
         self._mounts = mounts
         self._watches: dict[int, Key] = {}
         self._directories: dict[Key, int] = {}
-        self._heard: set[Key] = set()
+        self._reliable: set[Key] = set()
         self._lock = threading.Lock()
         self._watcher: inotify.Watcher | None = None
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
@@ -52,9 +52,9 @@ class Changes:
         """A descriptor that is readable when :meth:`catch_up` has events to process; -1 without inotify."""
         return self._watcher.fd if self._watcher else -1
 
-    def hears(self, directory: Key) -> bool:
+    def reports_all(self, directory: Key) -> bool:
         """Return whether every change in ``directory`` is reported, which is true only on local file systems."""
-        return directory in self._heard
+        return directory in self._reliable
 
     def watch(self, directory: Key, fd: int) -> None:
         """Start watching the directory open as ``fd``, before one of its entries is sent to a host."""
@@ -64,7 +64,7 @@ class Changes:
             try:
                 watch = self._watcher.add(f"/proc/self/fd/{fd}")
                 if openers.filesystem(fd) in openers.OWN:
-                    self._heard.add(directory)
+                    self._reliable.add(directory)
             except OSError as e:
                 log.debug("%s is not watched: %s", directory, e)
                 watch = -1
@@ -76,9 +76,9 @@ class Changes:
         directory = self._watches.pop(watch, None)
         if directory is not None and self._directories.get(directory) == watch:
             del self._directories[directory]
-            self._heard.discard(directory)
+            self._reliable.discard(directory)
 
-    def are_told(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Return whether no event is pending or being processed."""
         return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
 
@@ -89,9 +89,9 @@ class Changes:
         with self._lock:  # also waits for another thread that has read something and not told it yet
             if self._mounted.poll(0):  # inotify reports nothing for a mount point
                 for mount in self._mounts():
-                    mount.tell(mount.all_stale())
+                    mount.send_invalidations(mount.all_stale())
             while self._watcher.pending():
-                messages: dict[Told, list[bytes]] = {m: [] for m in self._mounts()}
+                messages: dict[WatchedMount, list[bytes]] = {m: [] for m in self._mounts()}
                 for event in self._watcher.read():
                     if event.mask & inotify.IN_Q_OVERFLOW:
                         for mount, stale in messages.items():
@@ -103,7 +103,7 @@ class Changes:
                             stale += mount.stale(directory, event.name, renamed=bool(event.mask & inotify.NAMES))
                 for mount, stale in messages.items():
                     if stale:
-                        mount.tell(dict.fromkeys(stale))
+                        mount.send_invalidations(dict.fromkeys(stale))
 
     def close(self) -> None:
         """Stop watching all directories."""

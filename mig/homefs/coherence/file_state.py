@@ -18,7 +18,7 @@ UNKNOWN = -1
 _numbers = itertools.count(1)
 
 
-class Standing(Enum):
+class CacheMode(Enum):
     """The cache mode of a file: what a host may cache of its contents."""
 
     ALONE = auto()
@@ -32,7 +32,7 @@ class Standing(Enum):
 
 
 @dataclass(eq=False)
-class Use:
+class FileState:
     """The coherence state of one file while the guest has it open."""
 
     key: Key
@@ -48,14 +48,14 @@ class Use:
     reading: int = 0  # programs at home that have opened it for reading while there were mappers, and not closed it
     read_at: float = 0.0  # monotonic: since when there are such
     found: int = 0  # a process at home that writes it, or shares its memory, since before it was watched; or UNKNOWN
-    looked: float = 0.0  # monotonic: time of the last scan for users
+    scanned_at: float = 0.0  # monotonic: time of the last scan for users
     written: bool = False  # the guest has had it open for writing, on any host
     knowable: bool = True
     was_shared: float = 0.0  # monotonic: when the file was last known to be shared
-    peace: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file
+    generation: int = field(default_factory=_numbers.__next__)  # changes whenever another process may have written the file
 
     @property
-    def sole(self) -> bool:
+    def exclusive(self) -> bool:
         """Whether the guest has the file exclusively: nobody at home can write it, or miss the guest's dirty pages, without us being
         notified first.
         """
@@ -76,18 +76,18 @@ class Use:
         """The PID of a process at home that writes or maps the file; UNKNOWN if unidentified, 0 if there is none."""
         return self.who if self.writing else self.found
 
-    def standing(self, now: float) -> Standing:
+    def cache_mode(self, now: float) -> CacheMode:
         """Return the file's cache mode at the time ``now``."""
         if not self.knowable:
-            return Standing.UNKNOWN
-        if not self.sole:
+            return CacheMode.UNKNOWN
+        if not self.exclusive:
             self.was_shared = now
-            return Standing.SHARED
-        return Standing.LATELY_SHARED if now - self.was_shared < LATELY_S else Standing.ALONE
+            return CacheMode.SHARED
+        return CacheMode.LATELY_SHARED if now - self.was_shared < LATELY_S else CacheMode.ALONE
 
     def opened_for_writing(self, pid: int, now: float) -> None:
         """Record that process ``pid`` at home opens the file for writing."""
-        self.writing, self.who, self.opened_at, self.peace = self.writing + 1, pid, now, next(_numbers)
+        self.writing, self.who, self.opened_at, self.generation = self.writing + 1, pid, now, next(_numbers)
 
     def opened_for_reading(self, now: float) -> None:
         """Record that a process at home opens the file for reading, and would miss the guest's dirty pages."""
@@ -105,7 +105,7 @@ class Use:
     def seen(self, pid: int, now: float) -> None:
         """Record the result of a scan: the PID found, or 0, in which case reported opens are taken to have failed."""
         if self.found:
-            self.peace = next(_numbers)
-        self.found, self.looked = pid, now
+            self.generation = next(_numbers)
+        self.found, self.scanned_at = pid, now
         if not pid and now - self.opened_at > OPENS_S:
             self.writing = self.reading = 0

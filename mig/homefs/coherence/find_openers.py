@@ -28,7 +28,7 @@ class _Question:
     readers: bool  # whether those count that only read
 
 
-class Looker:
+class OpenerScanner:
     """A thread with root's privileges that scans /proc for the users of many files in one pass.
 
     ``guest`` is the deputy's PID, or 0.  The deputy, the home agent and their descendants do not count as users.
@@ -37,20 +37,20 @@ class Looker:
     def __init__(self, guest: int) -> None:
         self._guest = guest
         self._open: list[_Question] = []
-        self._news = threading.Condition()
+        self._wakeup = threading.Condition()
         self._over = False
         threading.Thread(target=self._run, name="looker", daemon=True).start()
 
-    def look(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
+    def schedule(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
         """Queue a scan for a process that writes the file or maps it shared; ``found`` is called in the scanning thread.
 
         ``among`` limits the scan to one PID.  With ``readers``, processes that only read count too.
         """
-        with self._news:
+        with self._wakeup:
             self._open.append(_Question(time.monotonic() + after_s, key, found, among, readers))
-            self._news.notify()
+            self._wakeup.notify()
 
-    def now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0) -> dict[Key, int]:
+    def scan_now(self, keys: Collection[Key], readers: Collection[Key], among: int = 0) -> dict[Key, int]:
         """Scan at once and return a user's PID for each of ``keys`` that has one.  Readers count for the files in ``readers``.  Needs
         root.
         """
@@ -58,31 +58,31 @@ class Looker:
 
     def forget(self, key: Key) -> None:
         """Cancel the queued scans for the file ``key``."""
-        with self._news:
+        with self._wakeup:
             self._open = [q for q in self._open if q.key != key]
 
     def close(self) -> None:
         """End the thread; nothing more is found."""
-        with self._news:
+        with self._wakeup:
             self._over = True
-            self._news.notify()
+            self._wakeup.notify()
 
     def _run(self) -> None:
         while due := self._due():
             for among in {q.among for q in due}:
                 questions = [q for q in due if q.among == among]
-                others = self.now({q.key for q in questions}, {q.key for q in questions if q.readers}, among)
+                others = self.scan_now({q.key for q in questions}, {q.key for q in questions if q.readers}, among)
                 for q in questions:
                     q.found(others.get(q.key, 0))
 
     def _due(self) -> list[_Question]:
-        with self._news:
+        with self._wakeup:
             while not self._over:
                 now = time.monotonic()
                 due, self._open = [q for q in self._open if q.due <= now], [q for q in self._open if q.due > now]
                 if due:
                     return due
-                self._news.wait(min((q.due for q in self._open), default=now + 3600) - now)
+                self._wakeup.wait(min((q.due for q in self._open), default=now + 3600) - now)
         return []
 
     def _ours(self) -> set[int]:

@@ -2,7 +2,7 @@
 
 Invalidations have their own connection and never queue behind replies: to drop a page the host's kernel waits for a pending read of it,
 and to drop an entry it waits for the directory's lock.  For the same reason no request thread may block on an invalidation; it registers
-a callback instead (:meth:`Notices.tell`).
+a callback instead (:meth:`Invalidator.send`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Sent:
     at: float = field(default_factory=time.monotonic)
 
 
-class Notices:
+class Invalidator:
     """The sender of one mount's invalidations, which also holds back replies until the host has acknowledged them."""
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class Notices:
             for sent in left:
                 _finish(sent, False)
 
-    def tell(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
+    def send(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
         """Send ``messages``.  ``then`` is called once, in any thread: with True when the host has processed them, with False if it is
         gone.
 

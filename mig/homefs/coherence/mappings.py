@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from mig.homefs.coherence.find_openers import Found
-from mig.homefs.coherence.writeback_errors import Unwritten
+from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.guest import Key
 from mig.kernel.fullio import pread_all, pwrite_all
 
@@ -50,10 +50,10 @@ class Listener(Protocol):
         """
 
     def unwritten(self, why: str) -> None:
-        """Report a failed write-back of dirty pages (:class:`Unwritten`)."""
+        """Report a failed write-back of dirty pages (:class:`WritebackErrors`)."""
 
 
-class NobodyListens:
+class NullListener:
     """A listener that ignores all reports, for a server without a home agent."""
 
     def opened(self, key: Key, path: str, pid: int) -> None:
@@ -68,10 +68,10 @@ def nobody_asks(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> 
     then(False)
 
 
-class Mapped:
+class SharedMappings:
     """The handler of page faults and write-backs on one mount, for files that are shared with home."""
 
-    def __init__(self, who_shares: Callable[[Key, Found], None], ask: Ask, unwritten: Unwritten) -> None:
+    def __init__(self, who_shares: Callable[[Key, Found], None], ask: Ask, unwritten: WritebackErrors) -> None:
         self._who_shares, self._ask, self.unwritten = who_shares, ask, unwritten
         self._reading: dict[Key, tuple[int, float]] = {}  # by file: which thread is in read(2), and since when
         self._looking: set[Key] = set()

@@ -18,7 +18,7 @@ _MANY = 1024
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class Gone:
+class StaleSet:
     """The entries and nodes that one change at home made stale."""
 
     names: tuple[Name, ...]
@@ -26,40 +26,40 @@ class Gone:
     until: float  # monotonic: then no host trusts them any more
 
 
-class Away:
+class StaleEntries:
     """The stale entries of one mount.  The caller must serialize access."""
 
     def __init__(self) -> None:
-        self._gone: dict[Gone, None] = {}
+        self._gone: dict[StaleSet, None] = {}
         self._nodes = Counter[int]()
         self._prune_at = _MANY
-        self._new: list[Gone] = []
+        self._new: list[StaleSet] = []
 
     def add(self, names: Iterable[Name], nodes: Iterable[int], until: float) -> None:
         """Record that ``names``, which led to ``nodes``, are stale and may stay cached until the monotonic time ``until``."""
-        gone = Gone(tuple(names), frozenset(nodes), until)
+        gone = StaleSet(tuple(names), frozenset(nodes), until)
         self._gone[gone] = None
         self._new.append(gone)
         self._nodes.update(gone.nodes)
         if len(self._gone) > self._prune_at:
             now = time.monotonic()
-            self.settle([g for g in self._gone if g.until < now])
+            self.remove([g for g in self._gone if g.until < now])
             self._prune_at = max(_MANY, 2 * len(self._gone))
 
     def leads_to(self, node: int) -> bool:
         """Return whether the host may reach ``node`` through a stale entry."""
         return node in self._nodes
 
-    def all(self) -> list[Gone]:
+    def all(self) -> list[StaleSet]:
         """Return all stale entries that the host may still have cached."""
         return list(self._gone)
 
-    def new(self) -> list[Gone]:
+    def new(self) -> list[StaleSet]:
         """Return the stale entries added since the last call."""
         new, self._new = self._new, []
         return new
 
-    def settle(self, gone: Iterable[Gone]) -> None:
+    def remove(self, gone: Iterable[StaleSet]) -> None:
         """Remove the records ``gone``, whose entries the host no longer has cached."""
         for g in gone:
             if g in self._gone:

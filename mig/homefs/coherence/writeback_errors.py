@@ -13,7 +13,7 @@ from collections.abc import Callable
 from mig.homefs.guest import Key
 
 
-class Unwritten:
+class WritebackErrors:
     """The failed write-backs of one guest, on all its mounts.  ``tell`` is called whenever :attr:`why` changes."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:
@@ -34,7 +34,7 @@ class Unwritten:
         if error := self._errors.pop(key, 0):
             raise OSError(error, os.strerror(error))
 
-    def undone(self) -> None:
+    def clear(self) -> None:
         """Clear all errors after a rollback.  No checkpoint is taken after a failure, so the rollback predates them."""
         self._errors.clear()
         if self.why:

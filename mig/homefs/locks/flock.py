@@ -57,7 +57,7 @@ class Flocks:
     def release(self, fh: int) -> None:
         """Release the lock of the file handle ``fh``, on unlock or last close."""
         if (h := self.holders.pop(fh, None)) is not None:
-            h.let_go(self._guest)
+            h.release(self._guest)
 
     def drop(self) -> None:
         """Release all locks."""

@@ -46,7 +46,7 @@ class Holder:
     old: OldLocks | None = None
     shared: bool = False
 
-    def let_go(self, guest: GuestLocks) -> None:
+    def release(self, guest: GuestLocks) -> None:
         """Release all locks of this holder and close its descriptor."""
         if self.old is not None:
             self.old.heir = None  # the end of the move decides about it
@@ -92,7 +92,7 @@ class OldLocks:
         return lost
 
 
-class Mount(Protocol):
+class MountLocks(Protocol):
     """The locks of one mount of the guest."""
 
     leaving: bool
@@ -111,7 +111,7 @@ class GuestLocks:
         self.lock = threading.RLock()
         self.originals: frozenset[int] = frozenset()
         """Processes at home whose record locks the guest's copy is promised."""
-        self._mounts: list[Mount] = []
+        self._mounts: list[MountLocks] = []
         self._old: list[OldLocks] = []
         self._left: list[OldLocks] = []
         """Locks of a mount that ended unexpectedly, kept because its guest may be restarted."""
@@ -127,12 +127,12 @@ class GuestLocks:
         """Whether a copy of the guest takes over its locks."""
         return bool(self._old)
 
-    def join(self, mount: Mount) -> None:
+    def join(self, mount: MountLocks) -> None:
         """Register the lock table of a new mount."""
         with self.lock:
             self._mounts.append(mount)
 
-    def leave(self, mount: Mount) -> None:
+    def leave(self, mount: MountLocks) -> None:
         """Unregister the lock table of a mount.  Idempotent."""
         with self.lock, contextlib.suppress(ValueError):
             self._mounts.remove(mount)
@@ -167,7 +167,7 @@ class GuestLocks:
             for o in self._old:
                 o.take_again()  # a copy that died may have let go of it
 
-    def outlive(self, mount: Mount) -> None:
+    def keep_for_restart(self, mount: MountLocks) -> None:
         """Keep the locks of a mount whose host may be dead, until the guest is restarted or :meth:`free` is called."""
         with self.lock:
             if mount in self._mounts and not mount.leaving and not self._old and (old := mount.old_locks()):
@@ -271,7 +271,7 @@ def release(fd: int, start: int = 0, end: int = LAST, *, flock: bool = False) ->
     take(fd, sc.F_UNLCK, start, end, flock=flock)
 
 
-def in_the_way(fd: int, lock: Lock) -> tuple[Lock, int]:
+def kernel_conflict(fd: int, lock: Lock) -> tuple[Lock, int]:
     """Return the lock in home's kernel that conflicts with ``lock`` on ``fd``, and its PID; (F_UNLCK, …) if there is none."""
     kind, start, size, pid = sc.ofd_lock(fd, sc.F_OFD_GETLK, lock[0], lock[1], length(*lock[1:]))
     return (kind, start, last(start, size)), pid

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks import handover
 from mig.homefs.locks.handover import GuestLocks, Holder
-from mig.homefs.locks.ranges import closes_circle, in_the_way, put, without
+from mig.homefs.locks.ranges import conflict, put, without, would_deadlock
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
 from mig.kernel import syscalls as sc
@@ -25,7 +25,7 @@ Who = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class LockRequest:
     """A request for a record lock.  ``pid`` is in the keeper's PID namespace, and 0 for an unlock."""
 
     node: int
@@ -41,7 +41,7 @@ class Asked:
 
 
 @dataclass(slots=True, eq=False)
-class Owner(Holder):
+class LockOwner(Holder):
     """One lock owner on one file.  ``fh`` is the handle of its last request; ``by`` is the handle whose description it uses, or 0 for a
     private one.
     """
@@ -57,18 +57,18 @@ class Owner(Holder):
     """Whether some locks in :attr:`held` may be only promised, and not yet acquired in home's kernel."""
 
 
-class Records:
+class RecordLocks:
     """The record locks of one mount.  The caller must hold ``GuestLocks.lock``."""
 
     def __init__(self, nodes: NodeTable, handles: HandleTable, guest: GuestLocks) -> None:
         self._nodes, self._handles, self._guest = nodes, handles, guest
-        self.owners: dict[Who, Owner] = {}
+        self.owners: dict[Who, LockOwner] = {}
         self.open_files: set[int] = set()
         """Lock owners that are open files, as the guest's host has found out."""
 
     # -- requests ------------------------------------------------------------------------------------------------------------------
 
-    def set(self, a: Asked) -> None:
+    def set(self, a: LockRequest) -> None:
         """Take, change or drop a lock; raises ``BlockingIOError`` when another owner or another process has it."""
         kind, start, end = a.lock
         if a.who not in self.owners and kind == sc.F_UNLCK:
@@ -86,7 +86,7 @@ class Records:
         self._await_promised(o)
         self._tidy(o)
 
-    def waiting(self, a: Asked) -> tuple[Callable[[], None], Callable[[], None]]:
+    def waiting(self, a: LockRequest) -> tuple[Callable[[], None], Callable[[], None]]:
         """Prepare to wait after :meth:`set` met a conflict.  Returns the blocking call and its cleanup function."""
         o = self._owner(a)
         self._assign_description(o, a)
@@ -106,7 +106,7 @@ class Records:
 
         return wait, done
 
-    def passing(self, a: Asked, closing: Callable[[int], bool]) -> bool:
+    def passing(self, a: LockRequest, closing: Callable[[int], bool]) -> bool:
         """Return whether the conflict is transient: it is with files that are being closed (``closing``, by handle) or with the guest's
         frozen original.
         """
@@ -115,22 +115,22 @@ class Records:
             return all(o.fh != 0 and closing(o.fh) for o in others)
         return self._blocker(a)[1] in self._guest.originals
 
-    def deadlock(self, a: Asked) -> bool:
+    def deadlock(self, a: LockRequest) -> bool:
         """Return whether waiting for this lock would deadlock.  As in the kernel, only locks of processes count, not OFD locks."""
 
         def waits_for(owner: int) -> Iterator[int]:
             for o in self.owners.values():
                 if o.who[1] == owner and self._is_process(o):
                     for lock in o.wanted:
-                        yield from (x.who[1] for x in self.owners.values() if x is not o and x.key == o.key and in_the_way(x.held, *lock))
+                        yield from (x.who[1] for x in self.owners.values() if x is not o and x.key == o.key and conflict(x.held, *lock))
 
         mine = [o for o in self.owners.values() if o.who[1] == a.owner]
-        return all(self._is_process(o) for o in mine) and closes_circle(a.owner, (o.who[1] for o in self._others(a)), waits_for)
+        return all(self._is_process(o) for o in mine) and would_deadlock(a.owner, (o.who[1] for o in self._others(a)), waits_for)
 
-    def test(self, a: Asked) -> tuple[Lock, int]:
+    def test(self, a: LockRequest) -> tuple[Lock, int]:
         """Return the conflicting lock, or (F_UNLCK, …), and the PID of its owner if that belongs to the guest, else 0."""
         for o in self._others(a):
-            if (lock := in_the_way(o.held, *a.lock)) is not None:
+            if (lock := conflict(o.held, *a.lock)) is not None:
                 return lock, o.pid
         (kind, start, end), pid = self._blocker(a)
         return (sc.F_UNLCK if pid in self._guest.originals else kind, start, end), 0
@@ -164,14 +164,14 @@ class Records:
 
     # -- inside ----------------------------------------------------------------------------------------------------------------------
 
-    def _owner(self, a: Asked) -> Owner:
+    def _owner(self, a: LockRequest) -> LockOwner:
         o = self.owners.get(a.who)
         if o is None:
-            o = self.owners[a.who] = Owner(self._handles.file(a.fh).key, a.pid, who=a.who)
+            o = self.owners[a.who] = LockOwner(self._handles.file(a.fh).key, a.pid, who=a.who)
         o.fh, o.pid = a.fh, a.pid or o.pid
         return o
 
-    def _take(self, o: Owner, a: Asked) -> None:
+    def _take(self, o: LockOwner, a: LockRequest) -> None:
         if o.fd < 0:
             self._guest.inherit(a.lock, o)
         self._assign_description(o, a)
@@ -186,12 +186,12 @@ class Records:
             self._change_description(o)
             handover.take(o.fd, *a.lock)
 
-    def _assign_description(self, o: Owner, a: Asked) -> None:
+    def _assign_description(self, o: LockOwner, a: LockRequest) -> None:
         """Give the owner a description if it has none: that of the request's handle, unless another owner uses it."""
         if o.fd < 0:
             o.fd, o.by = self._description(a)
 
-    def _description(self, a: Asked) -> tuple[int, int]:
+    def _description(self, a: LockRequest) -> tuple[int, int]:
         f = self._handles.file(a.fh)
         if any(o.by == a.fh for o in self.owners.values()):
             return self._open(a.node, f.flags & os.O_ACCMODE), 0
@@ -201,21 +201,21 @@ class Records:
         """Open a private description for a lock owner.  Write locks need ``access`` to include writing."""
         return os.open(self._nodes.path(node), access | os.O_CLOEXEC)
 
-    def _change_description(self, o: Owner) -> None:
+    def _change_description(self, o: LockOwner) -> None:
         """Move the owner's locks to a read-write description, because its current one does not allow the requested kind of lock."""
         fd = self._open(o.who[0], os.O_RDWR)
         for lock in handover.held(o.fd):  # without what it is promised
             handover.pass_record(lock, o.fd, fd)
-        o.let_go(self._guest)
+        o.release(self._guest)
         o.fd, o.by, o.old, o.shared = fd, 0, None, False
 
-    def _tidy(self, o: Owner) -> None:
+    def _tidy(self, o: LockOwner) -> None:
         if not o.held and not o.wanted and self.owners.get(o.who) is o:
             del self.owners[o.who]
             if o.fd >= 0:
-                o.let_go(self._guest)
+                o.release(self._guest)
 
-    def _unlock_all(self, o: Owner) -> None:
+    def _unlock_all(self, o: LockOwner) -> None:
         self._cancel_promised(o)
         o.held = []
         if o.wanted:
@@ -224,17 +224,17 @@ class Records:
 
     # -- others ----------------------------------------------------------------------------------------------------------------------
 
-    def _others(self, a: Asked) -> Iterator[Owner]:
+    def _others(self, a: LockRequest) -> Iterator[LockOwner]:
         """Return the owners on this mount whose locks conflict with the request."""
         key = self._handles.file(a.fh).key
-        return (o for o in list(self.owners.values()) if o.who != a.who and o.key == key and in_the_way(o.held, *a.lock))
+        return (o for o in list(self.owners.values()) if o.who != a.who and o.key == key and conflict(o.held, *a.lock))
 
-    def _blocker(self, a: Asked) -> tuple[Lock, int]:
+    def _blocker(self, a: LockRequest) -> tuple[Lock, int]:
         """Return the conflicting lock and its PID according to home's kernel."""
         o = self.owners.get(a.who)
-        return handover.in_the_way(o.fd if o is not None and o.fd >= 0 else self._handles.file(a.fh).fd, a.lock)
+        return handover.kernel_conflict(o.fd if o is not None and o.fd >= 0 else self._handles.file(a.fh).fd, a.lock)
 
-    def _is_process(self, o: Owner) -> bool:
+    def _is_process(self, o: LockOwner) -> bool:
         """Guess whether the owner is a process rather than an open file, which FUSE does not say.  A process uses one owner id for all
         its files.
         """
@@ -242,15 +242,15 @@ class Records:
 
     # -- what a frozen process at home still has -------------------------------------------------------------------------------------
 
-    def _promised(self, o: Owner, lock: Lock) -> bool:
+    def _promised(self, o: LockOwner, lock: Lock) -> bool:
         """Return whether ``lock`` conflicts only with the guest's frozen original, and can therefore be promised to the owner."""
         ours = self._guest.promise(o.key, lock)
         if not ours and o.owed:  # it changes, within what it has, what was promised
-            ours = not without([lock], o.held) and self._blocker(Asked(*o.who, o.fh, o.pid, lock))[1] in self._guest.originals
+            ours = not without([lock], o.held) and self._blocker(LockRequest(*o.who, o.fh, o.pid, lock))[1] in self._guest.originals
         o.owed |= ours
         return ours
 
-    def _await_promised(self, o: Owner) -> None:
+    def _await_promised(self, o: LockOwner) -> None:
         """Start waiting for the promised locks, in the order in which :mod:`mig.deputy.release_locks` releases them."""
         missing = [step for lock in without(o.held, handover.held(o.fd)) for step in in_turn(lock)] if o.owed else []
         o.owed = bool(missing)
@@ -268,7 +268,7 @@ class Records:
         o.promise = Waiter(take, lambda _: os.close(fd))
         o.promise.start()
 
-    def _cancel_promised(self, o: Owner) -> None:
+    def _cancel_promised(self, o: LockOwner) -> None:
         if o.promise is not None:
             o.promise.cancel()
             o.promise = None

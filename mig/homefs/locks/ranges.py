@@ -37,12 +37,12 @@ def without(held: Iterable[Lock], others: Iterable[Lock]) -> list[Lock]:
     return out
 
 
-def in_the_way(held: Iterable[Lock], kind: int, start: int, end: int) -> Lock | None:
+def conflict(held: Iterable[Lock], kind: int, start: int, end: int) -> Lock | None:
     """Return the first of another owner's locks ``held`` that conflicts with a lock of ``kind`` on this range."""
     return next(((k, s, e) for k, s, e in held if s <= end and start <= e and F_WRLCK in (k, kind)), None)
 
 
-def closes_circle(asking: int, blockers: Iterable[int], waits_for: Callable[[int], Iterable[int]]) -> bool:
+def would_deadlock(asking: int, blockers: Iterable[int], waits_for: Callable[[int], Iterable[int]]) -> bool:
     """Return whether one of ``blockers`` waits, directly or transitively, for the owner ``asking``."""
     seen: set[int] = set()
     todo = list(blockers)

@@ -17,7 +17,7 @@ from mig.homefs import protocol as p
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.flock import Flocks
 from mig.homefs.locks.handover import GuestLocks, Holder, OldLocks, length
-from mig.homefs.locks.posix import Asked, Records
+from mig.homefs.locks.posix import LockRequest, RecordLocks
 from mig.homefs.locks.ranges import WHOSE
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
@@ -40,7 +40,7 @@ class LockTable:
         self._mount, self._nodes, self._handles, self._guest, self._dying = mount, nodes, handles, guest, dying
         self.closed = False
         self._flocks = Flocks(handles, guest)
-        self._records = Records(nodes, handles, guest)
+        self._records = RecordLocks(nodes, handles, guest)
         self._waiters: dict[int, Waiter] = {}  # by the request's unique number
         self._early: dict[int, float] = {}
         self._closing: set[int] = set()  # handles of which a descriptor was closed: perhaps the last one, which is told later
@@ -58,7 +58,7 @@ class LockTable:
                 if flags & p.LK_FLOCK:
                     later = self._ask_flock(fh, pid, kind, wait=wait)
                 else:
-                    later = self._ask_record(Asked(node, self._handles.owner(fh, owner), fh, pid, (kind, start, end)), wait=wait)
+                    later = self._ask_record(LockRequest(node, self._handles.owner(fh, owner), fh, pid, (kind, start, end)), wait=wait)
         except OSError as e:
             return answer(e.errno or errno.EIO)
         if later is None:
@@ -81,7 +81,7 @@ class LockTable:
         self._closing.discard(fh)
         return None
 
-    def _ask_record(self, a: Asked, *, wait: bool) -> Later | None:
+    def _ask_record(self, a: LockRequest, *, wait: bool) -> Later | None:
         """Try a record lock request.  Returns None if it is done, or else the call that waits for the lock."""
         now = partial(self._records.set, a)
         try:
@@ -149,7 +149,7 @@ class LockTable:
             if start == WHOSE:
                 self._records.open_files.add(owner)
                 return p.LK_OUT.pack(fh, fh, sc.F_WRLCK, 0)
-            (kind, start, end), pid = self._records.test(Asked(node, owner, fh, pid, (kind, start, end)))
+            (kind, start, end), pid = self._records.test(LockRequest(node, owner, fh, pid, (kind, start, end)))
         return p.LK_OUT.pack(start, end, kind, pid)
 
     def flush(self, node: int, fh: int, owner: int) -> None:
@@ -183,7 +183,7 @@ class LockTable:
         """Keep all locks for the guest's restart if its cell is being killed.  During a move they are kept anyway."""
         if not self._guest.arriving and self._dying():
             with self._guest.lock:
-                self._guest.outlive(self)
+                self._guest.keep_for_restart(self)
                 if self.leaving:
                     self.forget()
 

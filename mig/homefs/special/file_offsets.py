@@ -27,7 +27,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import AT_OFFSET, AT_POSITION, AskCaller
 from mig.homefs.handles import OpenFile
-from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.operations import Deferred, Operations, Request
 from mig.kernel import libc
 
 log = logging.getLogger(__name__)
@@ -199,14 +199,14 @@ class SharedPositions:
         with self._lock:
             self._closed = True
 
-    def over(self, table: Table) -> Table:
+    def wrap(self, table: Table) -> Table:
         """Return ``table`` with wrapped READ, WRITE and IOCTL handlers."""
         ioctl: Table = {p.IOCTL: partial(self._ioctl, inner=table[p.IOCTL])}
         if not self._descriptions:
             return table | ioctl
         return table | ioctl | {op: partial(self._transfer, inner=table[op], reads=op == p.READ) for op in (p.READ, p.WRITE)}
 
-    def _ioctl(self, r: Request, inner: Do) -> bytes | int | Later:
+    def _ioctl(self, r: Request, inner: Do) -> bytes | int | Deferred:
         fh, _, command, *_ = ioctls.IN.unpack_from(r.body)
         if r.uid != 0 or command not in (ioctls.HELLO, ioctls.BIND, ioctls.SETTLE):
             return inner(r)
@@ -232,7 +232,7 @@ class SharedPositions:
                 c.follow(offset)
             return offset if d.seeks else d.tell(), d.contended or d.others_moved()
 
-    def _transfer(self, r: Request, inner: Do, *, reads: bool) -> bytes | int | Later:
+    def _transfer(self, r: Request, inner: Do, *, reads: bool) -> bytes | int | Deferred:
         fh, offset, _, flags, *_ = p.READ_IN.unpack_from(r.body)
         c = self._cursors.get(fh)
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
@@ -259,7 +259,7 @@ class SharedPositions:
             return result
 
         # A new thread has the credentials of this one, the guest's.  This one goes on: the keeper may be waiting for a request of its own.
-        return Later(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
+        return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
 
     def _uses_position(self, tid: int, ino: int) -> bool:
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()

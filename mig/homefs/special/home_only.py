@@ -16,7 +16,7 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
 from mig.homefs.node import Node
-from mig.homefs.operations import Later, Operations, Request
+from mig.homefs.operations import Deferred, Operations, Request
 
 POLL_S = 0.2, 2.0
 """Initial and maximum seconds between checks whether a directory that stays open has been locked."""
@@ -26,7 +26,7 @@ _LOCALE = b"LC_MESSAGES"
 """A directory that glibc tries to open as a file in every process."""
 
 
-class HomeOnly:
+class HomeOnlyLayer:
     """The layer of a mount's dispatch table that detects the use of named pipes and directory locks."""
 
     def __init__(self, operations: Operations, ask: AskCaller) -> None:
@@ -34,21 +34,21 @@ class HomeOnly:
         self._polls = False
         self._lock = threading.Lock()
 
-    def over(self, table: Table) -> Table:
+    def wrap(self, table: Table) -> Table:
         """Return ``table`` with wrapped LOOKUP, MKNOD and OPENDIR handlers."""
         own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir}
         return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
 
-    def _pipe(self, reply: bytes | int | Later) -> Node | None:
+    def _pipe(self, reply: bytes | int | Deferred) -> Node | None:
         node = self._o.nodes.by_id.get(p.U64.unpack_from(reply)[0]) if isinstance(reply, bytes) else None
         return node if node is not None and stat.S_ISFIFO(node.passable[0]) else None
 
-    def _mknod(self, r: Request, inner: Do) -> bytes | int | Later:
+    def _mknod(self, r: Request, inner: Do) -> bytes | int | Deferred:
         if (node := self._pipe(reply := inner(r))) is not None:
             self._o.nodes.own_pipes.add(node.key)
         return reply
 
-    def _lookup(self, r: Request, inner: Do) -> bytes | int | Later:
+    def _lookup(self, r: Request, inner: Do) -> bytes | int | Deferred:
         node = self._pipe(reply := inner(r))
         if node is None or node.key in self._o.nodes.own_pipes or not self._o.keeper_answers:
             return reply
@@ -56,9 +56,9 @@ class HomeOnly:
             self._o.nodes.own_pipes.add(node.key)
             return reply
         assert isinstance(reply, bytes)
-        return Later(partial(self._after, OPENS_PIPE, r.pid, node), reply)
+        return Deferred(partial(self._after, OPENS_PIPE, r.pid, node), reply)
 
-    def _opendir(self, r: Request, inner: Do) -> bytes | int | Later:
+    def _opendir(self, r: Request, inner: Do) -> bytes | int | Deferred:
         reply = inner(r)
         if not self._o.keeper_answers:
             return reply
@@ -68,7 +68,7 @@ class HomeOnly:
         node, flags = self._o.nodes.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
         if r.uid == 0 or flags & _TO_WALK or node.name == _LOCALE or not isinstance(reply, bytes):
             return reply
-        return Later(partial(self._after, WILL_LOCK, r.pid, node), reply)
+        return Deferred(partial(self._after, WILL_LOCK, r.pid, node), reply)
 
     def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
         """Send the query ``what`` before calling ``answer``, so that a guest that must come home is frozen before it sees the reply."""

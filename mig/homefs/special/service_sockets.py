@@ -1,7 +1,7 @@
 """Make the unix sockets of services at home reachable from the guest's host.
 
 On connect(2) a kernel looks for a local socket bound to the path's inode.  So before a LOOKUP of a socket is answered, the keeper binds
-a proxy socket of the same type in ``/.cell``, under a name that resolves to the same inode (:meth:`Offered.node`).  The home agent
+a proxy socket of the same type in ``/.cell``, under a name that resolves to the same inode (:meth:`SocketProxies.node`).  The home agent
 forwards its connections to the service (:mod:`mig.agent.resources.services`).  These entries are never cached, so a service that has
 exited refuses connections as it does at home.
 """
@@ -38,7 +38,7 @@ def nobody_offers(number: int, kind: int, then: Callable[[bool], None]) -> None:
     then(False)
 
 
-class Files:
+class ServiceFiles:
     """``O_PATH`` descriptors of the service sockets that have a proxy on any host, by proxy number."""
 
     def __init__(self) -> None:
@@ -70,10 +70,10 @@ class _Name:
     waiting: list[Callable[[], None]] | None
 
 
-class Offered:
+class SocketProxies:
     """The proxy sockets on one host."""
 
-    def __init__(self, files: Files, offer: Offer) -> None:
+    def __init__(self, files: ServiceFiles, offer: Offer) -> None:
         self._files, self._offer = files, offer
         self._names: dict[int, _Name] = {}  # by node
         self._lock = threading.Lock()

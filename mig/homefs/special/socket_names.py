@@ -82,7 +82,7 @@ def _same(name: str, as_: os.stat_result) -> bool:
         return False
 
 
-class GuestNames:
+class SavedSockets:
     """The sockets that are set aside for one guest.  All operations run with the guest's credentials."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ import os
 from mig.kernel import libc
 
 
-class Synthetic:
+class SyntheticFiles:
     """Names that exist only for the guest's host, which mounts its own things on them: an empty directory and an empty file.
 
     Both are made and unlinked at once: nothing shows at home, nothing can be created inside, nothing is left behind.

@@ -11,7 +11,7 @@ import os
 import stat
 from collections import Counter
 
-from mig.homefs.coherence.contents import Sharing
+from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
@@ -29,11 +29,11 @@ def files(handles: HandleTable, hidden: Counter[Key]) -> dict[Key, OpenFile]:
     return found
 
 
-def shared(handles: HandleTable, nodes: NodeTable, sharing: Sharing, hidden: Counter[Key]) -> list[Original]:
+def shared(handles: HandleTable, nodes: NodeTable, sharing: SharingTracker, hidden: Counter[Key]) -> list[Original]:
     """Return the frozen guest's unlinked files that a process at home holds too.  Files that nobody writes are left out: a copy is as
     good.
     """
-    found = {key: f for key, f in files(handles, hidden).items() if f.flags & os.O_ACCMODE or not sharing.peace(key)}
+    found = {key: f for key, f in files(handles, hidden).items() if f.flags & os.O_ACCMODE or not sharing.exclusive_generation(key)}
     out = []
     for key, pid in sharing.others(found, {key for key, f in found.items() if f.flags & os.O_ACCMODE}).items() if found else ():
         link, writes = f"/proc/{os.getpid()}/fd/{found[key].fd}", bool(found[key].flags & os.O_ACCMODE)

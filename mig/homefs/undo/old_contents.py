@@ -15,7 +15,7 @@ from typing import NamedTuple
 from mig.errors import MigError
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
-from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, path_of
 from mig.homefs.undo.writer.generation import CHUNK, directory_of, kept_as, numbers_in, read_seen
 from mig.kernel.fullio import pread_all
@@ -74,7 +74,7 @@ class _Generation:
         """All records read so far, except those with old contents."""
         self._old: dict[int, _Old] = {}
 
-    def is_there(self) -> bool:
+    def is_current(self) -> bool:
         """Return whether the generation on disk is still the one that was opened; a rollback to its mark recreates it."""
         try:
             with open(f"{self._path}/log", "rb") as f:
@@ -82,7 +82,7 @@ class _Generation:
         except FileNotFoundError:
             return False
 
-    def read_on(self) -> None:
+    def read_new(self) -> None:
         """Read the records that were appended since the last call."""
         if why := read_seen(self._path)[0]:
             raise MigError("what was changed since the checkpoint could not be noted", reasons=[why])
@@ -120,7 +120,7 @@ class _Generation:
         os.close(self._data)
 
 
-class Past:
+class Snapshot:
     """A view of home's files as of ``mark``.  Methods raise :class:`MigError` once the log no longer covers that mark."""
 
     def __init__(self, directory: str, mark: int) -> None:
@@ -142,7 +142,7 @@ class Past:
         self.kept: dict[Key, str] = {}
         """The paths in the log at which deleted files are preserved."""
         self._read_of: dict[int, int] = {}
-        self._makes, self._told = False, 0
+        self._makes, self._creations = False, 0
         """Whether a creation is logged whose inode is not known yet; and a count of the creations that have finished."""
 
     @property
@@ -156,10 +156,10 @@ class Past:
             if number >= self._mark and number not in self._generations:
                 self._generations[number] = _Generation(self._directory, number)
         generations = [g for _, g in sorted(self._generations.items())]
-        if not generations or generations[0].number != self._mark or not all(g.is_there() for g in generations):
+        if not generations or generations[0].number != self._mark or not all(g.is_current() for g in generations):
             raise MigError(f"home's files as they were at checkpoint {self._mark} are not known any more")
         for g in generations:
-            g.read_on()
+            g.read_new()
             new = g.records[self._read_of.get(g.number, 0) :]
             self._read_of[g.number] = len(g.records)
             for record in new:
@@ -168,8 +168,8 @@ class Past:
     def read_made(self) -> None:
         """Like :meth:`read`, but wait for a creation in progress, so that :attr:`made` covers everything created before the call."""
         self.read()
-        told, until = self._told, time.monotonic() + _SOON
-        while self._makes and self._told == told:
+        told, until = self._creations, time.monotonic() + _SOON
+        while self._makes and self._creations == told:
             if time.monotonic() > until:
                 raise MigError("what the job has made since the checkpoint is not told")
             time.sleep(0.001)
@@ -177,7 +177,7 @@ class Past:
 
     def _learn(self, g: _Generation, record: r.Record) -> None:
         if isinstance(record, (r.New, r.Failed)):
-            self._makes, self._told = False, self._told + 1
+            self._makes, self._creations = False, self._creations + 1
         elif isinstance(record, r.Make):
             self._makes = True
         if isinstance(record, r.New):
@@ -205,7 +205,7 @@ class Past:
                 case r.Rename(replaced=key, kept=kept, replaced_directory=is_directory, exchange=False) if key and key not in made:
                     self._gone(step.generation, key, kept, is_directory=is_directory)
         for step in reversed(history.steps):
-            history.take_back(step)
+            history.revert(step)
         self.names = {}
         for (place, name), key in history.names.items():
             if place.key is not None and place.is_in(history.root):
@@ -217,7 +217,7 @@ class Past:
         elif kept:
             self.kept.setdefault(key, kept_as(self._directory, generation, kept))
 
-    def put_back(self, key: Key, buffer: memoryview, offset: int) -> None:
+    def revert(self, key: Key, buffer: memoryview, offset: int) -> None:
         """Turn ``buffer`` into the file's contents at the mark.  It must have been read at ``offset`` before the last :meth:`read`, and
         padded with zeros.
         """
@@ -236,7 +236,7 @@ class Past:
                     else:
                         raise MigError("the log of what was changed since the checkpoint is damaged")
 
-    def changed(self, key: Key, was: tuple[int, int, int], until: int, ctime: int) -> Changed | None:
+    def changed(self, key: Key, was: tuple[int, int, int], until: int, ctime: int) -> ChangedRanges | None:
         """Return the parts of a file that changed between this mark and the mark ``until``, or None if others may have changed it too.
 
         ``was`` is its size, mtime and ctime at this mark; ``ctime`` is its ctime at the later one.
@@ -248,26 +248,26 @@ class Past:
             left = g.left(found.slot)
             if left.others or left.shared or left.busy or next_ctime > left.done:
                 return None
-        return Changed(min(found.size for _, found in versions), [g.old(found.slot) for g, found in versions])
+        return ChangedRanges(min(found.size for _, found in versions), [g.old(found.slot) for g, found in versions])
 
     def close(self) -> None:
         for g in self._generations.values():
             g.close()
 
 
-class Changed:
+class ChangedRanges:
     """The parts of a file that changed between two marks."""
 
     def __init__(self, end: int, old: list[_Old]) -> None:
         """Everything from the offset ``end`` on counts as changed."""
         self._end, self._old = end, old
 
-    def is_in(self, start: int, end: int) -> bool:
+    def overlaps(self, start: int, end: int) -> bool:
         """Return whether anything changed in the range from ``start`` to ``end``."""
         return end > self._end or any(p.offset < end and p.offset + p.size > start for old in self._old for p in old.within(start, end))
 
 
-def _look(place: Place, name: bytes) -> Key:
+def _look(place: Directory, name: bytes) -> Key:
     try:
         st = os.lstat(path_of(place, name))
     except OSError:

@@ -17,7 +17,7 @@ from mig import wire
 from mig.checkpoints.disk import About, Kept
 from mig.checkpoints.files.marks import BLANK
 from mig.guard.files import send
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs import access_log
 from tests.support.kernel.guard_trial import brought_home, copied, copies, differences, fetched, results
 from tests.support.kernel.homefs_host import REPO, Home, Host, home, host
@@ -82,13 +82,13 @@ def test_a_copy_is_what_was_there_at_the_mark(home: Home, host: Host, kept: str)
         before = picture(f"{home.here}/tree")
         assert home.ask("mark", number=mark, directory=f"{kept}/undo") == {"op": "marked"}
         job.go_on()
-        sent.append(copied(Store(f"{kept}/guard"), kept, mark, "/"))
+        sent.append(copied(Replica(f"{kept}/guard"), kept, mark, "/"))
         job.go_on()
     assert job.line() == "stands"
     job.stdin.write("e")
     job.end()
     tree = Path(kept, "guard/tree")
-    Store(f"{kept}/guard").lay_out(tree)
+    Replica(f"{kept}/guard").lay_out(tree)
     assert differences(before, Path(f"{tree}{home.here}/tree")) == []
     assert sent[0].bytes > sent[2].bytes > 0, "what has not changed does not travel again"
 
@@ -114,9 +114,9 @@ def test_a_number_that_another_file_has_by_now(home: Home, host: Host, monkeypat
             return really(of)
 
         monkeypatch.setattr(send, "_opened", too_late)
-        store = Store(f"{kept}/guard")
+        store = Replica(f"{kept}/guard")
         copied(store, kept, 0, "/")
-        store = Store(f"{kept}/guard")
+        store = Replica(f"{kept}/guard")
         store.lay_out(Path(kept, "guard/tree"))
         assert Path(f"{kept}/guard/tree{home.here}/tree/f").read_text() == "what it was"
     finally:
@@ -162,7 +162,7 @@ def test_what_others_have_changed_stays(home: Home, host: Host, kept: str) -> No
     home.ask("note use", file=f"{kept}/used")
     host.run('os.chdir("tree"); [open(n).close() for n in os.listdir(".") if n not in ("empty", "unread")]; os.listdir("empty")')
     home.ask("mark", number=0, directory=f"{kept}/undo")
-    store, tree = Store(f"{kept}/guard"), Path(kept, "guard/tree")
+    store, tree = Replica(f"{kept}/guard"), Path(kept, "guard/tree")
     copied(store, kept, 0, "/")
     store.lay_out(tree)
     here, there = Path(home.here, "tree"), Path(f"{tree}{home.here}/tree")
@@ -201,7 +201,7 @@ def test_a_guard_gets_no_further_than_the_jobs_user(home: Home, host: Host, kept
     home.ask("note use", file=f"{kept}/used")
     host.run('os.chdir("tree"); [open(name).close() for name in ("mine", "secret", "read only", "roots/old")]')
     home.ask("mark", number=0, directory=f"{kept}/undo")
-    store, tree = Store(f"{kept}/guard"), Path(kept, "guard/tree")
+    store, tree = Replica(f"{kept}/guard"), Path(kept, "guard/tree")
     copied(store, kept, 0, "/")
     store.lay_out(tree)
     here, there = Path(home.here, "tree"), Path(f"{tree}{home.here}/tree")
@@ -239,7 +239,7 @@ def test_what_the_guard_lacks_is_waited_for(home: Home, host: Host, kept: str) -
         say(os.stat("sub/1").st_ino)
     """)
     home.ask("mark", number=0, directory=f"{kept}/undo")
-    store = Store(f"{kept}/guard")
+    store = Replica(f"{kept}/guard")
     copied(store, kept, 0, "/")
     tree, put_aside = Path(kept, "guard/tree"), f"{home.here}/aside"
     store.lay_out(tree)

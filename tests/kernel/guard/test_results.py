@@ -13,8 +13,8 @@ import pytest
 from mig.checkpoints.disk import About, Kept
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
-from mig.guard.files.store import Store
-from mig.homefs.access_log import Using
+from mig.guard.files.store import Replica
+from mig.homefs.access_log import AccessLog
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.writer.generation import Generation
 from mig.kernel import libc
@@ -40,7 +40,7 @@ class Job:
         os.chown(path, USER, USER)
 
     def take_over(self, *used: str) -> None:
-        using = Using()
+        using = AccessLog()
         using.begin(str(self.kept / "used"))
         for path in (self.root, self.here, *(self.here / name for name in used)):
             with acting_as(User(USER, USER)):
@@ -49,11 +49,11 @@ class Job:
             os.close(fd)
         using.close()
         Generation(str(self.kept / "undo"), 0).close()
-        copied(Store(self.tree.parent), str(self.kept), 0, str(self.root))
-        Store(self.tree.parent).lay_out(self.tree)
+        copied(Replica(self.tree.parent), str(self.kept), 0, str(self.root))
+        Replica(self.tree.parent).lay_out(self.tree)
 
     def come_home(self, *, whole: bool = True) -> list[str]:
-        return brought_home(Store(self.tree.parent), self.tree, str(self.kept), str(self.root), apart=f"{self.here}/apart", whole=whole)
+        return brought_home(Replica(self.tree.parent), self.tree, str(self.kept), str(self.root), apart=f"{self.here}/apart", whole=whole)
 
 
 @pytest.fixture

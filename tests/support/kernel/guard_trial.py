@@ -25,11 +25,11 @@ from unittest import mock
 from mig.checkpoints.disk import About, Kept
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
-from mig.guard.files.apply_results import Putting
+from mig.guard.files.apply_results import ResultApplier
 from mig.guard.files.partial import Partial
 from mig.guard.files.results import give, take
 from mig.guard.files.send import Sent, send, supply
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs.server import HomeServer
 from mig.homefs.undo.rollback.restore import undo
 from mig.kernel import libc, openers
@@ -69,7 +69,7 @@ def _told(fd: int) -> bool:
         return False
 
 
-def copied(store: Store, kept: str, mark: int, top: str) -> Sent:
+def copied(store: Replica, kept: str, mark: int, top: str) -> Sent:
     """The guard gets the tree of this mark."""
     here, there = socket.socketpair()
     failed = list[BaseException]()
@@ -77,7 +77,7 @@ def copied(store: Store, kept: str, mark: int, top: str) -> Sent:
     def receive() -> None:
         try:
             with there:
-                store.settle(store.receive(there))
+                store.commit(store.receive(there))
         except BaseException as e:
             failed.append(e)
 
@@ -93,7 +93,7 @@ def copied(store: Store, kept: str, mark: int, top: str) -> Sent:
     return sent
 
 
-def fetched(store: Store, kept: str) -> None:
+def fetched(store: Replica, kept: str) -> None:
     """The guard gets what the job waits for from home, which is back."""
     here, there = socket.socketpair()
     with ThreadPoolExecutor(1) as thread, here, there:
@@ -102,7 +102,7 @@ def fetched(store: Store, kept: str) -> None:
         supplied.result()
 
 
-def brought_home(store: Store, tree: Path, kept: str, root: str, *, apart: str = "", whole: bool = True) -> list[str]:
+def brought_home(store: Replica, tree: Path, kept: str, root: str, *, apart: str = "", whole: bool = True) -> list[str]:
     """What the job has done in its tree comes home; returns the conflicts.  ``whole``: it is not broken off."""
     here, there = socket.socketpair()
     with ThreadPoolExecutor(1) as thread, here, there:
@@ -166,7 +166,7 @@ class Trial:
     def copy(self) -> bool:
         """Have the guard get the tree of the last mark; False: what has changed since could not be noted."""
         try:
-            copied(Store(self.guard), self.kept, self.marks - 1, self.top)
+            copied(Replica(self.guard), self.kept, self.marks - 1, self.top)
         except MigError as e:
             if "could not be noted" in e.message:  # the undo log cannot have a link to a deleted file on another disk
                 return False
@@ -202,7 +202,7 @@ def breaking_off(after: int) -> Iterator[None]:
         return does
 
     names = "_put", "_take_away", "write", "finish"
-    with mock.patch.multiple(Putting, **{name: fragile(getattr(Putting, name)) for name in names}):
+    with mock.patch.multiple(ResultApplier, **{name: fragile(getattr(ResultApplier, name)) for name in names}):
         yield
 
 
@@ -226,7 +226,7 @@ def copies(seed: int) -> str:
             was, tree = t.mark(), Path(t.guard, "tree")
             if t.copy():
                 aside = shutil.copytree(f"{t.guard}/contents", f"{t.guard}/aside")
-                Store(t.guard).lay_out(tree)
+                Replica(t.guard).lay_out(tree)
                 wrong += [f"{t.marks}: {line}" for line in differences(was, tree)]
                 shutil.rmtree(tree)
                 os.rename(aside, f"{t.guard}/contents")
@@ -246,7 +246,7 @@ def results(seed: int) -> str:
         if conflicts := undo(f"{t.kept}/undo", 0).conflicts:
             assert all("another disk" in line for line in conflicts), conflicts
             return ""
-        tree, store = Path(t.guard, "tree"), Store(t.guard)
+        tree, store = Path(t.guard, "tree"), Replica(t.guard)
         store.lay_out(tree)
 
         def goes_on() -> None:

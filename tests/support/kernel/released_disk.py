@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from mig.checkpoints.disk import About, Kept
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs.guest import Guest
 from mig.kernel import libc
 from tests.support.kernel.guard_trial import copied
@@ -52,7 +52,7 @@ def write() -> None:
             host.run(USER + changes)
             if mark == 1:
                 with tempfile.TemporaryDirectory() as guard:  # a guard wants more room than this disk has
-                    copied(Store(guard), str(kept.directory), 1, TOP)
+                    copied(Replica(guard), str(kept.directory), 1, TOP)
                     shutil.copytree(guard, f"{TOP}/guard")
     finally:
         home.end()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from mig.homefs import protocol as p
 from mig.homefs.mount import Mount
-from mig.homefs.operations import Later, Request
+from mig.homefs.operations import Deferred, Request
 from mig.homefs.server import HomeServer
 
 NAMES = [b"a", b"b", b"c", b"d"]
@@ -32,7 +32,7 @@ class RequestingGuest:
         q = Request(node=node)
         q.body = memoryview(body)
         reply = self.mount.operations.table[op](q)
-        if isinstance(reply, Later):
+        if isinstance(reply, Deferred):
             reply = reply.reply if isinstance(reply.reply, bytes) else reply.reply()
         assert isinstance(reply, bytes)
         return reply

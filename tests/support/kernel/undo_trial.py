@@ -42,7 +42,7 @@ def guest(seed: int, top: str, log: str, marks: int, ready: int, go_on: int) -> 
         os.write(ready, b"!")
         os.read(go_on, 1)
         server.mark(n, log)
-        g.mount.noted.switch(on=True)
+        g.mount.undo_layer.switch(on=True)
     for _ in range(chance.randrange(400)):
         g.change()
     os.write(ready, b"!")

@@ -119,7 +119,7 @@ def test_one_that_is_given_up_leaves_the_last_good_one(kept: Kept) -> None:
     memory.write(7, PAGE, b"\2" * PAGE)
     memory.give_up(known := Fingerprints(memory.key), {7: 0})
     assert not known.all(0)
-    kept.give_up(2)
+    kept.abort(2)
     assert kept.numbers() == [1] and memory_of(kept, 1) == b"\1" * PAGE
     save_apart(kept, 3, b"\3" * PAGE)
     assert kept.numbers() == [1, 3] and sorted(f.name for f in kept.directory.iterdir()) == ["1", "3", "about", "undo"]

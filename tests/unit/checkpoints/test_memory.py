@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.checkpoints.full_images import put_together
+from mig.checkpoints.full_images import merge_memory
 from mig.criu import images, layout
 from mig.memory.checkpoint_pages import THERE, WINDOW, Damaged, Memory, differing
 from mig.memory.frames import PAGE
@@ -110,7 +110,7 @@ def test_images_are_put_together_in_the_order_of_addresses(tmp_path: Path) -> No
     own = {0: page(50), PAGE * 5: page(51), PAGE * 6: page(52), PAGE << 35: page(53)}
     images.write_page_map(tmp_path / f"pagemap-{PID}.img", [images.present(a, n) for a, n in ((0, 1), (PAGE * 5, 2), (PAGE << 35, 1))])
     (tmp_path / "pages-5.img").write_bytes(b"".join(own.values()))
-    ((name, pages),) = put_together(tmp_path, memory).items()
+    ((name, pages),) = merge_memory(tmp_path, memory).items()
     assert name == "pages-5.img"
     number, entries = images.read_page_map(tmp_path / f"pagemap-{PID}.img")
     there = [e.vaddr + i * PAGE for e in entries for i in range(e.nr_pages)]

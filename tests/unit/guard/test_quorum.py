@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from mig.guard import quorum
-from mig.guard.quorum import Claims, Word, allowed, begin, frees, heard, leaves, may_take, promise, release
+from mig.guard.quorum import Claims, Promise, allowed, begin, frees, heard, leaves, may_take, promise, release
 from tests.support.models.explore import Explored, Step, explore
 
 HOME, GUARD, THIRD = 1, 2, 3
@@ -41,7 +41,7 @@ class World(NamedTuple):
     guard_until: int = 0
     word_given: bool = False
     """To the guard's last claim, by the third."""
-    word: Word = Word()
+    word: Promise = Promise()
     third_until: int = 0
 
     def witnesses(self) -> set[int]:
@@ -139,7 +139,7 @@ def test_whoever_sees_a_job_stand_still_learns_what_to_do() -> None:
     assert "its guard n2 does not answer" in quorum.standing("7-1-ab", HOME, GUARD, {1: "n1", 2: "n2"})
 
 
-def _hasty(word: Word, claim: int, until: float, now: float) -> tuple[Word, float]:
+def _hasty(word: Promise, claim: int, until: float, now: float) -> tuple[Promise, float]:
     return quorum.promise(word, claim, now, now)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import stat
 
-from mig.guard.files.scan import Fact, Seen
-from mig.guard.files.send import Present
-from mig.guard.files.tree_at_mark import tree_then
+from mig.guard.files.scan import Fact, ScanResult
+from mig.guard.files.send import LiveView
+from mig.guard.files.tree_at_mark import table_at_mark
 
 TOP, REUSED = (1, 2), (1, 34)
 
@@ -18,7 +18,7 @@ def fact(mode: int, inode: int) -> Fact:
 
 
 def test_a_neighbours_file_with_the_inode_of_a_temporary_file_of_the_job() -> None:
-    seen, log = Seen(TOP, {TOP: {b"neighbour": REUSED}}, {TOP: fact(stat.S_IFDIR, 2), REUSED: fact(stat.S_IFREG, 34)}), Present()
+    seen, log = ScanResult(TOP, {TOP: {b"neighbour": REUSED}}, {TOP: fact(stat.S_IFDIR, 2), REUSED: fact(stat.S_IFREG, 34)}), LiveView()
     log.made.add(REUSED)
-    table, lacking = tree_then(1, 0, seen, log, {TOP}, {})
+    table, lacking = table_at_mark(1, 0, seen, log, {TOP}, {})
     assert lacking == set() and table.paths() == [b""]

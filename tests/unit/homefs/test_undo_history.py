@@ -32,4 +32,4 @@ def test_a_directory_never_comes_into_itself(rename: r.Rename) -> None:
     assert [place.path() for place in sorted(history.directories, key=lambda p: p.key or TOP)] == [b"/top", b"/top/a", b"/top/a/b"]
     assert all(place.is_in(history.root) for place in history.directories)
     for step in reversed(history.steps):
-        history.take_back(step)
+        history.revert(step)

@@ -12,7 +12,7 @@ from mig.homefs.undo import checksum, files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights, volatile_dirs
-from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Step, path_of
 from mig.homefs.undo.rollback.progress import Checked
 from mig.homefs.undo.rollback.tree import Tree
@@ -23,7 +23,7 @@ CHANGED = "somebody else has changed it"
 _PERMISSIONS = "somebody else has changed its permissions or owner"
 
 
-class Check:
+class ConflictCheck:
     """The conflict check for the log in ``directory``, run by a thread with the credentials of the guest's user.
 
     ``data`` returns the descriptor of a generation's old contents.  ``booted``: home has rebooted since the guest ran, so /tmp may be
@@ -72,7 +72,7 @@ class Check:
         lines = [f"{os.fsdecode(path)}: {why}" for path, why in sorted(found.items()) if not (self._booted and volatile_dirs.is_lost(path))]
         return lines + (volatile_dirs.moved_in(history) if self._booted else [])
 
-    def _of_name(self, place: Place, name: bytes, key: Key) -> str:
+    def _of_name(self, place: Directory, name: bytes, key: Key) -> str:
         if (now := self._tree.key(place, name)) != key:
             return "somebody else has taken it away" if now == NOTHING else "somebody else has put something in its place"
         if key not in self._history.left or key in self.checked:
@@ -134,7 +134,7 @@ class Check:
             return False
         return (left.mode, left.uid, left.gid) != (st.st_mode, st.st_uid, st.st_gid) or xattrs not in (0, r.xattr_digest(files.xattrs(fd)))
 
-    def _of_directory(self, place: Place) -> dict[bytes, str]:
+    def _of_directory(self, place: Directory) -> dict[bytes, str]:
         history, st = self._history, os.stat(fd := self._tree.fd(place))
         key, may_stay = (st.st_dev, st.st_ino), place in self._may_stay
         if place.key not in (None, key):

@@ -18,10 +18,10 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import progress, rights, volatile_dirs
-from mig.homefs.undo.rollback.dir_paths import Place
-from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, is_told, path_of, without_failed
+from mig.homefs.undo.rollback.dir_paths import Directory
+from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, has_result, path_of, without_failed
 from mig.homefs.undo.writer import write_ordering
-from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_there, numbers_in, read_seen, read_sums, remove_generation
+from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_intact, numbers_in, read_seen, read_sums, remove_generation
 
 
 @dataclass
@@ -84,7 +84,7 @@ def _generation(directory: str, number: int) -> _Torn:
     records, end = list[r.Record](), r.BEGINNING.size
     with open(f"{path}/data", "rb") as data:
         for record, end in r.whole(log):
-            if isinstance(record, r.Old) and record.position >= 0 and not is_there(data.fileno(), record):
+            if isinstance(record, r.Old) and record.position >= 0 and not is_intact(data.fileno(), record):
                 if end <= length:
                     raise r.Damaged("old contents of a file have changed on the disk")
                 continue  # they were not overwritten yet
@@ -139,7 +139,7 @@ class _Repair:
         if not steps:
             return
         step, g, n = steps[-1]
-        if isinstance(step.record, r.Make) and not is_told(g.records[n:]) and (st := _look(path_of(step.place, step.name))) is not None:
+        if isinstance(step.record, r.Make) and not has_result(g.records[n:]) and (st := _look(path_of(step.place, step.name))) is not None:
             g.records.append(r.New(0, self._devices.then((st.st_dev, st.st_ino))) if st.st_ctime_ns < self._unsettled.stop else r.Failed())
             g.records = without_failed(g.records)
 
@@ -162,7 +162,7 @@ class _Repair:
             if not wrong:
                 return n
             step = history.steps[n - 1]
-            history.take_back(step)
+            history.revert(step)
             changed = history.names if step.moved or step.replaced else {name for name, _ in step.named}
             wrong = (wrong - set(changed)) | {name for name in changed if not self._is_right(history, name)}
             if len(wrong) < fewest:
@@ -275,7 +275,7 @@ def _look(path: bytes) -> os.stat_result | None:
         return None
 
 
-def _key(place: Place, name: bytes) -> Key:
+def _key(place: Directory, name: bytes) -> Key:
     """Return the key of the file ``name`` in ``place``, or NOTHING."""
     st = _look(path_of(place, name))
     return NOTHING if st is None else (st.st_dev, st.st_ino)

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import Version
 from mig.homefs.undo.records import Key, Seen
-from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.dir_paths import Directory
 
-Name = tuple[Place, bytes]
+Name = tuple[Directory, bytes]
 NOTHING: Key = (0, 0)
 """The key of a name that does not exist."""
-Look = Callable[[Place, bytes], Key]
+Look = Callable[[Directory, bytes], Key]
 
 
 @dataclass(eq=False)
@@ -26,12 +26,12 @@ class Step:
 
     generation: int
     record: r.Record
-    place: Place = field(default_factory=Place)
+    place: Directory = field(default_factory=Directory)
     name: bytes = b""
-    into: Place | None = None
-    moved: Place | None = None
+    into: Directory | None = None
+    moved: Directory | None = None
     """The directory that was made, removed or renamed."""
-    replaced: Place | None = None
+    replaced: Directory | None = None
     made: Key | None = None
     named: list[tuple[Name, Key]] = field(default_factory=list)
     """The names that this step changed, each with its previous file."""
@@ -48,7 +48,7 @@ class Step:
             return self.record.held
         return r.CLOSED | r.GRANTED if self.version is not None and not self.version.old else 0
 
-    def back(self) -> None:
+    def revert(self) -> None:
         """Revert this step in the in-memory directory tree."""
         match self.record:
             case r.Make(is_directory=True):
@@ -71,7 +71,7 @@ class History:
 
     def __init__(self, log_directory: bytes, restored: Sequence[tuple[int, int]] = ()) -> None:
         """``restored`` lists the time ranges of earlier rollbacks, whose changes to files are no conflicts."""
-        self.root = Place()
+        self.root = Directory()
         self.steps: list[Step] = []
         self.names: dict[Name, Key] = {}
         """What each name that the guest has touched must lead to now."""
@@ -85,23 +85,23 @@ class History:
         """Generation and number under which each deleted file is kept, and its path."""
         self.conflicts: dict[bytes, str] = {}
         """The changes that others made between two changes of the guest, as a message for each path."""
-        self.directories: set[Place] = set()
+        self.directories: set[Directory] = set()
         """Directories whose attributes or entries the guest has changed."""
-        self.made: set[Place] = set()
+        self.made: set[Directory] = set()
         """Directories that the guest has made."""
-        self.busy: set[Place] = set()
+        self.busy: set[Directory] = set()
         """Directories in which others change names, too."""
-        self.staying: set[Place] = set()
+        self.staying: set[Directory] = set()
         """Directories that the guest has made, and others use."""
-        self.set_attributes: set[Place] = set()
+        self.set_attributes: set[Directory] = set()
         """Directories whose mode, owner or extended attributes the guest may have changed."""
-        self.others_attributes: set[Place] = set()
+        self.others_attributes: set[Directory] = set()
         """Directories whose attributes only others have changed.  The rollback leaves those attributes alone."""
         self.settled: r.Record | None = None
         """A record to append to the newest generation, stating whether its last change took place."""
         self._new = set[Key]()
         self._own, self._restored = log_directory, restored
-        self._directories: dict[int, Place] = {}
+        self._directories: dict[int, Directory] = {}
 
     def add(
         self,
@@ -142,7 +142,7 @@ class History:
                 self._step(step)
             if isinstance(record, r.Make):
                 make = step
-                if look is not None and not is_told(done[n:]):
+                if look is not None and not has_result(done[n:]):
                     self.settled = r.New(0, look(step.place, step.name))
                     self._made(step, self.settled.key, 0)
                     self.versions.pop(self.settled.key, None)
@@ -165,7 +165,7 @@ class History:
 
     def _was_done(self, change: r.Make | r.Link | r.Remove | r.Rename, rest: list[r.Record], look: Look) -> bool:
         """Return whether the last logged ``change`` took place.  ``rest`` is the log from that record on."""
-        if is_told(rest):
+        if has_result(rest):
             return True
         try:
             now = look(self._directories[change.directory], change.name)
@@ -189,7 +189,7 @@ class History:
                 self._at(step, directory, name, NOTHING)
                 self._lead(step, (step.place, name), NOTHING, NOTHING)
                 if is_directory:
-                    step.moved = step.place.put(name, Place())
+                    step.moved = step.place.put(name, Directory())
                     self.made.add(step.moved)
                     self.directories.add(step.moved)
             case r.Link(directory, name, key):
@@ -209,20 +209,20 @@ class History:
         step.named.append((name, was))
         self.names[name] = key
 
-    def take_back(self, step: Step) -> None:
+    def revert(self, step: Step) -> None:
         """Revert ``step``, which must be the last one not yet reverted, in the directory tree and in :attr:`names`."""
-        step.back()
+        step.revert()
         self.names.update(reversed(step.named))
 
     def _at(self, step: Step, directory: int, name: bytes, was: Key) -> None:
         step.place, step.name = self._directories[directory], name
         self._must_be(step.place, name, was)
 
-    def _must_be(self, place: Place, name: bytes, key: Key) -> None:
+    def _must_be(self, place: Directory, name: bytes, key: Key) -> None:
         if self.names.get((place, name), key) != key:
             self._conflict(place, name, "somebody else has put something in its place, or taken it away")
 
-    def _conflict(self, place: Place, name: bytes, why: str) -> None:
+    def _conflict(self, place: Directory, name: bytes, why: str) -> None:
         self.conflicts.setdefault(path_of(place, name), why)
 
     def _found(self, step: Step, found: r.Found) -> None:
@@ -275,7 +275,7 @@ class History:
             return bool(left.others)
         return left.is_changed(ctime, mtime, links) and not any(a <= ctime <= b for a, b in self._restored)
 
-    def may_stay(self) -> set[Place]:
+    def may_stay(self) -> set[Directory]:
         """Return the directories that the guest created and that can stay for others' files without harm when the guest repeats its
         work.
 
@@ -284,7 +284,7 @@ class History:
         changes = Counter(name for step in self.steps for name, _ in step.named)
         moved = {place for step in self.steps if not isinstance(step.record, r.Make) for place in (step.moved, step.replaced)}
 
-        def is_plain(place: Place) -> bool:
+        def is_plain(place: Directory) -> bool:
             while place.parent is not None:
                 if place in moved or changes[place.parent, place.name] > 1:
                     return False
@@ -326,12 +326,12 @@ class History:
         self._lead(step, (into, rename.new_name), replaced, rename.key)
 
 
-def path_of(place: Place, name: bytes) -> bytes:
+def path_of(place: Directory, name: bytes) -> bytes:
     """Return the path of ``name`` in ``place``, or of ``place`` itself if ``name`` is empty."""
     return (place.path().rstrip(b"/") + b"/" + name) if name else place.path()
 
 
-def is_told(records: list[r.Record]) -> bool:
+def has_result(records: list[r.Record]) -> bool:
     """Return whether ``records``, which start with a creation, include its result."""
     return any(isinstance(record, r.New) for record in records)
 

@@ -37,7 +37,7 @@ class Progress:
         self._taken: dict[Key, Key] = {}
         """The inverse of :attr:`again`."""
         written = pread_all(self.fd, os.fstat(self.fd).st_size, 0)
-        self.goes_on = len(written) >= _HEAD.size
+        self.is_resumed = len(written) >= _HEAD.size
         """Whether this rollback resumes an interrupted one."""
         if len(written) < _HEAD.size:
             pwrite_all(self.fd, _HEAD.pack(to, 0, time.time_ns()), 0)
@@ -59,12 +59,12 @@ class Progress:
         self.done(FINISHED)
         os.fsync(self.fd)
 
-    def came_back(self, was: Key, now: Key) -> None:
+    def record_restored(self, was: Key, now: Key) -> None:
         """Record that the file ``was`` has been restored as the inode ``now``."""
         if self.again.get(was, was) != now or self._taken.get(now, was) != was:
             self._note(was, now)
 
-    def gone(self, was: Key) -> None:
+    def record_removed(self, was: Key) -> None:
         """Record that the restored file ``was`` has been removed again, so that its inode may be reused."""
         if was in self.again:
             self._note(was, GONE)
@@ -158,7 +158,7 @@ def came_back(directory: str) -> dict[Key, Key]:
 
 
 @dataclass(frozen=True)
-class Undone:
+class PastRollback:
     """A completed rollback, whose changes must not be taken for conflicts later.  ``again``: see :class:`Progress`."""
 
     began: int
@@ -192,23 +192,23 @@ def end(directory: str) -> None:
     os.unlink(_path(directory))
 
 
-def undone(directory: str) -> list[Undone]:
+def undone(directory: str) -> list[PastRollback]:
     """Return all completed rollbacks, oldest first."""
     try:
         with open(_undone(directory), "rb") as f:
             written = f.read()
     except FileNotFoundError:
         return []
-    out, at = list[Undone](), 0
+    out, at = list[PastRollback](), 0
     while at + _ENDED.size <= len(written):
         began, ended, count = _ENDED.unpack_from(written, at)
         pairs = written[at + _ENDED.size : (at := at + _ENDED.size + count * _AGAIN.size)]
         again = {(a, b): (c, d) for a, b, c, d in _AGAIN.iter_unpack(pairs)}
-        out.append(Undone(began, ended, _as_permutation({was: now for was, now in again.items() if now != GONE})))
+        out.append(PastRollback(began, ended, _as_permutation({was: now for was, now in again.items() if now != GONE})))
     return out
 
 
-def translated(head: bytes, log: Iterable[r.Record], earlier: list[Undone]) -> Iterable[r.Record]:
+def translated(head: bytes, log: Iterable[r.Record], earlier: list[PastRollback]) -> Iterable[r.Record]:
     """Translate the records of the log with the header ``head`` to the inodes that later rollbacks have restored its files as."""
     for u in earlier:
         if u.again and r.begun(head) < u.began:

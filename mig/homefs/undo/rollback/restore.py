@@ -21,11 +21,11 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.devices import Devices
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import progress, retained_dirs
-from mig.homefs.undo.rollback.conflicts import Check
+from mig.homefs.undo.rollback.conflicts import ConflictCheck
 from mig.homefs.undo.rollback.history import History, Look
 from mig.homefs.undo.rollback.progress import Progress
 from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
-from mig.homefs.undo.rollback.steps import Overtaken, Undoing
+from mig.homefs.undo.rollback.steps import ConcurrentWrite, Undoing
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer import durable
 from mig.homefs.undo.writer.generation import Generation, check, directory_of, numbers_in, read_seen, read_sums, remove_generation
@@ -69,7 +69,7 @@ def undo(
         data = functools.cache(functools.partial(_data, directory, held))
         if begun is None:
             history, why = _read(directory, numbers, user, tree.key)
-            if found := why or _check(directory, Check(directory, history, tree, data, booted=booted), user):
+            if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user):
                 return Result(found)
             if found := _split(directory, numbers, history, user):
                 return Result(found)
@@ -86,7 +86,7 @@ def undo(
             try:
                 with acting_as(user):
                     work.run(booted=booted)
-            except Overtaken as e:
+            except ConcurrentWrite as e:
                 progress.note_checked(directory, {}, stopped := f"{e}; some of the job's other files are put back already")
                 return Result([stopped])
             result = Result([], work.files, work.bytes)
@@ -106,7 +106,7 @@ def _data(directory: str, held: contextlib.ExitStack, number: int) -> int:
     return fd
 
 
-def _check(directory: str, check: Check, user: User) -> list[str]:
+def _check(directory: str, check: ConflictCheck, user: User) -> list[str]:
     in_use = retained_dirs.in_use(check.made_directories())
     with acting_as(user):
         found = check.conflicts(in_use)
@@ -168,7 +168,7 @@ def _split(directory: str, numbers: list[int], history: History, user: User) -> 
     links = {s.record.key: s.record for s in reversed(history.steps) if isinstance(s.record, r.Found) and not s.refused}
     before, _ = _read(directory, numbers, user, None)
     for step in reversed(before.steps):
-        before.take_back(step)
+        before.revert(step)
     known = Counter(before.names.values())
     return [
         f"{os.fsdecode(links[key].path)}: it has another name, and the undo log is on another disk"

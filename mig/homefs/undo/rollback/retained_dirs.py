@@ -60,7 +60,7 @@ def in_use(paths: Iterable[bytes]) -> set[bytes]:
     return found
 
 
-class Hidden:
+class RetainedDirs:
     """The retained directories of the log in ``directory`` ("" for none) that are hidden from the guest.  Raises ``OSError``."""
 
     def __init__(self, directory: str = "", user: rights.User = rights.ROOT) -> None:

@@ -10,14 +10,14 @@ from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import retained_dirs, volatile_dirs
-from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, path_of
 from mig.homefs.undo.rollback.progress import Checked, Progress
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer.generation import kept_as
 
 
-class Overtaken(Exception):
+class ConcurrentWrite(Exception):
     """Another process has written to a file after the conflict check."""
 
 
@@ -35,10 +35,10 @@ class Undoing:
         self._names: dict[Key, set[Name]] | None = None
 
     def run(self, *, booted: bool) -> None:
-        """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`Overtaken`."""
-        before, may_be_begun = self._progress.steps, self._progress.goes_on
+        """Undo all steps that are not undone yet.  Raises ``OSError`` and :class:`ConcurrentWrite`."""
+        before, may_be_begun = self._progress.steps, self._progress.is_resumed
         for n, step in enumerate(reversed(self._history.steps), 1):
-            step.back()
+            step.revert()
             if isinstance(step.record, (r.Old, r.New)) or step.refused:
                 continue
             if n <= before or may_be_begun:
@@ -58,12 +58,12 @@ class Undoing:
         return True
 
     def _check(self, key: Key, st: os.stat_result | None, step: Step) -> None:
-        """Raise :class:`Overtaken` if a file that is about to be overwritten or removed has changed since the conflict check."""
+        """Raise :class:`ConcurrentWrite` if a file that is about to be overwritten or removed has changed since the conflict check."""
         was = self._checked.pop(key, None)
         if was is not None and st is not None and (st.st_dev, st.st_ino) == key and (st.st_size, st.st_mtime_ns) != was:
-            raise Overtaken(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it while files were put back")
+            raise ConcurrentWrite(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it while files were put back")
 
-    def _recreate(self, place: Place | None) -> None:
+    def _recreate(self, place: Directory | None) -> None:
         """Make a directory that a boot has removed, so that steps in it can be undone as usual."""
         if place is None or place.parent is None or not place.is_in(self._history.root):
             return
@@ -71,7 +71,7 @@ class Undoing:
             self._recreate(place.parent)
             self._tree.make_directory(place.parent, place.name)
             if place.key is not None:
-                self._progress.came_back(place.key, now := self._tree.key(place.parent, place.name))
+                self._progress.record_restored(place.key, now := self._tree.key(place.parent, place.name))
                 place.key = now
 
     def _undo(self, step: Step) -> None:
@@ -81,7 +81,7 @@ class Undoing:
             case r.Make(is_directory=is_directory) if made := step.made:
                 self._check(made, self._tree.look(step.place, step.name) if made in self._checked else None, step)
                 if self._remove_directory(step, made) if is_directory else self._remove(step.place, step.name, made, is_directory=False):
-                    self._progress.gone(made)
+                    self._progress.record_removed(made)
             case r.Link(key=key):
                 self._remove(step.place, step.name, key, is_directory=False)
             case r.Remove(key=key, kept=kept):
@@ -106,7 +106,7 @@ class Undoing:
         retained_dirs.note(self._directory, path_of(step.place, step.name), self._now(key)[1], self._lost_s)
         return False
 
-    def _remove(self, place: Place, name: bytes, key: Key, *, is_directory: bool) -> bool:
+    def _remove(self, place: Directory, name: bytes, key: Key, *, is_directory: bool) -> bool:
         """Remove ``name`` if it is the file ``key``, and return whether it was."""
         if not self._tree.key(place, name) == self._now(key) != NOTHING:
             return False
@@ -114,23 +114,23 @@ class Undoing:
         self.files += 1
         return True
 
-    def _bring_back(self, step: Step, place: Place, name: bytes, key: Key, kept: int, directory: Place | None) -> None:
+    def _bring_back(self, step: Step, place: Directory, name: bytes, key: Key, kept: int, directory: Directory | None) -> None:
         """Restore a file or directory that the guest has deleted or replaced."""
         if self._tree.key(place, name) == self._now(key) or (directory is None and not kept):
             return  # it is there, or did not exist at the mark
         if directory is not None:
             self._tree.make_directory(place, name)
         elif not self._link(key, place, name):
-            if self._progress.goes_on and self._tree.key(place, name) != NOTHING:
+            if self._progress.is_resumed and self._tree.key(place, name) != NOTHING:
                 self._tree.remove(place, name, is_directory=False)  # a copy, which power has failed to tell of
             files.bring_back(kept_as(self._directory, step.generation, kept), key, self._tree.fd(place), name)
         self.files += 1
         now = self._tree.key(place, name)
-        self._progress.came_back(key, now)
+        self._progress.record_restored(key, now)
         if directory is not None:
             directory.key = now
 
-    def _link(self, key: Key, place: Place, name: bytes) -> bool:
+    def _link(self, key: Key, place: Directory, name: bytes) -> bool:
         """Restore ``name`` as a hard link to another name of the file, and return whether there was one.  Restoring a copy would split
         the file.
         """

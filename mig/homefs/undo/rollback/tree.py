@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from mig.homefs.undo import files
 from mig.homefs.undo.records import Key
 from mig.homefs.undo.rollback import rights
-from mig.homefs.undo.rollback.dir_paths import Place
+from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING
 from mig.kernel import syscalls
 
@@ -28,10 +28,10 @@ class Tree:
 
     def __init__(self, root: str = "/") -> None:
         """``root`` is the tree that the guest sees; its user need not be able to reach it."""
-        self._fds: dict[Place, int] = {}
+        self._fds: dict[Directory, int] = {}
         self._root = os.fsencode(os.path.realpath(root))
 
-    def fd(self, place: Place) -> int:
+    def fd(self, place: Directory) -> int:
         """Return an O_PATH descriptor of the directory, which the caller must not close.  Raises ``OSError``."""
         fd = self._fds.pop(place, None)
         self._fds[place] = fd = self._open(place) if fd is None else fd
@@ -39,7 +39,7 @@ class Tree:
             os.close(self._fds.pop(next(iter(self._fds))))  # the least recently used
         return fd
 
-    def _open(self, place: Place) -> int:
+    def _open(self, place: Directory) -> int:
         path, flags = place.path(), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
         try:
             return syscalls.open_directly(path, flags)
@@ -50,7 +50,7 @@ class Tree:
         with rights.permitted((above := self.fd(place.parent), os.X_OK)):
             return os.open(place.name, flags | os.O_NOFOLLOW, dir_fd=above)
 
-    def _find(self, place: Place, name: bytes) -> int:
+    def _find(self, place: Directory, name: bytes) -> int:
         fd, flags = self.fd(place), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
         if not name:
             return os.dup(fd)
@@ -63,7 +63,7 @@ class Tree:
         with syscalls.as_root():
             return os.open(name, flags, dir_fd=fd)
 
-    def look(self, place: Place, name: bytes) -> os.stat_result | None:
+    def look(self, place: Directory, name: bytes) -> os.stat_result | None:
         """Return the lstat(2) result of ``name`` in ``place``, or None if it does not exist.  Raises ``OSError``."""
         self.fd(place)
         try:
@@ -75,18 +75,18 @@ class Tree:
         finally:
             os.close(fd)
 
-    def names(self, place: Place) -> list[bytes]:
+    def names(self, place: Directory) -> list[bytes]:
         """List the directory ``place``."""
         with rights.permitted((fd := self.fd(place), os.R_OK)):
             return os.listdir(b"/proc/self/fd/%d" % fd)
 
-    def key(self, place: Place, name: bytes) -> Key:
+    def key(self, place: Directory, name: bytes) -> Key:
         """Return the device and inode of ``name`` in ``place``, or NOTHING."""
         st = self.look(place, name)
         return NOTHING if st is None else (st.st_dev, st.st_ino)
 
     @contextlib.contextmanager
-    def opened(self, place: Place, name: bytes, key: Key) -> Iterator[int]:
+    def opened(self, place: Directory, name: bytes, key: Key) -> Iterator[int]:
         """Provide an O_PATH descriptor of ``name`` (if empty, of ``place`` itself), or -1 if that is not the file ``key``."""
         self.fd(place)
         try:
@@ -100,20 +100,20 @@ class Tree:
         finally:
             os.close(fd)
 
-    def changing(self, *places: Place) -> contextlib.AbstractContextManager[None]:
+    def changing(self, *places: Directory) -> contextlib.AbstractContextManager[None]:
         """Return a context in which entries of these directories may be changed.  Raises ``PermissionError``."""
         return rights.permitted(*((self.fd(place), os.W_OK | os.X_OK) for place in places))
 
-    def remove(self, place: Place, name: bytes, *, is_directory: bool) -> None:
+    def remove(self, place: Directory, name: bytes, *, is_directory: bool) -> None:
         with self.changing(place):
             (os.rmdir if is_directory else os.unlink)(name, dir_fd=self.fd(place))
 
-    def make_directory(self, place: Place, name: bytes) -> None:
+    def make_directory(self, place: Directory, name: bytes) -> None:
         """Create the directory ``name`` unless it exists."""
         with contextlib.suppress(FileExistsError), self.changing(place):
             os.mkdir(name, 0o700, dir_fd=self.fd(place))
 
-    def rename(self, place: Place, name: bytes, to: Place, new_name: bytes, *, exchange: bool) -> None:
+    def rename(self, place: Directory, name: bytes, to: Directory, new_name: bytes, *, exchange: bool) -> None:
         with contextlib.ExitStack() as held:
             needs = [(self.fd(either), os.W_OK | os.X_OK) for either in (place, to)]
             for either in [(place, name), (to, new_name)][: 1 + exchange] if place is not to else ():
@@ -127,7 +127,7 @@ class Tree:
                         raise
                     os.rename(name, new_name, src_dir_fd=self.fd(place), dst_dir_fd=self.fd(to))  # NFS takes no flags
 
-    def link(self, place: Place, name: bytes, to: Place, new_name: bytes) -> None:
+    def link(self, place: Directory, name: bytes, to: Directory, new_name: bytes) -> None:
         fd = self._find(place, name)
         try:
             files.give_name(fd, self.fd(to), new_name)

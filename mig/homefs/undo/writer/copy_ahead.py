@@ -20,7 +20,7 @@ from mig.kernel.fullio import pread_all, pwrite_all
 log = logging.getLogger(__name__)
 
 
-class Early:
+class CopyAhead:
     """A background copy of the chunks at ``offsets`` of the file ``source``, logged in ``slot``, to ``position`` in ``data``, synced to
     disk.
     """

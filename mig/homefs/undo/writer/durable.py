@@ -25,7 +25,7 @@ _NOTE = "safe-"
 """Prefix of the empty file whose name records the last durable mark."""
 
 
-class Safety:
+class MarkSyncer:
     """The background syncer that makes marks durable."""
 
     def __init__(self, root: str) -> None:
@@ -37,7 +37,7 @@ class Safety:
         self._valid = object()
         self._noted = -1
 
-    def made(self, mark: int, directory: str, devices: set[int]) -> None:
+    def schedule(self, mark: int, directory: str, devices: set[int]) -> None:
         """Start making ``mark`` durable.  ``devices`` are those on which the guest changed something before it."""
         with self._lock:
             if self._owed is not None:
@@ -47,7 +47,7 @@ class Safety:
         except RuntimeError as e:
             log.warning("mark %d would not hold after a power failure: %s", mark, e)
 
-    def void(self) -> None:
+    def invalidate(self) -> None:
         """Cancel the effect of running syncs and treat all devices as dirty, because files are about to be rolled back or logging ends."""
         with self._lock:
             self._valid, self._noted, self._owed = object(), -1, None

@@ -13,7 +13,7 @@ import xxhash
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.writer import write_ordering
-from mig.homefs.undo.writer.copy_ahead import Early
+from mig.homefs.undo.writer.copy_ahead import CopyAhead
 from mig.kernel import syscalls
 from mig.kernel.fullio import pread_all, pwrite_all
 
@@ -61,7 +61,7 @@ def clear_generation(directory: str, number: int) -> None:
 class Generation:
     """The writer of a new, empty generation ``number`` in ``directory``.  Thread-safe.
 
-    Records survive this process as soon as they are written, and a power failure after :meth:`secure`.  The slots are mapped memory
+    Records survive this process as soon as they are written, and a power failure after :meth:`sync_to`.  The slots are mapped memory
     whose disk space is preallocated, to avoid SIGBUS.  All methods raise ``OSError`` when the disk is full.
     """
 
@@ -79,7 +79,7 @@ class Generation:
         """Length of the log that must be synced before :attr:`ordered` can be relied on."""
         self._slots: list[mmap.mmap] = []
         self._checksums = [_more(self._sums, 0, SLOTS * r.SLOT_SIZE)]
-        self.secured = 0
+        self.synced = 0
         """Bytes of the log that are on disk, together with the old contents that they refer to."""
         self._next, self._kept, self._written, self._end, self._room = 1, 0, 0, 0, 0
         self._lock, self._copying, self._forcing = threading.Lock(), threading.Lock(), threading.Lock()
@@ -109,7 +109,7 @@ class Generation:
     @property
     def in_order(self) -> bool:
         """Whether :attr:`ordered` can be relied on right now."""
-        return self._loose <= self.secured
+        return self._loose <= self.synced
 
     def _write(self, whole: bytes) -> int:
         end = self._end + len(whole)
@@ -128,15 +128,15 @@ class Generation:
 
     # -- for a power failure -------------------------------------------------------------------------------------------------------------
 
-    def secure(self, end: int) -> None:
+    def sync_to(self, end: int) -> None:
         """Sync the log up to the offset ``end``.  Callers that arrive during a sync share the next one (group commit)."""
-        if self.secured >= end:
+        if self.synced >= end:
             return
         with self._forcing:
-            if self.secured < end:
-                self._secure()
+            if self.synced < end:
+                self._sync()
 
-    def _secure(self) -> None:
+    def _sync(self) -> None:
         with self._lock:
             end = self._end
             new_data, self._new_data = self._new_data, False
@@ -152,7 +152,7 @@ class Generation:
             with syscalls.as_root():
                 files.sync(self._path)
                 files.sync(os.path.dirname(self._path))
-        self.secured = end
+        self.synced = end
         if self._tail is not None:
             with self._lock:
                 self._tail.forget(end)
@@ -163,10 +163,10 @@ class Generation:
             if not self._slots:
                 return  # it is closed
             now = time.time_ns()
-            self._secure()
+            self._sync()
             os.fdatasync(self._sums)
             os.fdatasync(self._seen)
-            r.SETTLED.pack_into(self._slots[0], r.SETTLED_AT, now, self.secured)
+            r.SETTLED.pack_into(self._slots[0], r.SETTLED_AT, now, self.synced)
 
     def append_old(self, slot: int, fd: int, offset: int, size: int) -> int:
         """Save up to ``size`` bytes (at most ``CHUNK``) of the file ``fd``, and return how many there were."""
@@ -185,11 +185,11 @@ class Generation:
         self.append(r.Old(slot, offset, size, at, digest))
         return size
 
-    def early(self, slot: int, fd: int, offsets: range) -> Early:
+    def early(self, slot: int, fd: int, offsets: range) -> CopyAhead:
         """Start copying the chunks at ``offsets`` of the file ``fd`` in the background."""
         with self._copying:
             at, self._written = self._written, self._written + len(offsets) * offsets.step
-        return Early(slot, fd, offsets, self._data, at)
+        return CopyAhead(slot, fd, offsets, self._data, at)
 
     def slot(self) -> int:
         """Allocate a slot and return its number."""
@@ -225,7 +225,7 @@ class Generation:
         """Record that a deleted file was preserved, so that the next sync includes the directory."""
         self._new_names = True
 
-    def give_up(self, why: str) -> None:
+    def abandon(self, why: str) -> None:
         """Mark the generation as impossible to undo, for the reason ``why``.  Needs no disk space."""
         text = why.encode()[: r.SLOT_SIZE - 2].ljust(r.SLOT_SIZE - 1, b"\0")
         self._slots[0][: len(text) + 1] = bytes([GIVEN_UP]) + text
@@ -247,7 +247,7 @@ def _more(fd: int, at: int, size: int) -> mmap.mmap:
     return mmap.mmap(fd, size, offset=at)
 
 
-def is_there(data: int, old: r.Old) -> bool:
+def is_intact(data: int, old: r.Old) -> bool:
     """Return whether the contents of the record ``old`` are intact in the data file ``data``."""
     return xxhash.xxh3_64_intdigest(pread_all(data, old.size, old.position)) == old.digest
 
@@ -262,7 +262,7 @@ def check(path: str) -> None:
         with open(f"{path}/log", "rb") as log, open(f"{path}/data", "rb") as data:
             for record, at in r.whole(log.read()):
                 end = at
-                if isinstance(record, r.Old) and record.position >= 0 and not is_there(data.fileno(), record):
+                if isinstance(record, r.Old) and record.position >= 0 and not is_intact(data.fileno(), record):
                     raise r.Damaged("old contents of a file have changed on the disk")
     except FileNotFoundError as e:
         raise r.Damaged(f"{e.filename} is missing") from e

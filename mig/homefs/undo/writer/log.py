@@ -29,7 +29,7 @@ from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import ROOT, User
 from mig.homefs.undo.writer import copy_on_write, durable
 from mig.homefs.undo.writer.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
-from mig.homefs.undo.writer.other_writers import Writers
+from mig.homefs.undo.writer.other_writers import WriterWatch
 from mig.homefs.undo.writer.touched import Checksum, File, state
 from mig.kernel import openers, syscalls
 
@@ -48,20 +48,20 @@ class UndoLog:
         self.names = threading.RLock()
         self.hidden = hidden
         self.directory = ""
-        self.stayed = retained_dirs.Hidden()
+        self.retained = retained_dirs.RetainedDirs()
         self._root = root
-        self._writers: Writers | None = None
+        self._writers: WriterWatch | None = None
         self._remote: dict[int, bool | None] = {}
         """Whether each device is a remote file system; None for one that stores nothing, such as sysfs."""
         self._kept: dict[int, dict[Key, int]] = {}
         """For each generation, the deleted files that it preserves as hard links, with their numbers."""
         self._generation: Generation | None = None
-        self._noting: Generation | None = None
+        self._active: Generation | None = None
         """The current generation, or None if it was abandoned."""
         self._lock = threading.RLock()
         self._devices = set[int]()
         """Devices on which the guest has changed something in this generation."""
-        self._safety = durable.Safety(root)
+        self._syncer = durable.MarkSyncer(root)
         self._over: list[Generation] = []
         """Finished generations to close in the background, because closing may wait for the disk."""
         self._end = threading.Event()
@@ -88,19 +88,19 @@ class UndoLog:
             self._writers.forget()
         else:
             try:
-                self._writers = Writers(self._shared)
+                self._writers = WriterWatch(self._shared)
             except (OSError, RuntimeError) as e:
                 log.warning("other writers of the guest's files cannot be watched, so recovery after a power failure may fail: %s", e)
         if self._generation is None:
-            self.stayed = retained_dirs.Hidden(directory, user)
+            self.retained = retained_dirs.RetainedDirs(directory, user)
         fresh = Generation(directory, number, self._generation)
         if self._generation is not None:
             self._over.append(self._generation)
         self.directory, self.files = directory, {}
-        self._generation = self._noting = fresh
+        self._generation = self._active = fresh
         self._changed = True  # the end of the one before
         self._kept[number] = {}
-        self._safety.made(number, directory, self._devices)
+        self._syncer.schedule(number, directory, self._devices)
         self._devices = set()
 
     def forget(self, before: int) -> None:
@@ -109,12 +109,12 @@ class UndoLog:
 
     def off(self) -> None:
         """Stop logging and empty the log's directory."""
-        self._safety.void()
+        self._syncer.invalidate()
         if self._generation is not None:
             self._over.append(self._generation)
-        self._generation = self._noting = None
+        self._generation = self._active = None
         self._close_over()
-        self.files, self.stayed = {}, retained_dirs.Hidden()
+        self.files, self.retained = {}, retained_dirs.RetainedDirs()
         self._stop_watching()
         self._remove(self._numbers())
         if self.directory:
@@ -124,7 +124,7 @@ class UndoLog:
 
     def close(self) -> None:
         """Stop the background threads, and leave the log on disk."""
-        self._safety.void()
+        self._syncer.invalidate()
         self._end.set()
         if self._settler is not None:
             self._settler.join()
@@ -140,7 +140,7 @@ class UndoLog:
             with self._settling:
                 self._close_over()
                 changed, self._changed = self._changed, False
-                if changed and (noting := self._noting) is not None:
+                if changed and (noting := self._active) is not None:
                     try:
                         noting.settle()
                     except OSError as e:
@@ -159,7 +159,7 @@ class UndoLog:
         self.directory = self.directory or (os.path.realpath(directory) if directory else "")
         if not self.directory:
             return Result(["nothing was noted"])
-        self._safety.void()
+        self._syncer.invalidate()
         with self._settling:
             durable.forget(self.directory)
             done = undo(self.directory, to, user=user, root=self._root)
@@ -167,7 +167,7 @@ class UndoLog:
                 self._remove([n for n in self._numbers() if n > to])
                 if to in self._kept:  # its empty log stays until the next is there, for which there may be no room
                     self._expose(to)
-                self.stayed = retained_dirs.Hidden(self.directory, user)
+                self.retained = retained_dirs.RetainedDirs(self.directory, user)
                 self.mark(to, self.directory, user)
         return done
 
@@ -192,16 +192,16 @@ class UndoLog:
 
     def failed(self, e: OSError) -> None:
         """Abandon the current generation because of the error ``e``."""
-        self.give_up("there was no room on home's disk" if e.errno in (errno.ENOSPC, errno.EDQUOT) else str(e.strerror or e))
+        self.abandon("there was no room on home's disk" if e.errno in (errno.ENOSPC, errno.EDQUOT) else str(e.strerror or e))
 
-    def give_up(self, why: str) -> None:
+    def abandon(self, why: str) -> None:
         """Abandon the current generation.  Neither it nor earlier ones can be undone now, so their disk space is freed."""
         with self._lock:
-            noting, self._noting, self.files = self._noting, None, {}
+            noting, self._active, self.files = self._active, None, {}
             if noting is None:
                 return
             log.error("what the guest changes in home's files cannot be undone until its next checkpoint: %s", why)
-            noting.give_up(why)
+            noting.abandon(why)
             with syscalls.as_root():
                 for number in self._kept:
                     self._expose(number)
@@ -216,10 +216,10 @@ class UndoLog:
         ``writes``: the guest has ``fd`` open for writing.
         """
         known = self.files.get(key)
-        if (known is not None and known.found is None) or self._noting is None:
+        if (known is not None and known.found is None) or self._active is None:
             return known
         with self._lock:
-            if (noting := self._noting) is None:
+            if (noting := self._active) is None:
                 return None
             try:
                 st, known = os.stat(fd), self.files.get(key)
@@ -302,8 +302,8 @@ class UndoLog:
                 self._shared(key)
 
     def _shared(self, key: Key) -> None:
-        """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`Writers`."""
-        if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._noting) is not None:
+        """Record on disk that another process may write to the file.  Must not take a lock that requests hold; see :class:`WriterWatch`."""
+        if (file := self.files.get(key)) is not None and not file.seen[r.SHARED_AT] and (noting := self._active) is not None:
             file.seen[r.SHARED_AT] = 1
             try:
                 noting.sync_seen()
@@ -315,43 +315,43 @@ class UndoLog:
     def save(self, file: File, fd: int, start: int, end: int) -> None:
         """Save the contents from ``start`` to ``end``, which are about to be overwritten."""
         try:
-            if (noting := self._noting) is not None:
+            if (noting := self._active) is not None:
                 copy_on_write.save(file, noting, fd, start, end)
         except OSError as e:
             self.failed(e)
 
-    def begins(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
+    def begin_change(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
         """Begin a change of the file, and wait until its undo records are safe on disk.
 
-        ``peace``: see :attr:`File.peace`; others' changes in a directory do not matter.  ``empties``: the change truncates the file to
-        zero and overwrites nothing.
+        ``peace``: see :attr:`File.exclusive_generation`; others' changes in a directory do not matter.  ``empties``: the change truncates
+        the file to zero and overwrites nothing.
         """
-        if (noting := self._noting) is not None:
+        if (noting := self._active) is not None:
             is_ordered = file.ordered and noting.in_order
             needed = max(file.beside, 0 if empties and is_ordered else file.text, 0 if is_ordered else file.noted)
             try:
-                noting.secure(needed)
+                noting.sync_to(needed)
             except OSError as e:
                 self.failed(e)
         with file.lock:
             if not file.changing:
-                if not peace or peace != file.peace:
+                if not peace or peace != file.exclusive_generation:
                     self._look_for_others(file, fd)
-                    file.peace = peace
+                    file.exclusive_generation = peace
                 file.times[0] = time.time_ns()
             file.changing += 1
 
     def _look_for_others(self, file: File, fd: int) -> None:
-        if file.others or file.contents.remote or (noting := self._noting) is None:
+        if file.others or file.contents.remote or (noting := self._active) is None:
             return
         st = os.stat(fd)
         resized = stat.S_ISREG(st.st_mode) and st.st_size != file.contents.size
         if resized or Seen(0, file.times[1], file.links).is_changed(st.st_ctime_ns, st.st_mtime_ns, st.st_nlink):
             self._others(noting, file)
 
-    def look_at_attributes(self, file: File, fd: int) -> None:
+    def check_attributes(self, file: File, fd: int) -> None:
         """Detect attribute changes by other processes before the guest's own change masks them."""
-        if (noting := self._noting) is not None and file.attributes[0] and not file.others:
+        if (noting := self._active) is not None and file.attributes[0] and not file.others:
             st = os.stat(fd)
             if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):
                 self._others(noting, file)
@@ -364,7 +364,7 @@ class UndoLog:
         except OSError as e:
             self.failed(e)
 
-    def ended(self, file: File, *, refused: bool = False) -> None:
+    def end_change(self, file: File, *, refused: bool = False) -> None:
         """End a change of the file's contents or entries.  ``refused``: the request failed and changed nothing."""
         self._changed = True
         with file.lock:
@@ -376,13 +376,13 @@ class UndoLog:
                 file.times[1] = now
             file.times[0] = now if file.changing else 0
 
-    def ended_all(self, file: File, fd: int, *, refused: bool = False, attributes: bool = True) -> None:
+    def end_metadata_change(self, file: File, fd: int, *, refused: bool = False, attributes: bool = True) -> None:
         """End a change that may also have altered the file's link count and, with ``attributes``, its mode, owner and extended
         attributes.
         """
         with file.lock:  # before it is said that nothing changes any more: we may be killed in between
             try:
-                if self._noting is not None and not (refused and file.found is not None):
+                if self._active is not None and not (refused and file.found is not None):
                     st = os.stat(fd)
                     file.links = st.st_nlink
                     if attributes and not refused:
@@ -391,7 +391,7 @@ class UndoLog:
                     file.seen[: r.SLOT.size] = r.SLOT.pack(*file.times, file.links, *file.attributes, file.others)
             except OSError as e:
                 self.failed(e)
-        self.ended(file, refused=refused)
+        self.end_change(file, refused=refused)
 
     @contextlib.contextmanager
     def own_change(self, key: Key, fd: int) -> Iterator[None]:
@@ -399,26 +399,26 @@ class UndoLog:
         if (file := self.files.get(key)) is None:
             yield
             return
-        self.begins(file, fd, 0)
+        self.begin_change(file, fd, 0)
         try:
             yield
         finally:
-            self.ended_all(file, fd)
+            self.end_metadata_change(file, fd)
 
     # -- names, while `names` is held ------------------------------------------------------------------------------------------------------
 
     def note(self, record: r.Record, directory: File) -> None:
         """Log a namespace change in ``directory`` before it is made, or its failure afterwards."""
         try:
-            if self._noting is not None:
-                directory.noted = self._noting.append(record)
+            if self._active is not None:
+                directory.noted = self._active.append(record)
         except OSError as e:
             self.failed(e)
 
-    def made(self, key: Key, fd: int) -> None:
+    def note_created(self, key: Key, fd: int) -> None:
         """Log the file that the guest has just created."""
         with self._lock:
-            noting = self._noting
+            noting = self._active
             if noting is None:
                 return
             try:
@@ -437,13 +437,13 @@ class UndoLog:
         """Preserve a file that is about to lose a name, if it existed at the mark.  Returns its number for the record, or 0."""
         key = st.st_dev, st.st_ino
         known = self.files.get(key)
-        if self._noting is None or stat.S_ISDIR(st.st_mode) or (known is not None and known.new):
+        if self._active is None or stat.S_ISDIR(st.st_mode) or (known is not None and known.new):
             return 0
         try:
             with self._lock:
                 return self._keep(key, lambda path: files.keep(fd, path))[1]
         except PermissionError:
-            self.give_up("it has deleted a file that it may not read, on another disk")
+            self.abandon("it has deleted a file that it may not read, on another disk")
             return 0
         except OSError as e:
             self.failed(e)
@@ -453,7 +453,7 @@ class UndoLog:
         """Preserve a file by calling ``keep``, which returns whether it made a link.  Returns the generation and the file's number in
         it.
         """
-        noting = self._noting
+        noting = self._active
         if noting is None:
             return 0, 0
         generation = noting.number
@@ -468,7 +468,7 @@ class UndoLog:
             self.hidden[key] += 1
         return generation, links[key]
 
-    def gone(self, key: Key, links: int) -> None:
+    def forget_file(self, key: Key, links: int) -> None:
         """Forget a file that had ``links`` names if its last one was just removed, because its inode number may be reused."""
         if links <= 1 and key not in self.hidden:
             self.files.pop(key, None)

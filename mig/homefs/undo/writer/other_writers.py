@@ -29,7 +29,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
 
 
-class Writers:
+class WriterWatch:
     """A fanotify watcher for other writers.  Must be created with root's privileges; raises ``OSError`` and ``RuntimeError``.
 
     ``found`` runs in a thread that every open of a watched file waits for, including the server's own.  It must take none of their

@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
-from mig.homefs.operations import RENAME_EXCHANGE, Later, Operations, Request
+from mig.homefs.operations import RENAME_EXCHANGE, Deferred, Operations, Request
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
@@ -35,15 +35,15 @@ _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 T = TypeVar("T")
 
 
-class Noted:
+class UndoLayer:
     """The layer of a mount's dispatch table that writes the undo log."""
 
     def __init__(self, operations: Operations, log: UndoLog, peace: Callable[[Key], int]) -> None:
-        """``peace``: see :meth:`Sharing.peace`."""
+        """``peace``: see :meth:`SharingTracker.exclusive_generation`."""
         self._o, self._log, self._peace = operations, log, peace
         self._readers: dict[OpenFile, int] = {}
         self._plain, self.on = operations.table, False
-        noted: dict[int, Callable[[Request], bytes | int | Later]] = {
+        noted: dict[int, Callable[[Request], bytes | int | Deferred]] = {
             p.WRITE: self.write, p.SETATTR: self.setattr, p.FALLOCATE: self.fallocate, p.OPEN: self.open, p.CREATE: self.create,
             p.SETXATTR: self.xattr(operations.setxattr), p.REMOVEXATTR: self.xattr(operations.removexattr),
             p.MKNOD: self.mknod, p.MKDIR: self.mkdir, p.SYMLINK: self.symlink, p.LINK: self.link,
@@ -73,22 +73,22 @@ class Noted:
                 offset = file.contents.size
             elif offset < file.size:
                 log.save(file, f.fd, offset, offset + size)
-            log.begins(file, f.fd, peace)
+            log.begin_change(file, f.fd, peace)
             refused = False
             try:
                 written = file.contents.write(partial(self._reader, f), offset, data, lambda: p.WRITE_OUT.unpack(self._o.write(q))[0])
                 return p.WRITE_OUT.pack(written, 0)
             except Unreadable as e:
-                log.give_up(f"a file cannot be read: {e.__cause__}")
+                log.abandon(f"a file cannot be read: {e.__cause__}")
                 return self._o.write(q)
             except OSError as e:
                 refused = e.errno not in PARTIAL
                 raise
             finally:
                 if file.attributes[0] & _SET_ID:  # a write clears them
-                    log.ended_all(file, f.fd, refused=refused)
+                    log.end_metadata_change(file, f.fd, refused=refused)
                 else:
-                    log.ended(file, refused=refused)
+                    log.end_change(file, refused=refused)
 
     def _reader(self, f: OpenFile) -> int:
         """Return a readable descriptor for the open file ``f``, valid until that is closed."""
@@ -115,13 +115,13 @@ class Noted:
             size = file.contents.size if mode & _KEEP_SIZE else max(file.contents.size, offset + length)
             return self._clear(file, f.fd, offset, end, size, lambda: self._o.fallocate(q))
 
-    def open(self, q: Request) -> bytes | Later:
+    def open(self, q: Request) -> bytes | Deferred:
         flags, _ = p.OPEN_IN.unpack_from(q.body)
         if not flags & os.O_TRUNC or not (node := self._o.nodes.own(q.node)).regular:
             return self._o.open(q)
         return self._truncate(node, 0, lambda: self._o.open(q))
 
-    def setattr(self, q: Request) -> bytes | Later:
+    def setattr(self, q: Request) -> bytes | Deferred:
         valid, _, fh, size, *_ = p.SETATTR_IN.unpack_from(q.body)
         node, do = self._o.nodes.own(q.node), partial(self._o.setattr, q)
         if not valid & p.FATTR_SIZE or not node.regular:
@@ -159,14 +159,14 @@ class Noted:
             try:
                 return file.contents.clear(lambda: held.enter_context(files.readable(fd)), start, end, size, do)
             except Unreadable as e:
-                self._log.give_up(f"a file cannot be read: {e.__cause__}")
+                self._log.abandon(f"a file cannot be read: {e.__cause__}")
                 return do()
 
     @contextlib.contextmanager
     def _changing(self, file: File, fd: int, *, attributes: bool, empties: bool = False) -> Iterator[None]:
         if attributes:
-            self._log.look_at_attributes(file, fd)
-        self._log.begins(file, fd, 0, empties=empties)
+            self._log.check_attributes(file, fd)
+        self._log.begin_change(file, fd, 0, empties=empties)
         refused, size = False, file.contents.size
         try:
             yield
@@ -174,17 +174,17 @@ class Noted:
             refused = e.errno not in PARTIAL and file.contents.size == size
             raise
         finally:
-            self._log.ended_all(file, fd, refused=refused, attributes=attributes)
+            self._log.end_metadata_change(file, fd, refused=refused, attributes=attributes)
 
     # -- directories that an undo has left in place --------------------------------------------------------------------------------------
 
-    def lookup(self, q: Request) -> bytes | int | Later:
-        if self._log.stayed.names and p.name_at(q.body) in self._hidden(q.node):
+    def lookup(self, q: Request) -> bytes | int | Deferred:
+        if self._log.retained.names and p.name_at(q.body) in self._hidden(q.node):
             raise OSError(errno.ENOENT, "the guest has not made it yet")
         return self._plain[p.LOOKUP](q)
 
-    def readdir(self, op: int, q: Request) -> bytes | int | Later:
-        if not (self._log.stayed.names and (hidden := self._hidden(q.node))):
+    def readdir(self, op: int, q: Request) -> bytes | int | Deferred:
+        if not (self._log.retained.names and (hidden := self._hidden(q.node))):
             return self._plain[op](q)
         fh, offset, size, *_ = p.READ_IN.unpack_from(q.body)
         directories.seek(d := self._o.handles.directory(fh), offset, hidden)
@@ -192,7 +192,7 @@ class Noted:
 
     def _hidden(self, node: int) -> list[bytes]:
         above = self._o.nodes.get(node)
-        return self._log.stayed.within(above.key, above.fd)
+        return self._log.retained.within(above.key, above.fd)
 
     def _take_over(self, q: Request) -> bytes:
         """Answer a MKDIR with the retained directory of that name."""
@@ -231,10 +231,10 @@ class Noted:
     def mkdir(self, q: Request) -> bytes:
         name = p.name_at(q.body, p.MKDIR_IN.size)
         with self._log.names:
-            if not (self._log.stayed.names and name in self._hidden(q.node)):
+            if not (self._log.retained.names and name in self._hidden(q.node)):
                 return self._make(q, name, self._o.mkdir, is_directory=True)
             reply = self._make(q, name, self._take_over, is_directory=True, exists=True)
-            self._log.stayed.reveal(self._o.nodes.get(q.node).key, name)
+            self._log.retained.reveal(self._o.nodes.get(q.node).key, name)
             return reply
 
     def symlink(self, q: Request) -> bytes:
@@ -250,7 +250,7 @@ class Noted:
             if (file := log.touch(above.key, above.fd)) is None:
                 return do(q)
             log.note(r.Make(file.slot, name, is_directory), file)
-            log.begins(file, above.fd, int(not file.new))
+            log.begin_change(file, above.fd, int(not file.new))
             refused = True
             try:
                 reply = do(q)
@@ -259,9 +259,9 @@ class Noted:
                 log.note(r.Failed(), file)
                 raise
             finally:
-                log.ended(file, refused=refused)
+                log.end_change(file, refused=refused)
             made = self._o.nodes.get(p.U64.unpack_from(reply)[0])
-            log.made(made.key, made.fd)
+            log.note_created(made.key, made.fd)
             return reply
 
     def link(self, q: Request) -> bytes:
@@ -293,7 +293,7 @@ class Noted:
                 return r.Remove(slots[0], name, old.key, self._log.keep(old.fd, old.st), is_directory)
 
             reply = self._names(lambda: do(q), record, above, *old.tracked)
-            self._log.gone(old.key, old.links)
+            self._log.forget_file(old.key, old.links)
             return reply
 
     def rename(self, q: Request) -> bytes:
@@ -313,7 +313,7 @@ class Noted:
             if moved is None or (replaced is not None and (replaced.key == moved.key or flags & _RENAME_NOREPLACE)):
                 return do(q)  # which fails, or does nothing
             if flags & _RENAME_WHITEOUT:
-                self._log.give_up("the guest has made a whiteout")
+                self._log.abandon("the guest has made a whiteout")
             if replaced and above.key[0] == below.key[0]:  # else EXDEV comes first
                 _may_change(above.fd, moved.st)
                 _may_change(below.fd, replaced.st)
@@ -328,7 +328,7 @@ class Noted:
             others = replaced.tracked if replaced else ()
             reply = self._names(lambda: do(q), record, above, *([below] if below is not above else []), moved, *others)
             if replaced and not exchange:
-                self._log.gone(replaced.key, replaced.links)
+                self._log.forget_file(replaced.key, replaced.links)
             return reply
 
     def _going(self, directory: int, name: bytes, held: contextlib.ExitStack) -> _Entry | None:
@@ -353,7 +353,7 @@ class Noted:
         directory, refused = touched[0][0], True
         log.note(record([file.slot for file, _ in touched]), directory)
         for file, fd in touched:
-            log.begins(file, fd, int(file is directory and not file.new))
+            log.begin_change(file, fd, int(file is directory and not file.new))
         try:
             reply = do()
             refused = False
@@ -362,9 +362,9 @@ class Noted:
             log.note(r.Failed(), directory)
             raise
         finally:
-            log.ended(directory, refused=refused)
+            log.end_change(directory, refused=refused)
             for file, fd in touched[1:]:
-                log.ended_all(file, fd, refused=refused, attributes=False)
+                log.end_metadata_change(file, fd, refused=refused, attributes=False)
 
 
 class _Open(Protocol):

@@ -13,7 +13,7 @@ from typing import TypeVar
 from mig.homefs.undo import checksum
 from mig.homefs.undo import records as r
 from mig.homefs.undo.checksum import down, up
-from mig.homefs.undo.writer.copy_ahead import Early
+from mig.homefs.undo.writer.copy_ahead import CopyAhead
 from mig.kernel.fullio import pread_all
 
 T = TypeVar("T")
@@ -47,8 +47,8 @@ class File:
     others: int = 0
     saved: bytearray = field(default_factory=bytearray)
     """One byte per block: 1 if its old contents are saved."""
-    peace: int = 0
-    """The value of :meth:`mig.homefs.coherence.contents.Sharing.peace` at the guest's last change."""
+    exclusive_generation: int = 0
+    """The value of :meth:`mig.homefs.coherence.contents.SharingTracker.exclusive_generation` at the guest's last change."""
     shared: bool | None = None
     """Whether somebody else may have had it open for writing at the guest's last write; None before the first."""
     changing: int = 0
@@ -63,7 +63,7 @@ class File:
     """Length of the log that must be synced before any change, because it refers to old contents in the data file."""
     ahead: int = 0
     """Bytes saved at a time while the file is overwritten sequentially."""
-    early: Early | None = None
+    early: CopyAhead | None = None
     """The background copy of the range that follows those bytes."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 

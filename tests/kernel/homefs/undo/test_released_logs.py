@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.guard.files.store import Store
+from mig.guard.files.store import Replica
 from mig.homefs.undo.rollback.crash_repair import mend
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.rollback.rights import User
@@ -52,7 +52,7 @@ def test_its_log_is_undone(marks: tuple[int, ...], power_failed: bool) -> None:
 
 
 def test_its_guard_takes_over_and_the_results_come_home(tmp_path: Path) -> None:
-    store, tree = Store(f"{TOP}/guard"), Path(TOP, "guard/tree")
+    store, tree = Replica(f"{TOP}/guard"), Path(TOP, "guard/tree")
     store.lay_out(tree)
     assert store.mark == 1 and differences(at(1), tree / "work") == []
     (tree / "work/appended").write_text("at the guard")
