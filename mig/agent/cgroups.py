@@ -1,4 +1,4 @@
-"""The unit of a guest: the cgroups of its process at home, which may be a service, scope or slice of systemd, or a job of a batch queue."""
+"""The cgroups of the guest's process at home, called its *unit*: a systemd service, scope or slice, or the job of a batch queue."""
 
 from __future__ import annotations
 
@@ -18,25 +18,28 @@ from mig.records import record
 from mig.tasks import beat
 
 FROZEN = "its cgroup at home is frozen (systemctl thaw)"
+"""The reason shown for a guest that is stalled because its unit is frozen."""
 
 
 @record(frozen=True, kw_only=True)
 class Placement(Message):
-    """Where a job was, as it is stored with its checkpoints."""
+    """The cgroups and limits of a job at home, as stored with its checkpoints."""
 
     boot: str = ""
     inodes: dict[str, int] = field(default_factory=dict)
-    """Of each group's directory: a unit that is started again under the same name is another one."""
+    """The inode of each cgroup's directory, by path. A unit that was restarted under the same name has other inodes."""
     limits: Limits = field(default_factory=Limits)
 
     @classmethod
     def of(cls, pid: int) -> Placement:
-        """Raises ``OSError``."""
+        """Return the placement of a running process. Raises ``OSError``."""
         groups = hierarchies.of(pid)
         return cls(boot=pidfd.boot_id(), inodes={str(g.path): g.path.stat().st_ino for g in groups}, limits=cgroup_limits.read(groups))
 
     def still_there(self) -> list[Path]:
-        """Its groups; none unless all of them exist and have other processes: systemd is about to end a unit that has none."""
+        """Return the job's cgroups if all still exist and contain processes, else an empty list. systemd is about to remove an empty
+        unit.
+        """
         with contextlib.suppress(FileNotFoundError):
             if self.boot == pidfd.boot_id() and all(Path(p).stat().st_ino == inode for p, inode in self.inodes.items()):
                 groups = [Path(p) for p in self.inodes]
@@ -45,7 +48,7 @@ class Placement(Message):
 
 
 def cgroups(pid: int) -> Cgroups:
-    """Where a cell at home puts the guest.  Raises ``ProcessLookupError``."""
+    """Return the cgroups in which a cell at home places the guest of deputy ``pid``. Raises ``ProcessLookupError``."""
     groups = hierarchies.of(pid)
     v2, cpu = hierarchies.find(groups), hierarchies.find(groups, "cpu")
     v1 = [str(g.path) for g in groups if g.controllers and g is not cpu]
@@ -53,31 +56,31 @@ def cgroups(pid: int) -> Cgroups:
 
 
 def state(pid: int) -> Unit:
-    """Its limits, and whether it is frozen; neither once the process or its group is gone."""
+    """Return the limits of the process's unit and whether it is frozen; no limits once the process or its cgroup is gone."""
     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
         groups = hierarchies.of(pid)
         return Unit(limits=cgroup_limits.read(groups), frozen=hierarchies.frozen(groups))
     return Unit(limits=Limits())
 
 
-async def follow(pid: int, epoch: Callable[[], int], tell: Callable[[Unit], None]) -> None:
-    """Tell each new keeper the state of the unit, and each change; until cancelled."""
+async def follow(pid: Callable[[], int], epoch: Callable[[], int], tell: Callable[[Unit], None]) -> None:
+    """Send the unit's state to each new keeper, and again whenever it changes. Runs until cancelled."""
     told = None
     while True:
-        if epoch() and (now := (epoch(), state(pid))) != told:
+        if epoch() and (now := (epoch(), state(pid()))) != told:
             told = now
             tell(now[1])
         await beat(1)
 
 
 def check_thawed(pid: int, what: str) -> None:
-    """Raises :class:`CannotMove` while the unit is frozen: CRIU cannot work in it."""
+    """Raise :class:`CannotMove` with the message ``what`` if the process's unit is frozen, because CRIU cannot work in it."""
     if state(pid).frozen:
         raise CannotMove(what, reasons=[FROZEN])
 
 
 def reasons_against_move(pid: int, rss: int, *, stays: bool) -> list[str]:
-    """Why the tree of ``pid`` cannot become a guest and remain in its unit.  ``stays``: its cell is at home, beside the original."""
+    """Return why the tree of ``pid`` cannot become a guest and remain in its unit. ``stays``: its cell is at home, beside the original."""
     groups, reasons = _places(pid), []
     for member in procfs.tree(pid)[1:]:
         with contextlib.suppress(ProcessLookupError):
@@ -93,5 +96,5 @@ def reasons_against_move(pid: int, rss: int, *, stays: bool) -> list[str]:
 
 
 def _places(pid: int) -> set[Path]:
-    """Its groups, without one for a share by age, into which the members of a job are moved one by one."""
+    """Return the process's cgroups, except the one for a CPU share by age, into which a job's processes are moved one by one."""
     return {g.path for g in hierarchies.of(pid) if not g.path.name.startswith(AGE_GROUP)}

@@ -1,7 +1,7 @@
-"""Clears away what agents and keepers left that were killed: image directories, cells, journals that nobody will ask about.
+"""Removal of what killed agents and keepers have left: image directories, cells, and journals that nobody will ask about.
 
-Stateless, so that a restarted omdiscd does it as well.  What a journal still has to decide (a first move whose agent died) is none of
-this module's business: see :mod:`mig.agent.move.crash_recovery`.
+It keeps no state, so it also works in a restarted omdiscd. A first move whose agent has died is resolved elsewhere, from its journal:
+:mod:`mig.agent.move.crash_recovery`.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from mig.model import ProcessId
 log = logging.getLogger(__name__)
 
 
-_FORGOTTEN_S = 10.0
-"""Age of an empty cell without a directory from which on nobody is about to use it."""
+_ABANDONED_S = 10.0
+"""Seconds after which an empty cell cgroup without a work directory counts as abandoned."""
 
 
 def has_leftovers() -> bool:
-    """Whether there is anything to look at.  As a rule there is not, and a thread for :func:`sweep` would cost more than this look."""
+    """Return whether :func:`sweep` may have work to do. This check is cheaper than starting a thread for it."""
     with contextlib.suppress(FileNotFoundError):
         if workdir.existing() or os.listdir(paths.JOURNAL):
             return True
@@ -40,12 +40,12 @@ def has_leftovers() -> bool:
 
 @functools.cache
 def _root() -> Path:
-    """The cgroup file system, which does not move while we run."""
+    """Return the root of the cgroup file system, which does not change while we run."""
     return cgroup.root()
 
 
 def sweep() -> list[str]:
-    """Remove all of it; returns what was removed.  Blocking, milliseconds as a rule."""
+    """Remove all leftovers, and return their names. Blocks, usually for milliseconds."""
     removed = []
     for d in workdir.existing():
         if (maker := workdir.owner(d)) is not None and not pidfd.still(maker):
@@ -53,20 +53,20 @@ def sweep() -> list[str]:
             removed.append(d.name)
     for group in sorted(_root().glob(f"{paths.CELL_GROUP}*")):
         with contextlib.suppress(FileNotFoundError):
-            if _forgotten(group):
+            if _is_abandoned(group):
                 CellGroup(group).remove()
                 removed.append(group.name)
     for group in sorted(_root().glob(f"{held_memory.PREFIX}*")):
         if (owner := held_memory.owner(group.name)) is not None and not pidfd.still(owner):
-            log.warning("members of a tree that has left outlived their agent %d: they are ended", owner.pid)
+            log.warning("the frozen descendants of a migrated process outlived their agent %d, and are killed", owner.pid)
             held_memory.end_group(Cgroup(group))
             removed.append(group.name)
     for f in sorted(paths.JOURNAL.glob("*.destination")):
-        if _unneeded(Journal(f.stem, "destination")):
+        if _is_obsolete(Journal(f.stem, "destination")):
             f.unlink(missing_ok=True)
             removed.append(f.name)
     for f in sorted(paths.JOURNAL.glob("*.source")):
-        if _ended_with_keeper(Journal(f.stem, "source")):
+        if _has_dead_keeper(Journal(f.stem, "source")):
             f.unlink(missing_ok=True)
             removed.append(f.name)
     return removed
@@ -77,28 +77,28 @@ def _drop(d: Path) -> None:
     if side == "destination":
         cell = CellGroup(cgroup.root() / f"{paths.CELL_GROUP}{mid}")
         if cell.exists():
-            log.warning("the cell of move %s outlived its keeper: it is ended", mid)
+            log.warning("the cell of move %s outlived its keeper, and is killed", mid)
             cell.kill()
             cell.remove()
     shutil.rmtree(d, ignore_errors=True)
 
 
-def _forgotten(cell: Path) -> bool:
-    """Whether its keeper has gone, and could not remove it: what was killed there did not end in time."""
+def _is_abandoned(cell: Path) -> bool:
+    """Return whether this cell cgroup is empty and its keeper has exited without removing it, because its processes died too slowly."""
     name = f"{cell.name.removeprefix(paths.CELL_GROUP)}.destination"
     if any(d.name == name for d in workdir.existing()):
         return False
-    return time.time() - cell.stat().st_mtime > _FORGOTTEN_S and not CellGroup(cell).populated()
+    return time.time() - cell.stat().st_mtime > _ABANDONED_S and not CellGroup(cell).populated()
 
 
-def _unneeded(journal: Journal) -> bool:
-    """Whether the destination's keeper is dead and never accepted GO: no journal at all says the same, ``aborted``."""
+def _is_obsolete(journal: Journal) -> bool:
+    """Return whether this destination journal's keeper is dead and never accepted GO. A missing journal also means ``aborted``."""
     records = {r.name: r.data for r in journal.read()}
     return PREPARED in records and not {RUNNING, DAMAGED} & records.keys() and not keeper_lives(records[PREPARED])
 
 
-def _ended_with_keeper(journal: Journal) -> bool:
-    """Whether it is of a move on from here whose keeper is dead, and its guest with it: nothing is left that could go on."""
+def _has_dead_keeper(journal: Journal) -> bool:
+    """Return whether this source journal belongs to a dead keeper. Its guest died with it, so nothing is left to resume."""
     begin = next((r.data for r in journal.read() if r.name == BEGIN), {})
     if "keeper" not in begin:
         return False

@@ -1,7 +1,7 @@
-"""The guest's monotonic and boot clocks, as an offset from home's.  Pure; all values are nanoseconds.
+"""The guest's monotonic and boot clocks, as an offset from home's. No I/O; all values are nanoseconds.
 
-The offset is zero until the two part: home is suspended or restarted, a host's clock runs faster, or a guard takes over.  Each new cell
-gets home's clocks plus the offset.  So the guest's clocks never go back, and its absolute deadlines stay as near as they were.
+The offset is zero until the clocks diverge: home is suspended or rebooted, a host's clock runs faster, or a guard takes over. Each new
+cell gets home's clocks plus the offset. So the guest's clocks never go back, and its absolute deadlines stay as near as they were.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ _ESTIMATE_MARGIN_S = 5.0
 
 
 def caught_up(ahead: Pair, guest: Pair, home: Pair) -> Pair:
-    """The offset, given that the ``guest``'s clocks were read before ``home``'s."""
+    """Return the offset ``ahead``, raised so that it covers the ``guest``'s clocks, which were read before ``home``'s."""
     return max(ahead[0], guest[0] - home[0]), max(ahead[1], guest[1] - home[1])
 
 
 def resumed(state: State, about: About, boot: str, home: Pair, wall: float) -> Pair:
-    """The offset for a job that resumes from a checkpoint under a new home agent.  ``boot``, ``home``, ``wall``: this node's, now.
+    """Return the offset for a job that restarts from a checkpoint under a new home agent.
 
-    In another boot the clocks continue from the checkpoint, plus the wall time since then: as if the job had been stopped meanwhile.
+    ``boot``, ``home`` and ``wall`` are this node's boot id, clocks and wall time now. After a reboot the clocks continue from the
+    checkpoint, plus the wall time since then, as if the job had been stopped meanwhile.
     """
     if (state.boot or about.boot) == boot:
         return state.ahead[0], state.ahead[1]

@@ -1,4 +1,4 @@
-"""What stands at home in the guest's place: the original made into the deputy, and what is left of it that still holds memory."""
+"""The guest's process at home: its conversion into the deputy, and the remains of the original that still hold memory."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ log = logging.getLogger(__name__)
 
 
 class DeputyHandle:
-    """Of process ``pid``, once it has left: ``on_signal(Signal)`` for each signal to pass on, ``on_death()`` once it is gone.
+    """Controls the deputy of process ``pid``. Calls ``on_signal`` for each signal to forward, and ``on_death`` once the deputy is gone.
 
-    ``holder``: the process that holds the original's memory; 0 for none.
+    ``holder`` is the PID of the process that holds the original's memory, or 0.
     """
 
     def __init__(self, pid: int, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None]) -> None:
@@ -46,7 +46,7 @@ class DeputyHandle:
         self._members: held_memory.HeldMembers | None = None  # of the tree that left home, while their memory is served
 
     async def convert(self, source: HomeSource) -> None:
-        """After the commit: the original becomes the deputy, and its descendants end.  Where that fails it stays as it is, frozen."""
+        """After the commit, convert the original into the deputy and kill its descendants. If that fails, the original stays frozen."""
         holds = source.carrier.mode != "full"
         served = _terminals_served(source.group.procs())
         try:
@@ -75,7 +75,7 @@ class DeputyHandle:
                 os.close(fd)
 
     async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
-        """Once more where the original is as it was: its converter may have been killed."""
+        """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""
         assert source.converter is not None
         what = self.pid, str(source.group.path), source.drop_signals
         try:
@@ -88,7 +88,7 @@ class DeputyHandle:
             return await another.convert(*what, hold=holds)
 
     def _keep_members(self, source: HomeSource) -> None:
-        """The descendants run elsewhere: here they end at once, or, where their memory is still to be sent, later."""
+        """Kill the original's descendants, except those whose memory is still to be sent, which stay frozen until then."""
         descendants = procfs.tree(self.pid)[1:]
         if needed := source.held_members() & set(descendants):
             self._members = held_memory.HeldMembers(sorted(needed))
@@ -97,18 +97,20 @@ class DeputyHandle:
                 os.kill(p, signal.SIGKILL)
 
     def _close_locked(self, deputy: DeputyLink) -> None:
-        """The file server has these files for the guest: their locks shall end with what the guest and others at home have open."""
+        """Close the deputy's descriptors of locked files. The file server holds them for the guest, and the deputy must not prolong the
+        locks.
+        """
         for fd, _ in filelocks.locked(self.pid):
             if stat.S_ISREG(os.stat(f"/proc/{self.pid}/fd/{fd}").st_mode):
                 deputy.close_descriptor(fd)
 
     async def kill_members(self) -> None:
-        """Their memory is not needed any more, or the pipes that they hold are in the way; idempotent."""
+        """Kill the original's frozen descendants, once their memory is not needed or their pipe ends must close. Idempotent."""
         if self._members is not None:
             await self._members.end()
 
     async def release_memory(self) -> None:
-        """The guest has all of its memory, or never will: nothing is held for it."""
+        """Free all memory that is held for the guest, which has all of it or never will."""
         try:
             await self.kill_members()
         finally:
@@ -116,36 +118,36 @@ class DeputyHandle:
             self.holder = 0
 
     async def reach(self, to: int | bytes, kind: int) -> socket.socket:
-        """See :meth:`DeputyLink.reach`.  The guest runs, and may connect, before its deputy is made."""
+        """Connect as :meth:`DeputyLink.reach` does. Waits for the conversion first, because the guest already runs during it."""
         await self._in_place.wait()
         if self._deputy is None:
-            raise ProcessLookupError("nothing stands for the guest at home")
+            raise ProcessLookupError("the guest has no deputy at home")
         return await self._deputy.reach(to, kind)
 
-    def stopped(self) -> bool:
-        """Whether the deputy stands stopped."""
+    def is_stopped(self) -> bool:
+        """Return whether the deputy is stopped by a signal."""
         return self._deputy is not None and procfs.state(self.pid) == "T"
 
     def stop(self, sig: int) -> None:
-        """The guest was stopped by ``sig``."""
-        if self._deputy is not None and procfs.state(self.pid) != "T":  # one that SIGSTOP stopped would stop again, once continued
+        """Stop the deputy with the signal that has stopped the guest."""
+        if self._deputy is not None and procfs.state(self.pid) != "T":  # a deputy that is already stopped would stop again after SIGCONT
             self._deputy.stop(sig)
 
     def close_descriptors(self, pids_fds: list[list[int]]) -> None:
-        """The guest holds these of a process at home no more."""
+        """Close those of these [pid, fd] pairs that are the deputy's, because the guest has closed them."""
         if self._deputy is not None:
             for p, fd in pids_fds:
                 if p == self.pid:
                     self._deputy.close_descriptor(fd)
 
     async def end(self, status: int) -> None:
-        """End as the guest ended; ``status`` as from wait()."""
+        """Make the deputy exit with this wait status, and wait until it has."""
         if self._deputy is not None:
             self._deputy.end(status)
             try:
                 await asyncio.wait_for(self._deputy.gone.wait(), timeouts.DEPUTY_ENDED())
             except TimeoutError:
-                log.warning("the deputy is not ended by status %#x; it is killed", status)
+                log.warning("the deputy does not exit with status %#x, and is killed", status)
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self.pid, signal.SIGKILL)
         elif self._frozen is not None:
@@ -153,16 +155,16 @@ class DeputyHandle:
             self._frozen.remove()
 
     def close(self) -> None:
-        """Let go of the deputy, which stays."""
+        """Close the link without ending the deputy."""
         if self._deputy is not None:
             self._deputy.close()
 
 
 def _terminals_served(pids: list[int]) -> list[int]:
-    """Copies of the masters of pseudo terminals that these processes have.
+    """Return duplicates of the pty masters that these processes hold.
 
-    When its last master closes, a terminal hangs up, which kills its session leader at once unless that blocks signals: the original does
-    from when it is the deputy.
+    Closing the last master hangs the terminal up, which kills its session leader unless that blocks signals. The original blocks them
+    only once it is the deputy.
     """
     copies = []
     for pid in pids:

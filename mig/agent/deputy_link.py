@@ -1,4 +1,4 @@
-"""The agent's end of the deputy: signals that reach the process at home, and its end."""
+"""The agent's end of the socket to the deputy: it receives the deputy's signals, sends it orders, and notices its death."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PACKET = 8192
 
 
 class DeputyLink:
-    """Reads the deputy's packets in the running loop: ``on_signal(Signal)`` for each signal to pass on, ``on_death()`` once it is gone."""
+    """The link to one deputy. Calls ``on_signal`` for each signal to forward, and ``on_death`` once the deputy is gone."""
 
     def __init__(self, deputy: Deputy, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None]) -> None:
         self.deputy = deputy
@@ -29,13 +29,13 @@ class DeputyLink:
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
-        """The link holds some hundred packets, and a server has thousands of descriptors to close."""
+        """Packets that wait for buffer space: the socket holds a few hundred, and a server has thousands of descriptors to close."""
         self._all_sent = asyncio.Event()
         self._all_sent.set()
         self._sock: socket.socket = deputy.sock
         self._sock.setblocking(False)
         self._loop = asyncio.get_running_loop()
-        # the link alone does not tell: the deputy's children may have held a copy; the pidfd does
+        # EOF on the link does not signal the deputy's death, because its children may hold a copy; a pidfd does.
         self._pidfd = os.pidfd_open(deputy.pid)
         self._leads = os.getsid(deputy.pid) == deputy.pid
         self._loop.add_reader(self._sock, self._readable)
@@ -61,7 +61,7 @@ class DeputyLink:
     def _answer(self, m: link.Reached, fds: list[int]) -> None:
         made = [socket.socket(fileno=fd) for fd in fds]
         asked = self._reached.get(m.which)
-        if asked is None or asked.done():  # given up
+        if asked is None or asked.done():  # the request has timed out
             for s in made:
                 s.close()
         elif made:
@@ -98,21 +98,24 @@ class DeputyLink:
             self._all_sent.set()
 
     def end(self, status: int) -> None:
-        """Let the deputy end as the guest ended; ``status`` as from wait()."""
+        """Make the deputy exit with this wait status."""
         self._send(link.exit_packet(status))
 
     def stop(self, sig: int) -> None:
-        """The guest was stopped by ``sig``: so is the deputy."""
+        """Make the deputy stop itself with ``sig``, as the guest has."""
         self._send(link.stop_packet(sig))
 
     def close_descriptor(self, fd: int) -> None:
-        """The guest holds this descriptor no more."""
+        """Make the deputy close a descriptor that the guest no longer holds."""
         self._send(link.close_packet(fd))
 
     async def reach(self, to: int | bytes, kind: int) -> socket.socket:
-        """A unix socket of type ``kind``, connected by the deputy to a file (``O_PATH``) or an abstract name: whoever answers there
-        sees the process that the guest is at home.  Raises ``OSError`` (``BlockingIOError`` when too many wait there already), and
-        ``TimeoutError``."""
+        """Have the deputy connect a unix socket of type ``kind`` to an ``O_PATH`` descriptor or an abstract name, and return that
+        socket.
+
+        The service thus sees the guest's PID and credentials at home. Raises ``TimeoutError`` and ``OSError``: ``BlockingIOError`` if
+        the service's backlog is full.
+        """
         number = next(self._numbers)
         answer: asyncio.Future[socket.socket] = self._loop.create_future()
         self._reached[number] = answer
@@ -129,11 +132,11 @@ class DeputyLink:
             del self._reached[number]
 
     def reap(self) -> None:
-        """A child that ends without a signal (the memory holder) has ended."""
+        """Make the deputy reap the memory holder, a child that exits without raising SIGCHLD."""
         self._send(link.reap_packet())
 
     def close(self) -> None:
-        """Let go of the link; the deputy stays."""
+        """Close the link without ending the deputy."""
         for f in (self._sock.fileno(), self._pidfd):
             if f >= 0:
                 self._loop.remove_reader(f)

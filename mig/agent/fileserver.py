@@ -1,7 +1,7 @@
 """``python -m mig.agent.fileserver``: the process that serves home's files to the host of one guest; a child of the home agent.
 
-The token is read from ``--token-fd``.  ``--control-fd`` is a connected unix stream socket for the agent's orders
-(:mod:`mig.messages.file_server`); we end with ``quit`` or when the agent closes it.  ``--ask-fd`` is another one, for questions of ours
+The token is read from ``--token-fd``. ``--control-fd`` is a unix stream socket for the agent's orders (:mod:`mig.messages.file_server`);
+the server exits on ``quit`` or EOF there. ``--ask-fd`` is a socket for the server's own queries
 (:mod:`mig.agent.resources.fileserver_queries`).
 """
 
@@ -36,7 +36,7 @@ from mig.trust import links, listening
 
 
 class ClientListener:
-    """Where clients connect."""
+    """The TCP listener to which the guest's hosts connect."""
 
     def __init__(self, server: HomeServer, addr: str) -> None:
         self._server = server
@@ -44,11 +44,11 @@ class ClientListener:
 
     @property
     def port(self) -> int:
-        """The same for life."""
+        """The port, which stays the same when the address changes."""
         return int(self._listener.getsockname()[1])
 
     def move(self, addr: str) -> None:
-        """Listen on ``addr``, and no more where we did before; raises :class:`MigError`."""
+        """Listen on ``addr`` instead of the previous address. Raises :class:`MigError`."""
         if listening.covers(self._listener, addr):
             return
         try:
@@ -64,13 +64,13 @@ class ClientListener:
         return listener
 
     def close(self) -> None:
-        """Nobody can connect any more."""
+        """Stop accepting connections."""
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
 
 def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: wire.Map) -> Message:
-    """The answer to one order; raises :class:`MigError` when it fails, or is not understood."""
+    """Execute one order of the agent, and return the reply. Raises :class:`MigError` if the order fails or is unknown."""
     match read(m, *f.ORDERS):
         case f.Groups(groups=groups):
             server.groups.update(groups)
@@ -82,7 +82,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             server.descriptions.take(pid, fds)
             return f.Shared()
         case f.Expire(heard=heard):
-            misnamed = server.misnamed()  # asked first: afterwards nobody knows what the host took a name for
+            misnamed = server.misnamed()  # first, because expiring forgets which file the host has cached under each name
             return f.Expired(complete=server.expire(heard=heard), misnamed=misnamed)
         case f.AskOriginals():
             return f.Originals(files=server.originals())
@@ -155,7 +155,7 @@ def _named(what: str) -> Iterator[None]:
 
 
 def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, control: socket.socket) -> None:
-    """Answer the agent until it says ``quit`` or is gone."""
+    """Answer the agent's orders until it sends ``quit`` or is gone."""
     while True:
         try:
             m = wire.recv(control)
@@ -168,7 +168,7 @@ def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, cont
         except Exception as e:
             if not shortage(e):
                 raise
-            reply = f.Failed(error=explain_exception(e).to_wire())  # our end would be the guest's
+            reply = f.Failed(error=explain_exception(e).to_wire())  # the guest would not survive our exit
         wire.send(control, **reply.to_map())
         if reply.op == f.Bye.op:
             return
@@ -180,13 +180,13 @@ def main() -> None:
     parser.add_argument("--token-fd", required=True, type=int, metavar="N")
     parser.add_argument("--control-fd", required=True, type=int, metavar="N")
     parser.add_argument("--ask-fd", type=int, metavar="N")
-    parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the process at home in whose place the guest runs")
+    parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the guest's deputy")
     parser.add_argument("--root", default="/", help="the tree that is served")
     parser.add_argument("--partial", action="store_true", help="only a part of that tree is there (mig.guard.files.partial)")
     parser.add_argument("--bare", action="store_true", help="without encryption: for tests, whose client is on this machine")
     args = parser.parse_args()
     if args.partial and args.ask_fd is None:
-        parser.error("--partial needs --ask-fd: who tells of what is missing?")
+        parser.error("--partial needs --ask-fd, on which missing files are reported")
     libc.pdeathsig()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's, meant for the guest
     logs.to_stderr(who="file server")
@@ -201,7 +201,7 @@ def main() -> None:
         questions = QueryClient(socket.socket(fileno=args.ask_fd))
         ask, offer, dying = questions.ask, questions.offer, questions.dying
         if args.partial:
-            from mig.guard.files.partial import Partial  # few need it, and it takes a while
+            from mig.guard.files.partial import Partial  # a slow import that few jobs need
 
             parts = Partial.of(questions.lacks)
     server = HomeServer(

@@ -1,4 +1,4 @@
-"""The agent's connection to the keeper of the guest's present cell: signals and orders out, the guest's fate in."""
+"""The agent's connection to one keeper: it carries signals and orders to the keeper, and reports about the guest back."""
 
 from __future__ import annotations
 
@@ -16,30 +16,36 @@ from mig.messages.watch import Looked
 
 
 class KeeperLink:
-    """One keeper (one epoch).  Messages that it sends are read with :meth:`receive`; sending is safe from several tasks."""
+    """The connection to the keeper of one epoch. One task calls :meth:`receive`; any task may send."""
 
     def __init__(self, sock: socket.socket, epoch: int, boot: str = "") -> None:
-        """``boot``: of its node, if it has told that."""
+        """``boot``: the boot id of the keeper's node, if it has sent one."""
         self.sock, self.epoch, self.boot = sock, epoch, boot
         self._lock = asyncio.Lock()
         self._looked: asyncio.Future[wire.Map] | None = None
-        self._heard = time.monotonic()
+        self._received_at = time.monotonic()
         self._clock_ahead: int | None = None
-        self.told_ahead = 0
-        """Nanoseconds by which the monotonic clock that it was told (:class:`mig.messages.home.Clocks`) is ahead of ours."""
+        self.clock_offset = 0
+        """Nanoseconds by which the monotonic clock that this keeper was given (:class:`mig.messages.home.Clocks`) is ahead of ours."""
 
-    def stamped(self, sent: int) -> None:
-        """A message has just come that it sent at this time of its own clock."""
+    def set_clock_offset(self, offset: int) -> None:
+        self.clock_offset = offset
+
+    def note_clock(self, sent: int) -> None:
+        """Estimate the keeper's clock from a message that has just arrived, and that was ``sent`` at this time of that clock."""
         self._clock_ahead = sent - time.monotonic_ns()
 
-    def its_time(self, ours: int) -> int | None:
-        """A time of our monotonic clock by its own clock: early by the delay of its last message, never late.  None: it sends no times."""
+    def to_keeper_time(self, ours: int) -> int | None:
+        """Convert a time of our monotonic clock to the keeper's. Return None if the keeper sends no time stamps.
+
+        The result is early by the latency of the keeper's last message, and never late.
+        """
         return None if self._clock_ahead is None else ours + self._clock_ahead
 
     @property
     def silent_s(self) -> float:
-        """Seconds since it has said something."""
-        return time.monotonic() - self._heard
+        """Seconds since the keeper's last message."""
+        return time.monotonic() - self._received_at
 
     async def send(self, m: Message) -> None:
         """Send one message; raises ``OSError`` when the keeper is gone."""
@@ -47,15 +53,15 @@ class KeeperLink:
             await wire.asend(self.sock, **m.to_map())
 
     async def receive(self) -> wire.Map:
-        """The next message; raises ``EOFError`` or ``OSError`` when the keeper is gone."""
+        """Return the next message. Raises ``EOFError`` or ``OSError`` when the keeper is gone."""
         while (m := await wire.arecv(self.sock)).get("op") == home.Looked.op:
             if self._looked is not None and not self._looked.done():
                 self._looked.set_result(m)
-        self._heard = time.monotonic()
+        self._received_at = time.monotonic()
         return m
 
     async def look(self) -> dict[str, Any]:
-        """The guest's facts as its host sees it now, with what speaks against a move; empty where an older version says nothing."""
+        """Ask the keeper for the guest's present facts, including the reasons against a move. An older keeper yields an empty result."""
         if self._looked is None or self._looked.done():
             self._looked = asyncio.get_running_loop().create_future()
             await self.send(home.Look())
@@ -65,18 +71,18 @@ class KeeperLink:
             return {}
 
     def hang_up(self) -> None:
-        """End the connection while somebody reads from it, who then sees its end and closes it.
+        """Shut the connection down, so that its reader sees EOF and closes it.
 
-        Closed at once, its descriptor's number would go to another connection, which the event loop would take for this one.
+        If it were closed under the reader, its descriptor could be reused by a connection that the event loop would take for this one.
         """
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """End the connection; idempotent."""
+        """Close the connection; idempotent."""
         self.sock.close()
 
 
 async def look(k: KeeperLink | None, reply: Reply) -> None:
-    """Answer somebody who asks what a move of the guest would meet."""
+    """Answer a request for the guest's present facts, which its keeper ``k`` gathers."""
     await reply(Looked(facts=await k.look() if k else {}))

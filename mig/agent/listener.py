@@ -1,6 +1,6 @@
-"""Where keepers connect to: the agent's TCP listener, and the connections that have arrived, by epoch.
+"""The agent's TCP listener for keepers, and the connections that have arrived, by epoch.
 
-An epoch is one stay of the guest in one cell; the cell of the next host connects while the guest still runs in the old one.
+An epoch is one stay of the guest in one cell. The next cell connects while the guest still runs in the old one.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ log = logging.getLogger(__name__)
 
 
 class KeeperListener:
-    """Accepts connections of nodes of the pool that bring this guest's token; those of an epoch from the node that was chosen for it."""
+    """Accepts connections that present this guest's token, and for each epoch only from the node that was chosen for it."""
 
     def __init__(self, token: bytes, on_keeper: Callable[[KeeperLink], None], on_service: Callable[[socket.socket, Hello], None]) -> None:
-        """``on_service``: a keeper brings a connection for a service at home, see :mod:`mig.agent.resources.services`."""
+        """``on_service`` gets each connection that a keeper makes for a unix service at home (:mod:`mig.agent.resources.services`)."""
         self.token, self.on_keeper, self.on_service = token, on_keeper, on_service
         self.hosts: dict[int, int] = {}
-        """The node, by its id, on which the cell of an epoch is."""
+        """The id of the node that has the cell of each epoch."""
         self.moves: dict[int, str] = {}
-        """The move that makes, or has made, the cell of an epoch."""
+        """The id of the move that creates, or has created, the cell of each epoch."""
         self.addr, self.port = "", 0
         self._channels: dict[tuple[int, int], socket.socket] = {}
         self._keepers: set[int] = set()
@@ -40,11 +40,16 @@ class KeeperListener:
         self._accepting: asyncio.Future[None] | None = None
         self._listener: socket.socket | None = None
 
-    def listen(self, addr: str) -> None:
-        """Listen on ``addr``: on any port, or when we listened elsewhere before (home had another address) on the same, and no more there.
+    def expect(self, epoch: int, node: int, move: str) -> None:
+        """Accept connections for ``epoch`` from the node with this id, if they belong to this move."""
+        self.hosts[epoch], self.moves[epoch] = node, move
 
-        Raises ``OSError``.
-        """
+    def refuse(self, epoch: int) -> None:
+        """Accept no more connections for ``epoch``."""
+        self.hosts.pop(epoch, None)
+
+    def listen(self, addr: str) -> None:
+        """Listen on ``addr``. The first call picks a port; after a change of home's address the same port is used. Raises ``OSError``."""
         if self._listener is not None and listening.covers(self._listener, addr):
             self.addr = addr
             return
@@ -71,7 +76,7 @@ class KeeperListener:
         try:
             s, peer = await links.accept(conn, dead_after=timeouts.grace())
         except links.Resumed:
-            log.info("%s goes on with a connection that it had", source)
+            log.info("%s has resumed a connection", source)
             return
         except (OSError, TimeoutError) as e:
             self._strangers.say(log, source, f"connections are turned away: {e or 'no greeting in time'}")
@@ -108,17 +113,17 @@ class KeeperListener:
             )
 
     def take(self, epoch: int, external: int) -> socket.socket | None:
-        """The connection of one channel, now the caller's; None when that cell has no proxy for it."""
+        """Hand the connection of one channel over to the caller. Return None if that cell has no proxy for the external."""
         return self._channels.pop((epoch, external), None)
 
     def drop(self, epoch: int) -> None:
-        """Close the channel connections of a cell that never came to run."""
+        """Close the channel connections of a cell in which the guest never ran."""
         for k in [k for k in self._channels if k[0] == epoch]:
             self._channels.pop(k).close()
         self._keepers.discard(epoch)
 
     def close(self) -> None:
-        """Stop listening and close what nobody took."""
+        """Stop listening, and close the connections that nobody has taken."""
         self._tasks.cancel()
         for s in self._channels.values():
             s.close()

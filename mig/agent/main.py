@@ -1,4 +1,4 @@
-"""``python -m mig.agent.main --pid P``: the home agent of process P, started by omdiscd; ``MIG_NODE`` holds this node as JSON."""
+"""``python -m mig.agent.main --pid P``: the home agent of process P, started by omdiscd. ``MIG_NODE`` describes this node as JSON."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def main() -> int:
     """Run one agent until its guest has ended, or recover the process of an agent that died in the middle of a first move."""
     p = argparse.ArgumentParser(prog="mig-agent", description="home agent of one guest (started by omdiscd)")
     what = p.add_mutually_exclusive_group(required=True)
-    what.add_argument("--pid", type=int, help="the process to look after")
+    what.add_argument("--pid", type=int, help="the process to serve")
     what.add_argument("--recover", metavar="MOVE", help="a move that its agent left unfinished")
     p.add_argument("--faults", action="store_true", help="named fault points may be switched on (tests)")
     a = p.parse_args()
@@ -41,7 +41,7 @@ def main() -> int:
             from mig.agent.move.crash_recovery import unfinished_moves
 
             for move in unfinished_moves(a.pid):
-                asyncio.run(recover(move))  # an agent before us died in the middle of it
+                asyncio.run(recover(move))  # an earlier agent died in the middle of this move
             node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
             asyncio.run(Agent(a.pid, node).run())
     except MigError as e:

@@ -1,16 +1,15 @@
-"""Why a guest stands still, as ``mosps`` shows it at home."""
+"""The reason why a guest is stalled, as ``mosps`` shows it at home."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum, auto
-
-from mig.model import GuestState
 
 
 class Cause(IntEnum):
-    """If several hold, the first is shown."""
+    """The causes of a stall. If several apply, the first is shown."""
 
-    OUTPUT = auto()  # it has ended, and its last output is not read
+    OUTPUT = auto()  # the guest has exited, and nobody reads its last output
     RESTART = auto()  # it cannot be restarted from its checkpoint yet
     GUARD = auto()  # its guard does not permit it to run
     FILE = auto()  # on a guard: it needs a file that only its home has
@@ -20,18 +19,17 @@ class Cause(IntEnum):
 
 
 class StallReasons:
-    """Keeps ``row.stands`` up to date."""
+    """Tracks the causes of a stall, and calls ``show`` with the text of the most important one."""
 
-    def __init__(self, row: GuestState) -> None:
-        self._row = row
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
         self._reasons: dict[Cause, str] = {}
 
     def set(self, cause: Cause, why: str) -> None:
-        """An empty ``why`` clears the cause."""
+        """Set the text for a cause; an empty ``why`` clears the cause."""
         self._reasons[cause] = why
-        self._row.stands = next((why for _, why in sorted(self._reasons.items()) if why), "")
+        self._show(next((why for _, why in sorted(self._reasons.items()) if why), ""))
 
     def clear(self, *causes: Cause) -> None:
-        """These no longer hold."""
         for cause in causes:
             self.set(cause, "")

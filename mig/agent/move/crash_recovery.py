@@ -1,8 +1,9 @@
-"""What becomes of a process whose agent died in the middle of its first move.
+"""Recovery of a process whose agent died in the middle of its first move.
 
-The journal decides.  No COMMIT: nobody else can ever run it, so it is thawed and goes on at home.  COMMIT: the destination is asked until
-it knows; only its word ``aborted`` allows a thaw.  ``running`` means that the guest ran there and was ended with its agent (a guest
-without a home agent has no terminal, files or exit status), so the frozen original is ended too, with all of its processes.
+The journal decides. Without a COMMIT record no other copy can ever run, so the process is thawed and continues at home. With one, the
+destination is asked until it knows the outcome, and only the answer ``aborted`` allows a thaw. ``running`` means that the guest ran
+there and died with its agent (without one it has no terminal, files or exit status), so the frozen original and its descendants are
+killed too.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 async def recover(mid: str) -> str:
-    """Resolve the unfinished move ``mid``; returns ``thawed``, ``ended`` or ``gone``."""
+    """Resolve the unfinished move ``mid``. Return what became of the process: ``thawed``, ``ended`` or ``gone``."""
     journal = Journal(mid, "source")
     records = {r.name: r.data for r in journal.read()}
     begin = records.get(BEGIN)
@@ -53,7 +54,7 @@ async def recover(mid: str) -> str:
     who = ProcessId(int(begin["pid"]), int(begin["start"]), pidfd.boot_id())
     group = Cgroup(begin["cgroup"])
     state, dest = "aborted", None
-    if COMMIT in records or DAMAGED in records:  # which may be the commit
+    if COMMIT in records or DAMAGED in records:  # the damaged record may be the commit
         dest = Destination(NodeInfo.from_map(begin["to"]))
         state = "running" if ACCEPTED in records else await _ask(dest, mid)
         while state not in ("running", "aborted") and pidfd.still(who):
@@ -66,13 +67,13 @@ async def recover(mid: str) -> str:
             os.kill(who.pid, signal.SIGKILL)
             outcome = "ended"
         else:
-            log.info("%d was not committed: it goes on at home", who.pid)
+            log.info("%d was not committed: it continues at home", who.pid)
             outcome = "thawed"
     named = [str(n) for n in records.get(NAMED, {}).get("names", [])]
     if outcome == "thawed":
         socket_names.put_back(named)
     if group.exists() and state == "running":
-        end_group(group)  # its children, too, have run elsewhere, and would do that once more
+        end_group(group)  # its children have run elsewhere too, and must not run twice
     elif group.exists():
         _undo(group, who.pid, records)
     socket_names.forget(named)
@@ -84,7 +85,7 @@ async def recover(mid: str) -> str:
 
 
 def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
-    """As the agent would have rolled back: locks, then the thaw with interrupted calls mended, then the old cgroups."""
+    """Roll back as the agent would have: retake the locks, thaw and restart interrupted system calls, restore the cgroups."""
     home_locks.take_again(home_locks.found_again(records.get(UNLOCKED, {}).get("flocks", [])))
     with contextlib.suppress(OSError):  # it must be thawed all the same
         sockets.end_repairs(group.procs())
@@ -94,7 +95,7 @@ def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
 
 
 def unfinished_moves(pid: int) -> list[str]:
-    """Unfinished first moves of process ``pid``: their agents are dead, as there is one agent for a process at a time."""
+    """Return the ids of the unfinished first moves of process ``pid``. Their agents are dead, because a process has one agent at a time."""
     return [mid for mid in unfinished() if mid.split("-")[1:2] == [str(pid)]]
 
 

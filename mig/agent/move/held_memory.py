@@ -1,11 +1,10 @@
-"""The memory of the originals at home, until the guest has all of it.
+"""The memory of the original processes at home, held until the guest has all of it (post-copy).
 
-The root's is left by the deputy's making to a holder; other members of the tree stand frozen in a cgroup of their own
-(:class:`HeldMembers`).
+The root's memory stays with a *holder*, a process that shares the old address space (:mod:`mig.deputy.convert`). The root's descendants
+stay frozen in a cgroup of their own (:class:`HeldMembers`).
 
-The holder is a process that shares the old address space (see :mod:`mig.deputy.convert`).  The exec that makes the deputy ends the other
-threads, and the kernel writes into the held memory when a thread ends: zero to its clear_child_tid, and a mark into each robust futex that
-it holds.  Those pages are copied before, and served from the copy.
+The exec that makes the deputy ends the other threads, and the kernel writes into the held memory when a thread exits: zero to its
+clear_child_tid, and a flag into each robust futex that it holds. Those pages are copied beforehand, and served from the copy.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _ROBUST_LIMIT = 2048
 
 
 async def keep_exit_writes(source: HomeSource) -> None:
-    """Copy what the end of the original's threads will change; the process stands frozen.  Nothing to do for a full dump."""
+    """Copy the pages that the exit of the frozen original's threads will change. Does nothing after a full dump."""
     carrier = source.carrier
     if not isinstance(carrier, LazyMemory) or carrier.source is None:
         return
@@ -53,7 +52,7 @@ async def keep_exit_writes(source: HomeSource) -> None:
 
 
 def _robust_words(memory: PageSource, head: int) -> list[int]:
-    """Addresses of the futex words in a robust list, as the kernel walks it."""
+    """Return the addresses of the futex words in a robust list, walking it as the kernel does."""
     out: list[int] = []
     if not head:
         return out
@@ -72,13 +71,13 @@ def _robust_words(memory: PageSource, head: int) -> list[int]:
 
 
 class HeldMembers:
-    """The descendants of a process that has left home, frozen where nothing thaws them; ``end`` when nobody needs their memory any more.
+    """The descendants of a process that has left home, kept frozen in their own cgroup until their memory is no longer needed.
 
-    The cgroup's name says whose they are, so that those of an agent that was killed are found (:mod:`mig.agent.cleanup`).
+    The cgroup's name identifies the agent, so that :mod:`mig.agent.cleanup` finds those of an agent that was killed.
     """
 
     def __init__(self, pids: list[int]) -> None:
-        """Move them, frozen as they are, into the group.  Raises ``OSError``."""
+        """Move the frozen processes into the cgroup. Raises ``OSError``."""
         me = pidfd.identity(os.getpid())
         self.group = Cgroup(cgroup.root() / f"{PREFIX}{me.pid}-{me.start}")
         self._ending: asyncio.Future[None] | None = None
@@ -89,26 +88,26 @@ class HeldMembers:
                 self.group.add(p)
 
     async def end(self) -> None:
-        """Kill them; idempotent, and callers may overlap: all wait for the same kill."""
+        """Kill the processes. Idempotent; concurrent callers wait for the same kill."""
         if self._ending is None:
             self._ending = asyncio.ensure_future(asyncio.to_thread(end_group, self.group))
         await asyncio.shield(self._ending)
 
 
 def end_group(group: Cgroup) -> None:
-    """Kill what is in such a group, and remove it; blocking."""
+    """Kill all processes in the cgroup, and remove it. Blocks."""
     group.kill()
     group.remove()
 
 
 def owner(name: str) -> ProcessId | None:
-    """The agent whose group of held members has this name; None for other names."""
+    """Return the agent that owns the cgroup of held members with this name, or None for any other name."""
     m = re.fullmatch(PREFIX + r"(\d+)-(\d+)", name)
     return ProcessId(int(m[1]), int(m[2]), pidfd.boot_id()) if m else None
 
 
 async def release(holder: int, deputy: DeputyLink | None) -> None:
-    """The guest has everything: end the holder, which frees the memory (0.1 s a GiB), and have the deputy wait for it."""
+    """Kill the holder, which frees the memory (0.1 s per GiB), and have the deputy reap it."""
     if not holder:
         return
     try:

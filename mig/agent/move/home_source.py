@@ -1,6 +1,6 @@
-"""A first move's source: the process runs at home, as itself, and is about to become a guest elsewhere.
+"""The source of a first move: the process still runs at home as an ordinary process, and is about to become a guest.
 
-Implements :class:`mig.migration.runner.Actions`.  Undo of every step leaves the process as it was found.
+Implements :class:`mig.migration.runner.Actions`. Undoing the steps leaves the process as it was found.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from mig.model import NodeInfo, ProcessFacts
 from mig.tasks import all_of
 
 PLAN = [s for s in Step if s not in (Step.HOLD, Step.DRAIN)]
-"""At home nothing is in flight: the process uses home's own pipes and terminal."""
+"""The steps of a first move. No input or output is in flight, because the process uses home's own pipes and terminal."""
 
 
 _LOOKS = 16
-"""Looks at a process that opens and closes all the time what it shares with others."""
+"""How often a process is inspected if it keeps opening and closing what it shares with others."""
 
 
 @dataclass(frozen=True)
 class HomeContext:
-    """What a first move needs of the process's home."""
+    """The parts of the agent that a first move uses."""
 
     pid: int
     node: NodeInfo
@@ -58,7 +58,7 @@ class HomeContext:
 
 
 class HomeSource(SourceBase):
-    """The actions of one first move to ``dest``.  ``request`` makes home's part of the prepare message, once home's files are served."""
+    """The actions of one first move to ``dest``. ``request`` builds home's part of the prepare message, once the file server runs."""
 
     def __init__(
         self, home: HomeContext, facts: ProcessFacts, dest: Destination, mid: str, request: Callable[[], dict[str, Any]], *,
@@ -73,7 +73,7 @@ class HomeSource(SourceBase):
         self.seen: set[str] = set()
         self.converter: Helper | None = None
         self.drop_signals = 0
-        """Signals that travel in the images, as a mask: its deputy must not pass them on as well."""
+        """The mask of pending signals that travel in the images, which the deputy must not forward a second time."""
 
     async def do(self, step: Step) -> None:
         """Do one step of the plan."""
@@ -84,15 +84,15 @@ class HomeSource(SourceBase):
                 await self._capture()
             case Step.PRECOPY:
                 await self.precopy()
-                self.listening()  # to know its sockets takes 3 ms for 100 of them, and next to nothing once they are known
+                self.listening()  # the first scan takes 3 ms per 100 sockets, later ones almost nothing
                 self.home.resources.network.rehearse(self.inet.values())
             case Step.FREEZE:
                 self.home.resources.network.gate(ports := self.listening())
                 await self.let_connect(ports)
-                # its members may have forked meanwhile: children are born into the cgroup and stand still with it
+                # Processes that were forked meanwhile are born into the cgroup, and are frozen with it.
                 await self.freeze()
                 self.journal.write(FROZEN, calls=[dataclasses.astuple(c) for c in self.calls])
-                self._look_again()
+                self._check_unchanged()
                 self.home.resources.externals.record_offsets()
                 if self.inet and not self.facts.connected:
                     raise Changed("it connected to the network while the move was prepared")
@@ -129,7 +129,7 @@ class HomeSource(SourceBase):
                 self.home.listener.drop(1)
                 self.home.resources.network.drop(1)
             case Step.SHIP:
-                await self.dest.abort()  # the copy has what only one can have: names and locks
+                await self.dest.abort()  # first, because the copy holds the socket names and locks
                 await self.home.resources.settle_names(back=True)
             case Step.CAPTURE:
                 if self.captured:
@@ -148,13 +148,13 @@ class HomeSource(SourceBase):
 
     async def _ask(self) -> None:
         a = self.home
-        self.converter = Helper()  # its start-up costs as much CPU as the dump: over long before the freeze
-        facts = await self._look()
+        self.converter = Helper()  # started early: that costs as much CPU time as the dump
+        facts = await self._inspect()
         if reasons := cgroups.reasons_against_move(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
             raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
         self.journal.write(BEGIN, pid=a.pid, start=facts.start, cgroup=str(self.group.path), to=dataclasses.asdict(self.dest.node))
         record_locks = filelocks.has_records(procfs.tree(a.pid))
-        await self.choose_carrier(a.node, lambda: {p: p for p in procfs.tree(a.pid) if _lives(p)}, record_locks=record_locks)
+        await self.choose_carrier(a.node, lambda: {p: p for p in procfs.tree(a.pid) if _is_alive(p)}, record_locks=record_locks)
         request = self._request()
         if facts.connected:
             if why := a.resources.network.why_not:
@@ -166,7 +166,7 @@ class HomeSource(SourceBase):
         await a.listener.wait_for(1, [*(e.id for e in facts.externals), *([TUNNEL] if facts.connected else [])])
         a.resources.network.join(1, a.listener.take(1, TUNNEL))
 
-    async def _look(self) -> ProcessFacts:
+    async def _inspect(self) -> ProcessFacts:
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""
         a = self.home
         for left in reversed(range(_LOOKS)):
@@ -184,7 +184,7 @@ class HomeSource(SourceBase):
                 if not left:
                     raise
         if self.held is not None:
-            facts.uses = NOTHING.text  # it has asked no CPU yet
+            facts.uses = NOTHING.text  # the program has not run CPUID yet
         self.facts = facts
         return facts
 
@@ -199,8 +199,8 @@ class HomeSource(SourceBase):
             self.journal.write(CAPTURED, groups=[(p, str(g)) for p, g in self.old_groups.items()])
             self.group.capture(lambda: procfs.tree(self.pid))
 
-    def _look_again(self) -> None:
-        """Whether it shares more with others than when its cell was prepared; raises :class:`Changed`."""
+    def _check_unchanged(self) -> None:
+        """Raise :class:`Changed` if the frozen process shares more with others than when its cell was prepared."""
         if why := self.unfit():
             raise Changed(why)
         known = {e.key for e in self.facts.externals}
@@ -220,41 +220,41 @@ class HomeSource(SourceBase):
         self.drop_signals = images.pending_signals(self.img, self.pid)
 
     async def meanwhile(self) -> None:
-        """As :meth:`SourceBase.meanwhile`.  Most hold no lock: then the file server need not be waited for after the dump."""
+        """Do home's part while CRIU dumps. Most processes hold no lock, and then the file server need not be asked again after the dump."""
         home, pids = self.home.resources, list(self.targets)
         await all_of(home.expire_names(heard=not self.dest.looks_up), home.pipes.leave(pids))
         await home.inherit_locks(pids, locked=False)
 
     def uses(self) -> dict[int, Abilities]:
-        """As :meth:`SourceBase.uses`."""
+        """Return the CPU features that each process may use, by PID."""
         here = features.here()
         if here is None or self.facts.uses in (NOTHING.text, here.started.text):
-            return {}  # there is no more to be found here
+            return {}  # no scan could find more features
         return programs.started_here(procfs.tree(self.pid), here)
 
     def held_members(self) -> set[int]:
-        """HeldMembers of the tree whose memory is not in the images."""
+        """Return the PIDs of the processes whose memory is not in the images."""
         return {pid for _, pid, ranges in self.carrier.processes if ranges} if isinstance(self.carrier, LazyMemory) else set()
 
     def leave_group(self) -> None:
-        """Every member back to where it was (a child born meanwhile: to where its root was), the cgroup away."""
+        """Move each process back to its original cgroup, and remove the move's cgroup."""
         if not self.group.exists():
             return
         leave(self.group, self.old_groups, self.pid)
 
     def hear_of_copy(self) -> None:
-        """As :meth:`SourceBase.hear_of_copy`; who resolves the move, should we die, must know as well."""
+        """Record that the destination has accepted GO, also in the journal, for whoever resolves the move if the agent dies."""
         super().hear_of_copy()
-        with contextlib.suppress(OSError):  # no room: then only our own death would make a difference
+        with contextlib.suppress(OSError):  # a full disk matters only if the agent dies too
             self.journal.write(ACCEPTED)
 
     async def settled(self, outcome: Outcome) -> None:
-        """As :meth:`SourceBase.settled`; a copy that was given up takes no name any more."""
+        """Finish the move once its outcome is known. After a rollback the original gets its socket names back."""
         await self.home.resources.settle_names(back=outcome is not Outcome.ARRIVED, done=True)
         await super().settled(outcome)
 
     async def close(self) -> None:
-        """As :meth:`SourceBase.close`, and the conversion helper."""
+        """Release the move's resources, including the conversion helper."""
         if self.converter is not None:
             self.converter.__exit__(None, None, None)
             self.converter = None
@@ -262,16 +262,16 @@ class HomeSource(SourceBase):
 
 
 def _special(targets: procfs.Targets) -> set[str]:
-    """Those that are not plain files."""
+    """Return the descriptor targets that are not regular files: pipes, sockets, devices."""
     return {to for its in targets.values() for to in its.values() if not to.startswith("/") or to.startswith("/dev/")}
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     return procfs.state(pid) not in (None, "Z", "X")
 
 
 def leave(group: Cgroup, old_groups: dict[int, Path], root: int) -> None:
-    """Every member of ``group`` back to where it was (a child born meanwhile: to where ``root`` was), and the group away."""
+    """Move each process of ``group`` back to its original cgroup (a new child to that of ``root``), and remove ``group``."""
     roots = old_groups.get(root, group.path.parent)
     while members := group.procs():
         for p in members:

@@ -1,4 +1,4 @@
-"""Home's wait for the end of a move whose source is a keeper, which may die without a word."""
+"""Home's wait for the outcome of a move whose source is a keeper, which may die without reporting it."""
 
 from __future__ import annotations
 
@@ -7,27 +7,38 @@ from collections.abc import Callable
 
 from mig import timeouts
 from mig.agent.keeper_link import KeeperLink
+from mig.agent.lifecycle import Life
 from mig.agent.move.order import MoveOrder
 from mig.errors import OutcomeUnknown
 from mig.messages import home
 
-_LOOK_S = 1.0
+_CHECK_S = 1.0
+"""Seconds between two checks of how long the source has been silent."""
 
 
 class HopWatch:
-    """One such move."""
+    """The pending outcome of one move from the keeper ``source``."""
 
     def __init__(self, source: KeeperLink, order: MoveOrder) -> None:
         self.source, self._order = source, order
-        self.answer: asyncio.Future[home.Moved] = asyncio.get_running_loop().create_future()
+        self._answer: asyncio.Future[home.Moved] = asyncio.get_running_loop().create_future()
 
-    async def ended(self, arrived: asyncio.Event, dead: Callable[[], bool]) -> home.Moved:
-        """What came of it.  ``arrived``: the new keeper has told so; ``dead``: whether the pool has given up the guest's host."""
+    @property
+    def is_answered(self) -> bool:
+        return self._answer.done()
+
+    def answer(self, outcome: home.Moved) -> None:
+        """Set the outcome; the first one counts."""
+        if not self._answer.done():
+            self._answer.set_result(outcome)
+
+    async def wait(self, life: Callable[[], Life]) -> home.Moved:
+        """Return the outcome.  A silent source counts as success once the new keeper has reported the guest's arrival."""
         o = self._order
-        while not (await asyncio.wait([self.answer], timeout=_LOOK_S))[0] and not self.answer.done():
-            if arrived.is_set() and self.source.silent_s > timeouts.SILENCE():
+        while not (await asyncio.wait([self._answer], timeout=_CHECK_S))[0] and not self._answer.done():
+            if life().epoch > self.source.epoch and self.source.silent_s > timeouts.SILENCE():
                 return home.Moved(ok=True)
-            if dead() and self.source.silent_s > timeouts.DOUBT():
+            if life().is_host_dead and self.source.silent_s > timeouts.DOUBT():
                 why = f"{o.comm} ({o.pid}): {o.here} fell silent while it moved the process to {o.to.name}; it may still be on {o.here}"
                 await o.answer(OutcomeUnknown(why, hint=f"bring {o.here} or its network back; mosps shows its state"), {})
-        return self.answer.result()
+        return self._answer.result()

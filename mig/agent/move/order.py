@@ -1,4 +1,4 @@
-"""One order to move the guest: what is wanted, and what its caller hears of it: every step, and one answer."""
+"""One order to move the guest, and the replies to its caller: progress for each step, and exactly one answer."""
 
 from __future__ import annotations
 
@@ -16,46 +16,55 @@ from mig.tasks import Tasks
 log = logging.getLogger(__name__)
 
 _RESTORED = ("fill", "verify", "go")
-"""Steps after the restore."""
+"""The steps after the restore."""
 _BRIEF = ("dump", "drain", "locks", "ship", "restore", *_RESTORED)
-"""Steps in which the process stands still: who hears of them takes CPU time from those who do them."""
+"""The steps in which the process is frozen. Reporting each would take CPU time from the move and lengthen the pause."""
 _LONG = 0.2
-"""Seconds after which such a step is told of."""
+"""Seconds after which such a step is reported all the same."""
 
 
 class MoveOrder:
-    """About process ``pid``, which is ``here``.  ``mid`` names the move once there is one; ``step``: where it stands."""
+    """An order to move process ``pid`` from the node ``here``. ``mid`` is the id of the present attempt, ``step`` its present step."""
 
     def __init__(self, wanted: Move, reply: Reply, pid: int, comm: str, here: str, tasks: Tasks) -> None:
         self.wanted, self._reply, self._tasks = wanted, reply, tasks
         self.pid, self.comm, self.here = pid, comm, here
         self.to = self.wanted.to
         self.boots = {self.to.boot}
-        """Of that node, up to the one in which the copy's keeper runs: any other means that the copy is gone."""
+        """The destination's boot ids, up to the one in which the copy's keeper runs. Any other id means that the copy is gone."""
         timeouts.adopt_peer_factor(self.to.patience)
         self.memory = self.wanted.memory_mode, self.wanted.limit_bps
         self.held = Cgroup(self.wanted.cgroup) if self.wanted.frozen and self.wanted.cgroup else None
-        """Where it stands frozen before its first instruction."""
+        """The cgroup in which the process is frozen before its first instruction, if ``mosrun`` has started it so."""
         self.mid, self.step = "", "ask"
         self.answered = False
         self._later: asyncio.TimerHandle | None = None
 
     @property
     def copy_may_run(self) -> bool:
-        """The copy is restored: it runs as soon as it is told to, and we hear of that later."""
+        """Whether the copy is restored, so that it may be running before its keeper has reported that."""
         return self.step in _RESTORED
 
+    def begin(self, mid: str) -> str:
+        """Record and return the id of an attempt at the move."""
+        self.mid = mid
+        return mid
+
+    def add_boot(self, boot: str) -> None:
+        """Record a boot id of the destination in which the copy's keeper may run."""
+        self.boots.add(boot)
+
     def progress(self, step: str) -> None:
-        """The move has come to this step."""
+        """Record that the move has reached this step, and tell the caller."""
         self.step = step
         if self._later is not None:
             self._later.cancel()
         if step in _BRIEF:
-            self._later = asyncio.get_running_loop().call_later(_LONG, self._tell, step)
+            self._later = asyncio.get_running_loop().call_later(_LONG, self._report, step)
         else:
-            self._tell(step)
+            self._report(step)
 
-    def _tell(self, step: str) -> None:
+    def _report(self, step: str) -> None:
         if self.answered:
             return
         logs.about(self.mid)
@@ -64,14 +73,14 @@ class MoveOrder:
         self._tasks.spawn(self._reply(Progress(step=step, text=text)))
 
     async def answer(self, error: MigError | None, result: MoveResult) -> None:
-        """The answer; nothing if the caller has one already: what comes after "unknown" is an event."""
+        """Send the final answer, unless the caller has one already. An outcome that follows "unknown" is only an event."""
         if self.answered:
             return
         self.answered = True
         await self._reply(Moved(ok=True, result=result) if error is None else Moved(ok=False, error=error.to_wire()))
 
     async def answer_unknown(self) -> None:
-        """The move was committed, and its destination does not say what became of it."""
+        """Tell the caller that the move is committed and that its destination does not report the outcome."""
         dest = self.to.name
         error = OutcomeUnknown(
             f"{self.comm} ({self.pid}): the move to {dest} was committed and {dest} has not answered; the process stands "

@@ -1,9 +1,9 @@
-"""Checkpoints of the guest, and its new start from the last one when its host is lost.
+"""Taking a guest's checkpoints, and restarting it from the last one when its host is lost.
 
-The keeper dumps the guest and sends memory and images here (:mod:`mig.cell.checkpoint`); they are put on this node's disk
-(:mod:`mig.checkpoints.receive`).  From that moment on home notes what the guest does to the world: the file server what it changes, the
-externals what was given to it and what it has said.  After the loss the files are put back, the images become a stored guest
-(:mod:`mig.cell.checkpoint_keeper`), which omdiscd brings to the best node, and what it says once more is not passed on a second time.
+The keeper dumps the guest and sends memory and images here (:mod:`mig.cell.checkpoint`), where they are written to disk
+(:mod:`mig.checkpoints.receive`). At the *checkpoint mark*, while the guest is frozen, home begins to log its effects: the file server
+logs changes to files, and the externals log input and output. After a loss the file changes are undone, and the images become a stored
+guest (:mod:`mig.cell.checkpoint_keeper`), which omdiscd moves to the best node. Input is replayed, and repeated output is dropped.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import NoneType
-from typing import Any, Protocol
+from typing import Any, NamedTuple
 
 from mig import timeouts
 from mig.agent.cgroups import Placement
 from mig.agent.clocks import resumed
+from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.listener import KeeperListener
+from mig.agent.keepers import Keepers
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
+from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import KEPT, About, Damaged, Kept, State
@@ -35,125 +37,114 @@ from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
 from mig.kernel import clocks, procfs
 from mig.messages import file_server as f
-from mig.messages import home
-from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId, SaveResult
+from mig.messages import home, orders
+from mig.model import ProcessFacts, ProcessId, SaveResult
 from mig.os_errors import explain_exception, failure
 
 log = logging.getLogger(__name__)
 
 USED = "used"
-"""Beside the checkpoints of a job that has a guard: which files it uses (:mod:`mig.homefs.access_log`)."""
-RUNS = ("running", "stopped")
-"""States of a guest of which a checkpoint can be taken."""
+"""The file beside a guarded job's checkpoints that lists the files which the job uses (:mod:`mig.homefs.access_log`)."""
 _SOON = 0.5
-"""Seconds that a move waits for a checkpoint which may be about to be done."""
+"""Seconds for which a move waits for a checkpoint in progress before aborting it."""
 STARTS = 3
-"""New starts from one checkpoint: a guest that brings its host down each time is given up."""
+"""The limit of restarts from one checkpoint. A guest that brings its host down each time is declared lost."""
 
 
-class Owner(Protocol):
-    """What is needed of the home agent."""
+class RestartPoint(NamedTuple):
+    """The checkpoint from which a guest was restarted."""
 
-    node: NodeInfo
-    who: ProcessId
-    facts: ProcessFacts
-    row: GuestState
-    listener: KeeperListener
-    resources: Resources
-    arrived: asyncio.Event
-
-    def present(self) -> tuple[int, KeeperLink | None]:
-        """The epoch, and the connection to its keeper."""
-
-    def home_request(self, mid: str, epoch: int, kind: str) -> dict[str, Any]: ...
-    def new_move(self) -> str: ...
+    taken: float
+    """The wall time at which it was taken."""
+    guard: str
+    """The name of the guard, if the checkpoint had to be fetched from there."""
+    damaged: list[str]
+    """What is wrong with the newer checkpoints that were skipped."""
 
 
 class Checkpoints:
-    """Of one guest."""
+    """The checkpoints of one guest: takes them, keeps them on home's disk, and makes a stored guest of the last good one."""
 
-    def __init__(self, owner: Owner) -> None:
-        self.owner = owner
-        self.kept = Kept.of(owner.who)
+    def __init__(self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder) -> None:
+        self._guest, self._keepers, self._resources, self._requests = guest, keepers, resources, requests
+        self.kept = Kept.of(guest.who)
         self.every, self.strict = 0.0, False
-        self.flags: dict[str, Any] = {}
-        """As :attr:`About.flags`."""
-        self.files = JobFiles(self.kept, owner.resources)
-        self._keep = 0
-        self.wanted = False
-        """Whether there may be any."""
+        self.files = JobFiles(self.kept, resources)
         self.number = 0
-        """Of the last one that was begun."""
-        self.busy = asyncio.Lock()
-        """While the guest is being dumped it cannot be moved, and the other way round."""
-        self._one = asyncio.Lock()
+        """The number of the last checkpoint that was begun."""
         self.guarded: Guarded | None = None
-        self.guard_has = False
-        """Whether the guard has a checkpoint."""
-        self.came_from = ""
-        """The guard, if the checkpoint from which the job goes on had to come from there."""
-        self.damaged: list[str] = []
-        """What is wrong with those that were passed over for it."""
-        self._opened = self._given_up = self._over = False
+        self._flags: dict[str, Any] = {}  # as About.flags
+        self._keep = 0
+        self._dumping = asyncio.Lock()  # a guest that is being dumped cannot be moved
+        self._one = asyncio.Lock()
+        self._is_replicated = False  # whether the guard has a checkpoint
+        self._fetched_from = ""
+        self._damaged: list[str] = []
+        self._opened = False  # whether the job's directory exists
         self._arrival: Arrival | None = None
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
         self._starts: dict[int, int] = {}
         self._signals: list[tuple[int, int, bool]] = []
-        self._from = 0
-        self._noted = 0
-        """The checkpoint after which is what the guest does now."""
-        self._keeper: StoredKeeper | None = None
-        """Of the guest that is started again."""
+        self._restarted_from = 0
+        self._last_mark = 0  # the checkpoint after which the guest's effects are being logged
+        self._keeper: StoredKeeper | None = None  # of the guest that is being restarted
 
     # -- taking -------------------------------------------------------------------------------------------------------------------
 
-    def keep(self, count: int) -> None:
-        """As :attr:`About.keep`."""
-        self._keep, self.kept.count = count, count or KEPT
+    def configure(self, order: orders.Move) -> None:
+        """Take the interval and options of the job's checkpoints from a move order."""
+        self._flags = order.flags or self._flags
+        if order.save_s:
+            self.every, self.strict = order.save_s, bool(order.strict)
+            self._set_keep(order.keep or 0)
+
+    def _set_keep(self, count: int) -> None:
+        self._keep = count
+        self.kept.count = count or KEPT
 
     async def take(self) -> SaveResult:
-        """Take one now; raises :class:`MigError`."""
+        """Take a checkpoint now. Raises :class:`MigError`."""
         async with self._one:
             try:
                 return await self._take()
             except (OSError, EOFError, RuntimeError, MemoryError) as e:
-                a = self.owner
-                raise failure(f"{a.node.name} could take no checkpoint of {a.facts.comm} ({a.who.pid})", e, "it runs on") from e
+                g = self._guest
+                raise failure(f"{g.node.name} could take no checkpoint of {g.name}", e, "it runs on") from e
 
     async def _take(self) -> SaveResult:
-        a = self.owner
-        epoch, k = a.present()
-        what = f"{a.facts.comm} ({a.who.pid})"
-        if self._over:
+        g = self._guest
+        epoch, k = g.life.epoch, self._keepers.current
+        what = g.name
+        if g.life.is_over:
             raise CannotMove(f"no checkpoint can be taken of {what}: it has ended")
-        if k is None or a.row.state not in RUNS:
-            raise CannotMove(f"no checkpoint can be taken of {what}: it is {a.row.state}")
+        if k is None or not g.life.can_checkpoint:
+            raise CannotMove(f"no checkpoint can be taken of {what}: it is {g.row.state}")
         began = time.monotonic()
         if not self._opened:
             self.kept.open(self._about())
             self._opened = True
         elif not self.kept.undo.exists():
-            await self._begin_anew()
+            await self._recreate()
         elif not self.number:
-            self.kept.note(self._about())  # it is its own program now
-        if (old := a.listener.take(epoch, home.IMAGES)) is not None:
-            old.close()  # of one that was given up
+            self.kept.note(self._about())  # by now the process has executed its own program
+        if (old := self._keepers.listener.take(epoch, home.IMAGES)) is not None:
+            old.close()  # left by an aborted checkpoint
         await self.files.prepare()
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
-        arrival = self._arrival = Arrival(self.kept, self.number, a.row.where, a.facts, a.row.rss, lambda: a.resources.ahead)
+        arrival = self._arrival = Arrival(self.kept, self.number, g.row.where, g.facts, g.row.rss, lambda: self._resources.clock_offset)
         arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
         try:
-            async with self.busy:
-                request = a.home_request(a.listener.moves[epoch], epoch, "store")
+            async with self._dumping:
+                request = self._requests.build(epoch, "store")
                 await k.send(home.Save(number=self.number, request=request, ahead=True))
                 coming = asyncio.create_task(self._receive(epoch, arrival))
-                coming.add_done_callback(lambda t: t.cancelled() or t.exception())  # its host may know better what failed
-                await self._dumped(arrival, what)
-            saved, size = await self._outcome(arrival, coming)
+                coming.add_done_callback(lambda t: t.cancelled() or t.exception())  # the host may report a better cause
+                await self._wait_for_dump(arrival, what)
+            saved, size = await self._wait_for_outcome(arrival, coming)
         except (OSError, EOFError, TimeoutError) as e:
             raise MoveFailed(
                 f"the checkpoint of {what} did not arrive: {arrival.why or explain_exception(e).message}",
@@ -164,114 +155,114 @@ class Checkpoints:
             if coming is not None:
                 if not arrival.comes:
                     coming.cancel()
-                await asyncio.wait([coming])  # nobody writes any more
+                await asyncio.wait([coming])  # so that the receiving thread has stopped writing
             self._marked = self._saved = self._arrival = None
-        log.info("checkpoint %d is whole", self.number)
-        await self._keep_last()
+        log.info("checkpoint %d is complete", self.number)
+        await self._prune()
         total = round((time.monotonic() - began) * 1e3, 1)
         return {
-            "pid": a.who.pid, "checkpoint": f"{self.kept.name}/{self.number}", "where": a.row.where, "pause_ms": saved.pause_ms,
+            "pid": g.who.pid, "checkpoint": f"{self.kept.name}/{self.number}", "where": g.row.where, "pause_ms": saved.pause_ms,
             "total_ms": total, "bytes": size, "sent": saved.bytes,
         }  # fmt: skip
 
-    async def _begin_anew(self) -> None:
-        """Somebody has deleted all that there was on home's disk; from this checkpoint on it can be started again."""
+    async def _recreate(self) -> None:
+        """Recreate the job's directory after somebody has deleted it. The job can be restarted again from the next checkpoint on."""
         log.warning("%s is not there any more: the next checkpoint is the first one", self.kept.directory)
         self.kept.open(self._about())
-        if used := self.owner.resources.used:
-            await self.owner.resources.files.ask(f.NoteUse(file=used), f.UseNoted)
+        if used := self._resources.used:
+            await self._resources.files.ask(f.NoteUse(file=used), f.UseNoted)
 
-    def guard_by(self, by: Guarded) -> Guarded:
-        """The job has a guard, so what it uses of home's files is noted from its beginning on; returns who guards what."""
+    def set_guard(self, by: Guarded) -> Guarded:
+        """Record the job's guard, and have the job's file accesses logged from its start. Return ``by`` with the job's name filled in."""
         by.job = self.kept.name
         self.guarded = by
         self.kept.open(self._about())
         self._opened = True
-        self.owner.resources.used = str(self.kept.directory / USED)
+        self._resources.log_accesses(str(self.kept.directory / USED))
         return by
 
-    def alone(self) -> None:
-        """It has no guard any more; who says so has noted it beside the checkpoints."""
+    def drop_guard(self) -> None:
+        """Forget the guard. omdiscd has already recorded that beside the checkpoints."""
         self.guarded = None
 
     def _about(self) -> About:
-        about = _about(self.owner.who, self.owner.facts, self.every)
+        about = _about(self._guest.who, self._guest.facts, self.every)
         about.guarded = self.guarded.to_map() if self.guarded else {}
-        about.keep, about.flags, about.strict = self._keep, self.flags, self.strict
+        about.keep, about.flags, about.strict = self._keep, self._flags, self.strict
         about.placement = Placement.of(about.pid).to_map()
         return about
 
-    async def _dumped(self, arrival: Arrival, what: str) -> None:
-        """Wait until the guest is dumped, or its host has given that up: nothing else may be done with it meanwhile."""
+    async def _wait_for_dump(self, arrival: Arrival, what: str) -> None:
+        """Wait until the guest is dumped, or its host has aborted the dump. Raises :class:`MoveFailed` if nothing arrives for too long."""
         assert self._marked is not None and self._saved is not None
         came, both = -1, [self._marked, self._saved]
         while not (await asyncio.wait(both, timeout=timeouts.SAVED(), return_when=asyncio.FIRST_COMPLETED))[0]:  # type: ignore[type-var]
             if arrival.progress == came:
-                where = self.owner.row.where
+                where = self._guest.row.where
                 raise MoveFailed(f"no checkpoint of {what} was taken: {where} does not answer; it runs on there")
             came = arrival.progress
 
-    async def _outcome(self, arrival: Arrival, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
-        """What its host says, and the bytes of what is on the disk now.  Raises what has gone wrong here, or else there."""
+    async def _wait_for_outcome(self, arrival: Arrival, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
+        """Return the keeper's report and the checkpoint's size on disk. Raises the local error if there is one, else the host's."""
         assert self._saved is not None
         await asyncio.wait([self._saved, coming], return_when=asyncio.FIRST_COMPLETED)  # type: ignore[type-var]
         if arrival.comes:
-            await asyncio.wait([coming], timeout=timeouts.SAVED())  # its host only knows that the connection has ended
+            await asyncio.wait([coming], timeout=timeouts.SAVED())  # the host only knows that the connection has ended
         if coming.done() and not isinstance(coming.exception(), (EOFError, ConnectionError, NoneType)):
             coming.result()
         saved = await asyncio.wait_for(asyncio.shield(self._saved), timeouts.SAVED())
         if saved.error is not None:
             if self._marked is not None and self._marked.done() and coming.done():
-                coming.result()  # it was lost on its way, which is seen better from here
+                coming.result()  # the transfer has failed, and our error says more
             raise MoveFailed(arrival.why) if arrival.why else MigError.from_wire(saved.error)
         return saved, await coming
 
-    async def make_way(self) -> None:
-        """The guest is to be moved, which cannot wait for memory that is still on its way here."""
+    async def yield_to_move(self) -> None:
+        """Wait briefly for a checkpoint in progress, then abort it: a move must not wait for the transfer of its memory."""
         try:
-            async with asyncio.timeout(_SOON), self.busy:
+            async with asyncio.timeout(_SOON), self._dumping:
                 return
         except TimeoutError:
             if self._arrival is not None:
                 self._arrival.give_up("it is moved")
-        async with self.busy:
+        async with self._dumping:
             pass
 
     async def mark(self, k: KeeperLink, number: int) -> None:
-        """The keeper says that the guest stands still, dumped: what comes now comes after the checkpoint."""
+        """Set the checkpoint mark while the dumped guest is still frozen, and tell its keeper. All later effects can be undone."""
         marked = self._marked
         if marked is None or marked.done() or number != self.number:
             return
         try:
             arrival = self._arrival
-            await self._note(number)
+            await self._set_mark(number)
             await self.files.mark(number)
             if arrival is not None:
                 arrival.manifest = await self.files.manifest()
-        except (MigError, OSError, EOFError) as e:  # its host lets the guest go on when no answer comes
+        except (MigError, OSError, EOFError) as e:  # the keeper resumes the guest when no answer comes
             if marked is self._marked:
-                self._give_up(failure(f"{self.owner.node.name} cannot note what it changes in files", e, "it runs on").message)
+                self._abort(failure(f"{self._guest.node.name} cannot note what it changes in files", e, "it runs on").message)
             return
-        if marked is self._marked and not marked.done():  # else its host does not wait any more, and would take this for the next answer
+        if marked is self._marked and not marked.done():  # else the keeper has timed out, and would take this for its next answer
             marked.set_result(None)
             await k.send(home.Marked())
 
-    def saved(self, m: home.Saved) -> None:
-        """The keeper says what came of it."""
+    def on_saved(self, m: home.Saved) -> None:
+        """Handle the keeper's report about a checkpoint."""
         if self._saved is not None and not self._saved.done() and m.number == self.number:
             self._saved.set_result(m)
 
-    def gone(self) -> None:
-        """The keeper is gone: nobody will say anything."""
-        self._give_up("its host is gone")
-        self.saved(home.Saved(number=self.number, error=MoveFailed("its host is gone").to_wire()))
+    def on_keeper_lost(self) -> None:
+        """Fail the checkpoint in progress, because its keeper will never report."""
+        self._abort("its host is gone")
+        self.on_saved(home.Saved(number=self.number, error=MoveFailed("its host is gone").to_wire()))
 
-    def _give_up(self, why: str) -> None:
+    def _abort(self, why: str) -> None:
         if self._arrival is not None:
             self._arrival.give_up(why)
 
     async def _receive(self, epoch: int, arrival: Arrival) -> int:
-        listener = self.owner.listener
+        listener = self._keepers.listener
         while (conn := listener.take(epoch, home.IMAGES)) is None:
             with contextlib.suppress(TimeoutError):  # an older version connects after the pause
                 await listener.wait_for(epoch, [home.IMAGES])
@@ -280,88 +271,91 @@ class Checkpoints:
             arrival.give_up(arrival.why)
         return await asyncio.to_thread(arrival.receive)
 
-    async def _keep_last(self) -> None:
+    async def _prune(self) -> None:
+        """Delete the checkpoints that are no longer needed, and the logs that only they used."""
         oldest = self.kept.needed(self.kept.count)
         held = self.kept.held
         self.kept.drop(n for n in self.kept.numbers() if n < oldest and n not in held)
         oldest = min([oldest, *held])
-        await self.owner.resources.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
+        await self._resources.files.ask(f.ForgetMarks(before=oldest), f.MarksForgotten)
         await asyncio.to_thread(self.files.forget, oldest)
-        oldest = min([self.kept.needed(KEPT), *held])  # older ones are recovered by hand, with other pipes
-        self.owner.resources.externals.forget(oldest)
+        oldest = min([self.kept.needed(KEPT), *held])  # older checkpoints are only recovered by hand, with new pipes
+        self._resources.externals.forget(oldest)
         self._signals = [s for s in self._signals if s[0] >= oldest]
 
-    def signal(self, sig: int, *, group: bool) -> None:
-        """The guest gets this signal: it will get it again, if it is started again."""
+    def log_signal(self, sig: int, *, group: bool) -> None:
+        """Log a signal for the guest, so that it is sent again after a restart."""
         if self._opened:
-            self._signals.append((self._noted, sig, group))
+            self._signals.append((self._last_mark, sig, group))
 
-    # -- starting again -------------------------------------------------------------------------------------------------------------
+    # -- restarting -----------------------------------------------------------------------------------------------------------------
 
     @property
-    def there(self) -> bool:
-        """Whether it can be started again."""
+    def exist(self) -> bool:
+        """Whether home or the guard has a checkpoint of the job."""
         try:
-            return self._opened and not self._given_up and (self.guard_has or bool(self.kept.numbers()))
+            return self._opened and (self._is_replicated or bool(self.kept.numbers()))
         except OSError:
-            return True  # who starts it finds out
+            return True  # the restart will report the error
 
-    def give_up(self) -> None:
-        """It is not to be started again."""
-        self._given_up = True
+    def on_replicated(self) -> None:
+        """Record that the guard has a checkpoint."""
+        self._is_replicated = True
 
-    async def start_again(self) -> float:
-        """Make a stored guest of the last good checkpoint; returns when that was taken.
+    async def restart(self) -> RestartPoint:
+        """Undo the guest's effects since the last good checkpoint, and make a stored guest of that checkpoint.
 
-        Its host is dead, or is treated as if it were: what it still says is not heard any more.  Raises :class:`CannotMove` where it
-        never will be possible, and anything else where it may be tried again.
+        The old keeper must be disconnected. Raises :class:`CannotMove` if a restart will never be possible; any other error may be
+        retried.
         """
-        a = self.owner
         async with self._one:
-            pass  # one that was on its way is whole now, or will never be
-        number, img, state = await self._last_good()
+            pass  # a checkpoint in progress is now complete or aborted
+        number, img, state = await self._find_last_good()
         if not self.kept.undo.exists():
             raise CannotMove(f"{self.kept.undo}, the log of what it has changed in files, is gone")
         if self._starts.get(number, 0) >= STARTS:
             raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
         try:
-            a.resources.externals.rewind(number)
+            self._resources.externals.rewind(number)
         except MoveFailed as e:
             raise CannotMove(e.message) from e
-        await a.resources.restart_file_server()
-        files = a.resources.files
-        await files.ask(f.HandOver(), f.HandedOver)  # its locks stay its own: nobody sees what is half done
+        await self._resources.restart_file_server()
+        files = self._resources.files
+        await files.ask(f.HandOver(), f.HandedOver)  # the locks stay held, so that nobody sees half-undone files
         undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=timeouts.UNDOING())
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at its last checkpoint", reasons=undone.conflicts)
         log.info("checkpoint %d: %d file(s) put back, %d bytes", number, undone.files, undone.bytes)
         unwritten = await self.files.resume(number, state)
         await asyncio.to_thread(self.files.check, self.kept, number, state, unwritten=unwritten)
-        await self._begin(img, state)
-        self._from, self._starts[number] = number, self._starts.get(number, 0) + 1
-        return state.taken
+        await self._start_keeper(img, state)
+        self._restarted_from, self._starts[number] = number, self._starts.get(number, 0) + 1
+        point = RestartPoint(state.taken, self._fetched_from, self._damaged)
+        self._fetched_from, self._damaged = "", []
+        return point
 
-    async def _begin(self, img: Path, state: State) -> None:
-        """Start the keeper of a guest that is this checkpoint, and wait until it has the guest."""
-        a = self.owner
-        epoch = a.present()[0] + 1
-        mid = a.listener.moves[epoch] = a.new_move()
-        a.listener.hosts[epoch] = a.node.id
-        request = a.home_request(mid, epoch, "store") | {"facts": state.facts.to_map(), "patience": timeouts.factor()}
-        a.arrived.clear()
+    async def _start_keeper(self, img: Path, state: State) -> None:
+        """Start a keeper that holds this checkpoint as a stored guest, and wait until it has reported that."""
+        g = self._guest
+        epoch = g.life.epoch + 1
+        self._keepers.listener.expect(epoch, g.node.id, g.new_move_id())
+        request = self._requests.build(epoch, "store") | {"facts": state.facts.to_map(), "patience": timeouts.factor()}
         self._keeper = StoredKeeper(request, img, state, self.files.old)
-        await self._keeper.has_it(a.arrived)
+        await self._keeper.wait_for(g.until(lambda life: life.epoch >= epoch))
 
     # -- for a process that is gone ---------------------------------------------------------------------------------------------------
 
     async def adopt(self, name: str, *, trust: bool) -> tuple[State, Callable[[], Awaitable[None]]]:
-        """Take over a checkpoint whose process is gone, and put home's files back to where they were; returns its state, and what makes a
-        stored guest of it.  ``trust``: even if this machine has lost power, or its inputs have changed.  Raises :class:`MigError`."""
-        a = self.owner
+        """Take over the checkpoint ``name`` of a job whose deputy is gone, and undo the job's later changes to files.
+
+        Return the checkpoint's state, and a function that makes a stored guest of it. ``trust``: proceed even after a power failure, or
+        if the job's inputs have changed. Raises :class:`MigError`.
+        """
+        g = self._guest
         old, number = disk.find(name)
         about = old.about()
         if not (trust or old.trusted(number)):
-            why = f"{a.node.name} was not shut down in order: what the job had changed in files before may not be on its disk"
+            why = f"{g.node.name} was not shut down in order: what the job had changed in files before may not be on its disk"
             raise CannotMove(
                 f"{about.comm} ({about.pid}) does not go on by itself", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
@@ -369,87 +363,86 @@ class Checkpoints:
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
-        await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != a.who.boot, force=trust)
-        a.resources.ahead = resumed(state, about, a.who.boot, clocks.now(), time.time())
-        about.pid, about.start, about.boot = a.who.pid, a.who.start, a.who.boot
-        self.every, self.wanted, self._opened = about.every, True, True
-        self.keep(about.keep)
-        self.flags, self.strict = about.flags, about.strict
+        await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
+        self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
+        about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot
+        self.every, self._opened = about.every, True
+        self._set_keep(about.keep)
+        self._flags, self.strict = about.flags, about.strict
         about.failed, about.placement = False, Placement.of(about.pid).to_map()
-        self.number = self._from = self.kept.adopt(old, number, about)
-        self.files.adopted()
-        a.resources.root = about.root
+        self.number = self._restarted_from = self.kept.adopt(old, number, about)
+        self.files.on_adopted()
+        self._resources.set_root(about.root)
         if about.guarded:
             self.guarded = Guarded.from_map(about.guarded)
-            a.resources.used = str(self.kept.directory / USED)
+            self._resources.log_accesses(str(self.kept.directory / USED))
 
         async def begin() -> None:
-            await self._note(self.number)
+            await self._set_mark(self.number)
             await self.files.resume(self.number, state)
-            await self._begin(self.kept.images(self.number), state)
+            await self._start_keeper(self.kept.images(self.number), state)
 
         return state, begin
 
-    async def _note(self, number: int) -> None:
-        """From now on home notes what the guest does."""
+    async def _set_mark(self, number: int) -> None:
+        """Log the guest's effects on files, pipes and terminals as following checkpoint ``number``."""
         mark = f.Mark(number=number, directory=str(self.kept.undo))
-        await self.owner.resources.files.ask(mark, f.Marked)
-        self.owner.resources.externals.mark(number)
-        self._noted = number
+        await self._resources.files.ask(mark, f.Marked)
+        self._resources.externals.mark(number)
+        self._last_mark = number
 
-    def signals(self) -> list[tuple[int, bool]]:
-        """Those that the guest has had since the checkpoint from which it goes on, and whether they were its group's."""
-        return [(sig, group) for n, sig, group in self._signals if n >= self._from]
+    def signals_since_restart_point(self) -> list[tuple[int, bool]]:
+        """Return the signals, as (number, is for the group), that the guest got after the checkpoint from which it restarts."""
+        return [(sig, group) for n, sig, group in self._signals if n >= self._restarted_from]
 
-    async def _last_good(self) -> tuple[int, Path, State]:
+    async def _find_last_good(self) -> tuple[int, Path, State]:
         number, why = await asyncio.to_thread(self.kept.last_good)
-        self.damaged += why
+        self._damaged += why
         if number:
-            self.kept.drop(n for n in self.kept.numbers() if n > number)  # else the next one would take the place of this one
+            self.kept.drop(n for n in self.kept.numbers() if n > number)  # else pruning would keep the damaged ones in place of this one
             return number, self.kept.images(number), self.kept.state(number)
-        if self.guarded is not None and self.guard_has:
+        if self.guarded is not None and self._is_replicated:
             try:
                 number = await asyncio.to_thread(fetch_checkpoint.fetch, self.kept, self.guarded)
-                self.came_from = self.guarded.node(self.guarded.guard).name
+                self._fetched_from = self.guarded.node(self.guarded.guard).name
                 return number, *await asyncio.to_thread(self.kept.load, number)
             except MigError as e:
                 why.append(str(e))
         raise CannotMove("it has no checkpoint that can be used", reasons=why)
 
     async def drop_stored(self) -> None:
-        """Nothing of the last try may come to life."""
+        """Kill the keeper of a failed attempt at a restart, and close its connections."""
         if self._keeper is not None:
             await self._keeper.end()
-        self.owner.listener.drop(self.owner.present()[0] + 1)
+        self._keepers.listener.drop(self._guest.life.epoch + 1)
 
-    async def stop(self) -> None:
-        """The guest is at home, and uses home's files directly: what was noted is of no use any more."""
-        self._give_up("the guest is at home")
+    async def discard(self) -> None:
+        """Delete the checkpoints and logs, because the guest now uses home's files directly, and its changes cannot be undone."""
+        self._abort("the guest is at home")
         if self._opened:
             self._opened = False
-            await self.owner.resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
-            self.owner.resources.externals.forget(-1)
+            await self._resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
+            self._resources.externals.forget(-1)
             self._signals.clear()
             self.kept.forget()
 
-    async def let_go(self, status: int) -> None:
-        """The guest has ended by itself: whoever hears of that finds its locks free, even if its host had no time to give them back."""
-        if self._outlast(status):
-            await self.owner.resources.files.stop()
+    async def release_locks(self, status: int) -> None:
+        """Release the file locks that the file server keeps for a restart, now that the guest has exited with ``status``."""
+        if self._are_kept_after(status):
+            await self._resources.files.stop()
         elif self._opened:
-            with contextlib.suppress(OSError, EOFError, TimeoutError):  # the file server has ended, and they with it
-                await self.owner.resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
+            with contextlib.suppress(OSError, EOFError, TimeoutError):  # the file server has exited, which has released them
+                await self._resources.files.ask(f.ForgetMarks(before=-1), f.MarksForgotten)
 
-    def _outlast(self, status: int | None) -> bool:
-        """Whether its checkpoints stay when it ends so.  On a guard nothing does: its files go home."""
-        return bool(self._keep and status and self._opened and not self.owner.resources.root and self.kept.numbers())
+    def _are_kept_after(self, status: int | None) -> bool:
+        """Return whether the checkpoints outlast an exit with ``status``: after a failure with ``--keep``, but never on a guard."""
+        return bool(self._keep and status and self._opened and not self._resources.root and self.kept.numbers())
 
-    def ended(self, status: int | None) -> None:
-        """The guest has ended by itself."""
-        self._over = True
-        self._give_up("the guest has ended")
+    def on_exit(self, status: int | None) -> None:
+        """Delete the checkpoints of a guest that has exited, or mark them as those of a failed job."""
+        self._abort("the guest has ended")
         try:
-            if self._outlast(status):
+            if self._are_kept_after(status):
                 self.kept.note(dataclasses.replace(self.kept.about(), failed=True, guarded={}))
                 return
         except (OSError, Damaged) as e:
@@ -457,13 +450,12 @@ class Checkpoints:
         try:
             if self._opened:
                 self.kept.forget()
-        except OSError as e:  # its exit status must come all the same
+        except OSError as e:  # the exit status must be delivered all the same
             log.error("its checkpoints cannot be removed (%s): mosctl checkpoints drop %s, before the next boot", e, self.kept.name)
 
-    def lost(self) -> None:
-        """The guest is gone for good.  A checkpoint stays, for who wants to have it go on from there; without one nothing does."""
-        self._over = True
-        self._give_up("the guest is lost")
+    def on_lost(self) -> None:
+        """Keep the checkpoints of a lost guest for ``mosctl recover``, or remove its directory if there are none."""
+        self._abort("the guest is lost")
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()
 

@@ -1,4 +1,4 @@
-"""Home's part for a job that has a guard: it gets each checkpoint, and the job runs here only while it is permitted to."""
+"""Home's link to a job's guard: it replicates each checkpoint there, and renews the permit without which the job must not run."""
 
 from __future__ import annotations
 
@@ -26,157 +26,162 @@ from mig.trust import links
 
 log = logging.getLogger(__name__)
 
-ASKED_S = 2.0
-"""Between two questions for permission."""
+RENEW_S = 2.0
+"""Seconds between two requests for a permit."""
 _ENOUGH_S = 6.0
-"""While the guard's permission is good for so long, nobody else is asked."""
+"""The other witnesses are asked only once the guard's permit has fewer seconds left than this."""
 _LEAST_S = 2.0
-"""For so long a permission must be good to begin with something."""
-_AGAIN_S = 10.0
-"""After a checkpoint that the guard could not be given."""
+"""Seconds that a permit must have left for a restart or checkpoint to begin."""
+_RETRY_S = 10.0
+"""Pause after a failed replication, in seconds."""
 _FIRST = 2
-"""The first checkpoint is taken when the program begins.  It uses nothing yet, so nobody could know what its guard needs."""
+"""The first checkpoint that is replicated. Number 1 is taken as the program starts, before it has opened the files that a guard needs."""
 _LONGEST = 10
-"""Checkpoints for which home keeps what it needs to go back to the one that the guard has, while that does not answer."""
+"""For how many checkpoints home keeps the logs that lead back to the guard's replica, while the guard does not answer."""
 Event = Callable[..., Awaitable[None]]
 
 
 class GuardLink:
-    """Of one guest.  ``has``: called when the guard has a checkpoint; ``taken``: once when it has taken over."""
+    """The link for one job. Calls ``on_replica`` whenever the guard has a checkpoint, and ``on_takeover`` once if it has taken over."""
 
-    def __init__(self, kept: Callable[[], Kept], event: Event, has: Callable[[], None], taken: Callable[[NodeInfo], None]) -> None:
-        self._kept, self._event, self._has, self._taken = kept, event, has, taken
+    def __init__(self, kept: Callable[[], Kept], event: Event, on_replica: Callable[[], None], on_takeover: Callable[[], None]) -> None:
+        self._kept, self._event, self._on_replica, self._on_takeover = kept, event, on_replica, on_takeover
         self.by: Guarded | None = None
-        self.needed = False
-        """Whether the guard has something from which it could take over, so that the job needs permission."""
+        self._needs_permit = False
+        """Whether the guard may have a replica from which it could take over, so that the job needs a permit."""
         self._until: dict[int, float] = {}
         self._number = 0
-        self._theirs = set[int]()
-        """The checkpoint that the guard has; more than one where it has not answered."""
+        self._at_guard = set[int]()
+        """The checkpoint that the guard has; several candidates if it has not answered."""
         self._new = asyncio.Event()
         self._why_not = ""
-        self._free = False
-        """Whether the guard has left in order."""
-        self._over = False
-        """Whether the guard has taken over."""
+        self._has_left = False
+        """Whether the guard has left the pool in an orderly way, promising not to take over."""
+        self.taken_by: NodeInfo | None = None
+        """The guard, once it has taken over."""
+        self._permit_changed = asyncio.Event()
         self._tasks = Tasks()
 
-    def begin(self, by: Guarded, *, needed: bool = False) -> None:
-        """The job has this guard.  ``needed``: it had it before."""
+    def start(self, by: Guarded, *, has_replica: bool = False) -> None:
+        """Begin to replicate to this guard and to ask for permits. ``has_replica``: the job is being recovered, and had the guard
+        before.
+        """
         if self.by is None:
-            self.by, self.needed = by, needed
-            if needed:
-                self._has()
-            self._tasks.spawn(self._ask_on())
-            self._tasks.spawn(self._send_on())
+            self.by, self._needs_permit = by, has_replica
+            if has_replica:
+                self._on_replica()
+            self._tasks.spawn(self._renew_permit())
+            self._tasks.spawn(self._replicate_continuously())
 
-    # -- permission ----------------------------------------------------------------------------------------------------------------
+    # -- permits -------------------------------------------------------------------------------------------------------------------
 
     @property
     def left_s(self) -> float:
-        """Seconds for which the job may run here."""
-        if self.by is None or not self.needed:
+        """Seconds for which the job may still run here."""
+        if self.by is None or not self._needs_permit:
             return math.inf
-        return quorum.allowed(self._until, self.by.home, self.by.guard, self.by.witnesses, left=False, free=self._free) - clock()
+        return quorum.allowed(self._until, self.by.home, self.by.guard, self.by.witnesses, left=False, free=self._has_left) - clock()
 
     @property
-    def standing(self) -> str:
-        """Why the job may not run here, and what to do; "": it may."""
+    def stall_reason(self) -> str:
+        """Why the job may not run here, and what to do; "" if it may run."""
         if self.by is None or self.left_s > 0:
             return ""
         return quorum.standing(self.by.job, self.by.home, self.by.guard, {int(n[0]): str(n[1]) for n in self.by.nodes})
 
-    async def permitted(self) -> None:
-        """Wait until it may run here."""
+    async def wait_for_permit(self) -> None:
+        """Wait until the job may run here."""
         while self.left_s <= _LEAST_S:
-            await asyncio.sleep(0.1)
+            self._permit_changed.clear()
+            await self._permit_changed.wait()
 
-    async def _ask_on(self) -> None:
+    async def _renew_permit(self) -> None:
         assert self.by is not None
         guard = self.by.node(self.by.guard)
-        while not self._over:
+        while not self.taken_by:
             with contextlib.suppress(*SILENT):
                 await self._ask_guard(guard)
-            if not self._over:
+            if not self.taken_by:
                 await self._ask_others()
-                await asyncio.sleep(ASKED_S)
+                await asyncio.sleep(RENEW_S)
 
     async def _ask_guard(self, guard: NodeInfo) -> None:
-        """On one connection, again and again: returns when the guard leaves.  Raises :data:`SILENT`."""
+        """Renew the permit over one connection, until the guard leaves or takes over. Raises :data:`SILENT`."""
         assert self.by is not None
         async with await Line.to(guard) as line:
-            self._free = False  # what is asked may arrive, answer or not
-            while not self._over:
+            self._has_left = False  # the request may arrive even if no answer does
+            while not self.taken_by:
                 asked = clock()
                 answer: nodes.Permit | None = await line.ask(nodes.AskPermit(job=self.by.job), nodes.Permit)
                 while answer is not None:
-                    self._permitted(guard, asked, answer)
-                    if self._free or self._over:
+                    self._on_permit(guard, asked, answer)
+                    if self._has_left or self.taken_by:
                         return
-                    answer = await line.hear(ASKED_S, nodes.Permit)
+                    answer = await line.hear(RENEW_S, nodes.Permit)
                 if self._until.get(guard.id, 0.0) - clock() < _ENOUGH_S:
                     await self._ask_others()
 
     async def _ask_others(self) -> None:
-        """The other witnesses, whose majority is as good as the guard."""
+        """Ask the other witnesses for a permit: a quorum of them replaces the guard's."""
         assert self.by is not None
 
         async def one(node: NodeInfo) -> None:
             assert self.by is not None
             asked = clock()
             with contextlib.suppress(*SILENT):
-                self._permitted(node, asked, await ask(node, nodes.AskPermit(job=self.by.job), nodes.Permit))
+                self._on_permit(node, asked, await ask(node, nodes.AskPermit(job=self.by.job), nodes.Permit))
 
-        if len(self.by.nodes) > 2 and not self._free:
+        if len(self.by.nodes) > 2 and not self._has_left:
             await asyncio.gather(*(one(n) for n in self.by.others(self.by.home) if n.id != self.by.guard))
 
-    def _permitted(self, node: NodeInfo, asked: float, answer: nodes.Permit) -> None:
-        """What one has said."""
+    def _on_permit(self, node: NodeInfo, asked: float, answer: nodes.Permit) -> None:
+        """Record the answer of ``node`` to a request that was sent at the time ``asked``."""
         assert self.by is not None
+        self._permit_changed.set()
         if answer.ok:
             self._until[node.id] = max(self._until.get(node.id, 0.0), asked + quorum.PERMIT_S)
-            self._free = self._free or (answer.free and node.id == self.by.guard)
-        elif answer.taken and node.id == self.by.guard and not self._over:
-            self._over = True
+            self._has_left = self._has_left or (answer.free and node.id == self.by.guard)
+        elif answer.taken and node.id == self.by.guard and not self.taken_by:
+            self.taken_by = node
             self._until.clear()
-            self._taken(node)
+            self._on_takeover()
 
-    async def leave(self, number: int) -> None:
-        """This machine is shut down, and the job stands still: the guard may take over at once.  ``number``: as home has noted it."""
-        if self.by is not None and self.needed:
+    async def announce_shutdown(self, number: int) -> None:
+        """Tell the guard that home shuts down, so that it can take over at once. ``number`` identifies the shutdown in home's records."""
+        if self.by is not None and self._needs_permit:
             with contextlib.suppress(*SILENT):
                 await ask(self.by.node(self.by.guard), nodes.Leaves(job=self.by.job, number=number), nodes.Heard)
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------------------
 
-    def saved(self, number: int) -> None:
-        """There is a new one."""
+    def replicate(self, number: int) -> None:
+        """Queue a new checkpoint for replication."""
         if self.by is not None and number >= _FIRST:
             self._number = number
             self._hold(number)
             self._new.set()
 
     def _hold(self, *numbers: int) -> None:
-        """Home keeps these checkpoints, and the one that the guard has: its files must be able to go back there."""
-        self._kept().held = {n for n in (*self._theirs, *numbers) if n > self._number - _LONGEST}
+        """Protect these checkpoints and the guard's from pruning: after a failover home's files must be rolled back to the guard's."""
+        self._kept().held = {n for n in (*self._at_guard, *numbers) if n > self._number - _LONGEST}
 
-    async def _send_on(self) -> None:
-        while not self._over:
+    async def _replicate_continuously(self) -> None:
+        while not self.taken_by:
             await self._new.wait()
             self._new.clear()
             number = self._number
-            self._theirs.add(number)
+            self._at_guard.add(number)
             self._hold()
             try:
                 await self._send(self._kept(), number)
-                self._why_not, self._theirs = "", {number}
-                self._has()
-            except Exception as e:  # whatever it is, the next one may arrive
-                if self._over:
+                self._why_not, self._at_guard = "", {number}
+                self._on_replica()
+            except Exception as e:  # whatever the error, the next attempt may succeed
+                if self.taken_by:
                     return
                 log.exception("the guard could not be given checkpoint %d", number)
-                await self._failed(explain_exception(e))
-                await asyncio.sleep(_AGAIN_S)
+                await self._report_failure(explain_exception(e))
+                await asyncio.sleep(_RETRY_S)
                 self._new.set()
             finally:
                 self._hold(*[self._number] * self._new.is_set())
@@ -184,12 +189,13 @@ class GuardLink:
     async def _send(self, kept: Kept, number: int) -> None:
         assert self.by is not None
         guard, began = self.by.node(self.by.guard), time.monotonic()
-        self.needed = True
-        self._until.setdefault(guard.id, clock() + quorum.PERMIT_S)  # it has nothing yet
+        self._needs_permit = True
+        self._until.setdefault(guard.id, clock() + quorum.PERMIT_S)  # without a replica the guard cannot take over
+        self._permit_changed.set()
         conn = await links.connect(guard.id, links.addresses().of(guard.id) or guard.addr, guard.port)
         try:
-            await wire.asend(conn, **nodes.Guard(about=_plain(kept)).to_map())
-            sent = await _given(conn, kept, number)
+            await wire.asend(conn, **nodes.Guard(about=_describe(kept)).to_map())
+            sent = await _run_sender(conn, kept, number)
         finally:
             with contextlib.suppress(OSError):
                 conn.shutdown(socket.SHUT_RDWR)
@@ -197,7 +203,7 @@ class GuardLink:
         took = round((time.monotonic() - began) * 1e3, 1)
         await self._event("guard", "saved", to=guard.name, bytes=sent, total_ms=took)
 
-    async def _failed(self, e: MigError) -> None:
+    async def _report_failure(self, e: MigError) -> None:
         assert self.by is not None
         name = self.by.node(self.by.guard).name
         if (why := "; ".join([e.message, *e.reasons])) != self._why_not:
@@ -206,27 +212,29 @@ class GuardLink:
                 "guard", "failed", to=name, error=e.message, reasons=e.reasons, reason=f"{name} could not be given a checkpoint"
             )
 
-    def alone(self) -> None:
-        """Somebody knows that the guard does not run the job, which has none any more."""
+    def drop(self) -> None:
+        """Continue without the guard, which is known not to run the job."""
         self.by = None
+        self._permit_changed.set()
         self._kept().held = set()
         self._tasks.cancel()
 
-    def over(self) -> None:
-        """The job has ended: omdiscd tells the guard."""
+    def on_job_end(self) -> None:
+        """Stop, and leave a note from which omdiscd tells the guard that the job has ended."""
         if self.by is not None:
             state.note_over(self.by)
             self.by = None
+            self._permit_changed.set()
         self._tasks.cancel()
 
 
-def _plain(kept: Kept) -> dict[str, Any]:
+def _describe(kept: Kept) -> dict[str, Any]:
     about = kept.about()
     return vars(about) | {"root": ""}
 
 
-async def _given(conn: socket.socket, kept: Kept, number: int) -> int:
-    """Have a helper send it; returns bytes.  Raises :class:`MigError`, ``EOFError``."""
+async def _run_sender(conn: socket.socket, kept: Kept, number: int) -> int:
+    """Send a checkpoint over ``conn`` in a helper process, and return the bytes sent. Raises :class:`MigError` or ``EOFError``."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     with ours:

@@ -1,4 +1,4 @@
-"""The home agent's side of :mod:`mig.checkpoints.files`: a job restarts with the files that it had, or stops and names them."""
+"""The home agent's side of :mod:`mig.checkpoints.files`: a job restarts with the files that it had, or fails and names the changed ones."""
 
 from __future__ import annotations
 
@@ -20,38 +20,43 @@ from mig.errors import CannotMove
 from mig.messages import file_server as f
 
 _NAMED = 10
-"""Files that an error names."""
+"""The most files that one error names."""
 
 
 class JobFiles:
-    """Of the job whose checkpoints are ``kept``."""
+    """Tracks and verifies the files of the job whose checkpoints are ``kept``."""
 
     def __init__(self, kept: Kept, resources: Resources) -> None:
         self._kept, self._resources = kept, resources
-        self.untracked = True
-        """Whether the job has run before its file server tracked it."""
+        self._untracked = True
+        """Whether the job ran before its file server began to track it."""
         self._introduced = False
         self._synced: set[bytes] = set()
         self._inputs: Inputs | None = None
 
     # -- taking a checkpoint -----------------------------------------------------------------------------------------------------------
 
+    def track_from_start(self, *, has_run: bool) -> None:
+        """Have the file server track the job's files from its first move on.  ``has_run``: the job has run untracked before that."""
+        self._untracked = has_run
+        self._resources.track_files()
+
     async def prepare(self) -> None:
-        """While the guest still runs: copy what can be copied before the pause."""
+        """Copy what can be copied while the guest still runs, to shorten the checkpoint's pause."""
         if not self._introduced:
             about = self._kept.about()
             words = [part for word in about.command for part in word.split("=", 1)]
             paths = [os.fsencode(os.path.join(about.directory, word)) for word in ["", *words]]
-            await self._track(began=int(about.began * 1e9), paths=paths, untracked=self.untracked)
+            await self._track(began=int(about.began * 1e9), paths=paths, untracked=self._untracked)
             self._introduced = True
         await self.manifest()
 
     async def manifest(self) -> list[dict[str, Any]]:
-        """See :class:`mig.messages.file_server.ListFiles`."""
+        """Return the list of the job's files; see :class:`mig.messages.file_server.ListFiles`."""
         return (await self._resources.files.ask(f.ListFiles(directory=str(self._kept.directory)), f.Listed, wait=timeouts.SAVED())).files
 
     async def mark(self, number: int) -> None:
-        """What the guest reads from now on, it reads after this checkpoint."""
+        """Log the guest's reads as following checkpoint ``number`` from now on."""
         await self._track(number=number)
 
     async def _track(self, **what: Any) -> bytes:
@@ -59,30 +64,32 @@ class JobFiles:
         return (await self._resources.files.ask(order, f.Tracking, wait=timeouts.SAVED())).unwritten
 
     def sync(self, manifest: list[dict[str, Any]]) -> None:
-        """Write its new copies to the disk.  Blocking."""
+        """Flush the manifest's new file copies to disk. Blocks."""
         entries = [Entry.from_map(m) for m in manifest]
         Copies(self._kept.directory / COPIES).sync([e for e in entries if e.digest not in self._synced])
         self._synced = {e.digest for e in entries}
 
     def forget(self, before: int) -> None:
-        """Remove what only older checkpoints needed.  Blocking."""
+        """Remove the logs and copies that only checkpoints older than ``before`` needed. Blocks."""
         accesses.forget(self._kept.directory / ACCESSES, before)
         needed: list[Entry] = []
         for number in self._kept.numbers():
-            with contextlib.suppress(Damaged):  # it is never restarted from
+            with contextlib.suppress(Damaged):  # a damaged checkpoint is never used
                 needed += map(Entry.from_map, self._kept.state(number).files or ())
         Copies(self._kept.directory / COPIES).keep_only(needed)
 
     # -- restarting --------------------------------------------------------------------------------------------------------------------
 
     async def resume(self, number: int, state: State) -> bytes:
-        """Have a file server, which may be a new one, track the job from this checkpoint on; returns what it could not write."""
+        """Have the file server, which may be a new one, track the job from this checkpoint on. Return the log records that it could not
+        write.
+        """
         paths = [e.path for e in map(Entry.from_map, state.files or ()) if e.use & USED]
-        self._introduced, self.untracked = state.files is not None, state.files is None
+        self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, began=int(self._kept.about().began * 1e9))
 
     def check(self, kept: Kept, number: int, state: State, *, unwritten: bytes = b"", booted: bool = False, force: bool = False) -> None:
-        """After the undo: restore /tmp if home has ``booted``, and compare the job's inputs.  Raises :class:`CannotMove`.  Blocking."""
+        """After the undo, restore /tmp if home has ``booted``, and verify the job's inputs. Raises :class:`CannotMove`. Blocks."""
         user, root, lost = user_of(kept), kept.about().root, []
         if booted and not root:
             lost = scratch.restore([Entry.from_map(m) for m in state.files or ()], Copies(kept.directory / COPIES), user)
@@ -94,20 +101,22 @@ class JobFiles:
             hint += "" if verdict.fatal else f"; or go on with them as they are now: mosctl recover --force {kept.name}"
             raise CannotMove("files that it uses are not as they were at its checkpoint", reasons=reasons[:_NAMED] + more, hint=hint)
 
-    def adopted(self) -> None:
-        """The checkpoint is a new process's, whose reads begin anew."""
+    def on_adopted(self) -> None:
+        """Drop the logs of reads, because a new process has adopted the checkpoint."""
         accesses.forget(self._kept.directory / ACCESSES, math.inf)
 
     @property
     def old(self) -> dict[str, str]:
-        """Replaced files with whose old contents the job goes on, and their copies."""
+        """The paths of files that were replaced after the checkpoint, with the copies of their old contents that the job continues to
+        use.
+        """
         old = self._inputs.verdict.old if self._inputs is not None else {}
         return {path: str(self._kept.directory / COPIES / os.path.basename(copy)) for path, copy in old.items()}
 
     async def are_unchanged(self) -> bool:
-        """Whether nothing that matters has changed since :meth:`check`, while the job waited for a node."""
+        """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node."""
         return self._inputs is None or await asyncio.to_thread(self._inputs.still_hold)
 
-    def runs(self) -> None:
-        """The restarted job has its files open."""
+    def on_running(self) -> None:
+        """Stop verifying, because the restarted job has opened its files."""
         self._inputs = None

@@ -1,102 +1,85 @@
-"""Home's side of a guest's lease: it tells keepers what :mod:`mig.checkpoints.lease` permits, and notices when that gives the guest up."""
+"""Home's side of a guest's lease: it grants keepers what :mod:`mig.checkpoints.lease` permits, and declares a silent host lost."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable
-from typing import Any, Protocol
 
 from mig import timeouts
+from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
-from mig.agent.recovery.checkpoints import Checkpoints
+from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import CellLost, Move
 from mig.agent.recovery.guard_link import GuardLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
-from mig.agent.stall_reason import Cause, StallReasons
+from mig.agent.stall_reason import Cause
 from mig.checkpoints import lease
 from mig.messages import home
-from mig.model import GuestState
-from mig.tasks import Tasks
 
 RENEWED_S = 1.0
-"""How often we tell the guest's keeper that it may run, as long as we hear that ourselves."""
-
-
-class Owner(Protocol):
-    """What is needed of the home agent."""
-
-    row: GuestState
-    host_dead: bool
-    conflicts: ConflictResolver
-    stalls: StallReasons
-    tasks: Tasks
-
-    def present(self) -> tuple[int, KeeperLink | None]: ...
-    def change(self, **changes: Any) -> None: ...
-    def event(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> Awaitable[None]: ...
-    def lost(self, why: str) -> Awaitable[None]: ...
+"""Seconds between two renewals of the lease."""
 
 
 class LeaseServer:
-    """Of one guest."""
+    """Renews one guest's lease while its keeper is heard and its guard permits.  The lease fences the old copy before a restart."""
 
-    def __init__(self, agent: Owner, checkpoints: Checkpoints, guard: GuardLink) -> None:
-        self._agent, self._checkpoints, self._guard = agent, checkpoints, guard
+    def __init__(self, guest: HomeGuest, keepers: Keepers, guard: GuardLink, conflicts: ConflictResolver) -> None:
+        self._guest, self._keepers, self._guard, self._conflicts = guest, keepers, guard, conflicts
         self._permits = lease.Permits()
-        self._stands = False
-        self.begun = False
-        """Whether the guest runs by permission."""
+        self._is_stalled = False
 
-    def begin(self) -> None:
-        """From now on it does.  Idempotent."""
-        if not self.begun:
-            self.begun = True
-            self._agent.tasks.spawn(self._renew())
-            self._agent.tasks.spawn(self._watch())
+    def start(self) -> None:
+        """Begin to renew the lease and to watch the host."""
+        self._guest.tasks.spawn(self._renew())
+        self._guest.tasks.spawn(self._watch())
 
-    async def permit(self, k: KeeperLink) -> None:
+    async def grant(self, k: KeeperLink) -> None:
         """Tell this keeper for how long its copy may run."""
         self._permits, until = lease.grant(
             self._permits, k.epoch, time.monotonic(), silent_s=k.silent_s, guard_s=self._guard.left_s, slow=timeouts.factor()
         )
         with contextlib.suppress(OSError):  # the reader of this link reports its end
-            await k.send(home.MayRun(until=int(until * 1e9) + k.told_ahead, expires=k.its_time(int(until * 1e9))))
+            await k.send(home.MayRun(until=int(until * 1e9) + k.clock_offset, expires=k.to_keeper_time(int(until * 1e9))))
 
-    def ended(self, epoch: int) -> None:
-        """As :func:`mig.checkpoints.lease.ended`."""
+    def forget(self, epoch: int) -> None:
+        """Drop the lease of a copy that is known to be gone, so that a restart need not wait for it."""
         self._permits = lease.ended(self._permits, epoch)
 
-    def stands_in(self) -> float:
-        """As :func:`mig.checkpoints.lease.stands_in`."""
+    def expires_in(self) -> float:
+        """Return the seconds until no copy can run any more, if no lease is renewed."""
         return lease.stands_in(self._permits, time.monotonic())
 
     async def _renew(self) -> None:
         while True:
-            if (k := self._agent.present()[1]) is not None and k.silent_s < lease.SILENT_S:
-                self._tell_standing()
-                await self.permit(k)
+            if (k := self._keepers.current) is not None and k.silent_s < lease.SILENT_S:
+                self._report_stall()
+                await self.grant(k)
             await asyncio.sleep(RENEWED_S)
 
-    def _tell_standing(self) -> None:
-        """The guest stands still, or goes on, by what others permit."""
-        a, why = self._agent, self._guard.standing
-        a.stalls.set(Cause.GUARD, why)
-        a.stalls.set(Cause.FILE, a.conflicts.waits_for)
-        if bool(why) != self._stands:
-            self._stands = bool(why)
-            told = ("stands still", why) if why else ("goes on", "it is permitted again")
-            a.tasks.spawn(a.event("guard", told[0], reason=told[1], to=a.row.where))
+    def _report_stall(self) -> None:
+        """Show whether the guest waits for its guard's permission or for a file."""
+        g, why = self._guest, self._guard.stall_reason
+        g.stalls.set(Cause.GUARD, why)
+        g.stalls.set(Cause.FILE, self._conflicts.waits_for)
+        if bool(why) != self._is_stalled:
+            self._is_stalled = bool(why)
+            g.emit("guard", "stands still" if why else "goes on", reason=why or "it is permitted again", to=g.row.where)
 
     async def _watch(self) -> None:
-        a, sure = self._agent, time.monotonic()
+        g, sure = self._guest, time.monotonic()
         while True:
             await asyncio.sleep(RENEWED_S / 2)
-            now, k = time.monotonic(), a.present()[1]
-            sure = sure if a.row.state == "in-doubt" else now
+            now, k, life = time.monotonic(), self._keepers.current, g.life
+            sure = sure if life.word == Move.IN_DOUBT.value else now
             silent = k.silent_s if k is not None else 0.0
-            expired = silent > lease.LEASE_S * timeouts.factor() and a.row.where != a.row.home  # a stored guest's keeper is quiet
-            waits = f"its host {a.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
-            a.stalls.set(Cause.SILENT_HOST, waits if expired else "")
-            if lease.given_up(dead=a.host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()) and self._checkpoints.there:
-                a.tasks.spawn(a.lost(f"{a.row.where if a.host_dead else 'the node to which it was moved'} is silent"))
+            expired = silent > lease.LEASE_S * timeouts.factor() and g.row.where != g.row.home  # a stored guest's keeper is quiet
+            waits = f"its host {g.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
+            g.stalls.set(Cause.SILENT_HOST, waits if expired else "")
+            why = ""
+            if lease.given_up(dead=life.is_host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()):
+                why = f"{g.row.where if life.is_host_dead else 'the node to which it was moved'} is silent"
+            elif life.awaits_next_keeper and (copy := self._keepers.next) is not None and copy.silent_s > timeouts.SILENCE():
+                why = f"its keeper on {g.row.where} ended without a word"
+            if why and g.can_restart:
+                g.post(CellLost(why))

@@ -1,8 +1,7 @@
-"""A process of this node becomes the stand-in of a guest whose old one is gone: home was restarted, and the guest is a checkpoint.
+"""Conversion of a new process into the deputy of a job whose old deputy is gone, usually because home has rebooted.
 
-It is a first move (:mod:`mig.agent.move.home_source`) whose images are there already.  The process has the number that the guest's had,
-and for
-each pipe and terminal of the guest a descriptor that is one too; both are the business of who starts it (``mosctl recover``).
+This is a first move (:mod:`mig.agent.move.home_source`) whose images exist already. Whoever starts the process (``mosctl recover``)
+gives it the guest's old PID, and a descriptor for each of the guest's pipes and terminals.
 """
 
 from __future__ import annotations
@@ -24,8 +23,11 @@ PLAN = (Step.ASK, Step.CAPTURE, Step.FREEZE, Step.SHIP, Step.VERIFY)
 
 
 class RestartSource(HomeSource):
-    """``facts``: of the guest, as it was saved; ``ends``: a descriptor of the process for each of its externals.  ``begin`` starts the
-    guest's keeper, and returns when that has the images."""
+    """The actions of such a conversion.
+
+    ``facts`` describe the guest at its checkpoint, and ``ends`` maps each of its externals to a descriptor of the new process. ``begin``
+    starts the guest's keeper, and returns when that has the images.
+    """
 
     def __init__(
         self, home: HomeContext, facts: ProcessFacts, ends: dict[int, int], mid: str, begin: Callable[[], Awaitable[None]]
@@ -34,7 +36,7 @@ class RestartSource(HomeSource):
         self._ends, self._begin = ends, begin
 
     async def do(self, step: Step) -> None:
-        """As :meth:`HomeSource.do`, for the steps of :data:`PLAN`."""
+        """Do one step of :data:`PLAN`."""
         match step:
             case Step.ASK:
                 self.converter = Helper()
@@ -49,31 +51,33 @@ class RestartSource(HomeSource):
                 await self._begin()
             case Step.VERIFY:
                 if procfs.state(self.pid) in (None, "Z"):
-                    raise CannotMove(f"process {self.pid}, which was to stand for it here, has ended")
+                    raise CannotMove(f"process {self.pid}, which was to become its deputy, has exited")
             case _:
                 await super().do(step)
 
     async def undo(self, step: Step) -> None:
-        """As :meth:`HomeSource.undo`."""
+        """Undo one step of :data:`PLAN`."""
         match step:
             case Step.ASK | Step.SHIP:
-                pass  # its keeper ends with us
+                pass  # the keeper exits with the agent
             case Step.FREEZE:
                 self.thaw()
             case _:
                 await super().undo(step)
 
     async def send_go(self) -> None:
-        """Its keeper has said that the images are the guest."""
+        """Do nothing: the keeper has already reported that it holds the guest."""
 
 
 def with_ends(facts: ProcessFacts, pid: int, ends: dict[int, int]) -> ProcessFacts:
-    """The facts, where the guest's pipes and terminals are these descriptors of process ``pid``, and it shares no file.  Raises
-    :class:`CannotMove`."""
+    """Return the facts with the guest's externals replaced by the descriptors ``ends`` of process ``pid``, and without shared files.
+
+    Raises :class:`CannotMove` if an external has no descriptor.
+    """
     if lacking := [e for e in facts.externals if e.id not in ends]:
         raise CannotMove("it cannot go on", reasons=[f"nothing stands for {e.key}, which it has open" for e in lacking])
     now = [_with_end(e, pid, ends[e.id]) for e in facts.externals]
-    return dataclasses.replace(facts, externals=now, shared_files=[], tree=[pid])  # its other numbers are somebody else's by now
+    return dataclasses.replace(facts, externals=now, shared_files=[], tree=[pid])  # the tree's other PIDs may have been reused
 
 
 def _with_end(e: External, pid: int, fd: int) -> External:

@@ -1,4 +1,4 @@
-"""The keeper that a home agent starts for a guest which is a checkpoint now (:mod:`mig.cell.checkpoint_keeper`)."""
+"""The keeper that a home agent starts to hold a checkpoint as a stored guest (:mod:`mig.cell.checkpoint_keeper`)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -17,42 +18,45 @@ from mig.messages.migration import Failed
 
 
 class StoredKeeper:
-    """One, started with its prepare message.  ``old``: as :attr:`mig.agent.recovery.job_files.JobFiles.old`.  Raises ``OSError``."""
+    """A running keeper process, started with the prepare message ``request``. Raises ``OSError``.
+
+    ``old``: see :attr:`mig.agent.recovery.job_files.JobFiles.old`.
+    """
 
     def __init__(self, request: dict[str, Any], img: Path, state: State, old: dict[str, str]) -> None:
         copies = [(os.fsencode(path), copy) for path, copy in old.items()]
-        with open(os.memfd_create("mig-recovered", os.MFD_CLOEXEC), "wb") as told:
-            told.write(wire.dumps({"request": request, "images": str(img), "state": state.to_map(), "old": copies}))
-            told.seek(0)
+        with open(os.memfd_create("mig-recovered", os.MFD_CLOEXEC), "wb") as state_file:
+            state_file.write(wire.dumps({"request": request, "images": str(img), "state": state.to_map(), "old": copies}))
+            state_file.seek(0)
             ours, its = socket.socketpair()
             with its:
-                fds = told.fileno(), its.fileno()
+                fds = state_file.fileno(), its.fileno()
                 self._process = spawn.start(
                     "mig.cell.checkpoint_keeper", "--state", str(fds[0]), "--conn", str(fds[1]), fds=fds, own_group=True
                 )
         ours.setblocking(False)
-        self._ends = asyncio.ensure_future(self._last_words(ours))
+        self._exit = asyncio.ensure_future(self._wait_for_exit(ours))
 
-    async def _last_words(self, conn: socket.socket) -> MigError:
+    async def _wait_for_exit(self, conn: socket.socket) -> MigError:
         failed = None
-        with conn, contextlib.suppress(OSError, EOFError):  # it had none
+        with conn, contextlib.suppress(OSError, EOFError):  # it exited without an error message
             failed = read(await wire.arecv(conn), Failed)
-        while self._process.poll() is None:  # without a pidfd: there may be no descriptor to be had
+        while self._process.poll() is None:  # no pidfd: descriptors may have run out
             await asyncio.sleep(0.02)
         return MigError.from_wire(failed.error) if failed else MigError("its keeper was killed")
 
-    async def has_it(self, arrived: asyncio.Event) -> None:
-        """Wait until it has told that it has the guest.  Raises :class:`MigError`."""
-        told = asyncio.ensure_future(arrived.wait())
+    async def wait_for(self, arrival: Awaitable[None]) -> None:
+        """Wait for the guest's ``arrival`` at this keeper. Raises :class:`MigError` if the keeper exits or times out first."""
+        arrived = asyncio.ensure_future(arrival)
         try:
-            either: list[asyncio.Future[Any]] = [told, self._ends]
+            either: list[asyncio.Future[Any]] = [arrived, self._exit]
             await asyncio.wait(either, timeout=timeouts.HELPER(), return_when=asyncio.FIRST_COMPLETED)
+            if not arrived.done():
+                raise self._exit.result() if self._exit.done() else MigError("its keeper does not answer")
         finally:
-            told.cancel()
-        if not arrived.is_set():
-            raise self._ends.result() if self._ends.done() else MigError("its keeper does not answer")
+            arrived.cancel()
 
     async def end(self) -> None:
-        """Returns when it is gone."""
+        """Kill the keeper, and wait until it is gone."""
         self._process.kill()
-        await asyncio.wait([self._ends])
+        await asyncio.wait([self._exit])

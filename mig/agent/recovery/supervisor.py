@@ -1,118 +1,101 @@
-"""When the guest is saved, and what happens when its host is lost, or its home was restarted."""
+"""The supervisor of a job with checkpoints: it schedules them, and restarts the job when its host is lost or its home has rebooted."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
 import time
-from typing import Protocol
 
 from mig import systemd, timeouts
 from mig.agent import cgroups
+from mig.agent import lifecycle as lc
 from mig.agent.deputy_handle import DeputyHandle
-from mig.agent.exit_report import ExitReport
+from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
+from mig.agent.keepers import Keepers
 from mig.agent.move.home_source import HomeContext
-from mig.agent.recovery import checkpoints, lease_server, restart_source
-from mig.agent.recovery.checkpoints import RUNS, Checkpoints
+from mig.agent.recovery import restart_source
+from mig.agent.recovery.checkpoints import Checkpoints, RestartPoint
 from mig.agent.recovery.guard_link import GuardLink
 from mig.agent.recovery.lease_server import RENEWED_S, LeaseServer
 from mig.agent.recovery.restart_source import RestartSource
-from mig.agent.resources.mmap_conflict import lacking
+from mig.agent.resources.home_request import RequestBuilder
+from mig.agent.resources.resources import Resources
+from mig.agent.signals import SignalForwarder
 from mig.agent.stall_reason import Cause
+from mig.agent.termination.exit_report import ExitReport
 from mig.checkpoints import CUT_OFF, disk
 from mig.checkpoints.disk import ENDED
 from mig.checkpoints.lease import stands_after
-from mig.control_socket import ControlSocket, Reply
+from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.guard import state as notes
+from mig.guard import state as guard_state
 from mig.guard.client import clock
 from mig.guard.state import Guarded
 from mig.kernel import pidfd, procfs
-from mig.messages import home, orders
+from mig.messages import orders
 from mig.migration.machine import Outcome
 from mig.migration.runner import Runner, as_error
-from mig.model import NodeInfo, SaveResult
+from mig.model import SaveResult
 from mig.os_errors import failure
 
 log = logging.getLogger(__name__)
 
 SECOND_S = 60.0
-"""After the first checkpoint, which is taken when a job begins: what is lost with it would be the whole start of the program."""
+"""Longest time from the first checkpoint to the second.  The first is taken as the job starts, so it saves none of the start-up work."""
 SOON_S = 3.0
-"""The same for a job with a guard, which gets the second one: by then most programs have opened what they need."""
-AT_THE_LATEST_S = 30.0
-"""After a new start that failed; each reads the whole checkpoint."""
-AGAIN_S = 10.0
-"""After a checkpoint that could not be taken; what stands in the way, such as a connection, may be over soon."""
-
-
-class Agent(checkpoints.Owner, lease_server.Owner, Protocol):
-    """What is needed of the home agent."""
-
-    pid: int
-    moving: asyncio.Lock
-    late: list[tuple[int, bool]]
-    links: dict[int, KeeperLink]
-    exit_report: ExitReport
-    deputy: DeputyHandle
-    watchers: ControlSocket
-
-    def answer_hop(self, answer: home.Moved) -> None: ...
-    def finish(self) -> None: ...
-    def idle_state(self) -> str: ...
-    def is_at(self, host: NodeInfo) -> None: ...
+"""The same for a job with a guard, which gets the second checkpoint: by then most programs have opened the files that they need."""
+MAX_BACKOFF_S = 30.0
+"""Longest pause between two attempts at a restart; each attempt reads the whole checkpoint."""
+RETRY_S = 10.0
+"""Pause after a checkpoint that could not be taken; the obstacle, such as a connection, may soon be gone."""
+_SETTLE_S = 0.5
+"""Seconds for which a guest runs after a move before an overdue checkpoint is taken."""
 
 
 class Supervisor:
-    """Of one agent's guest."""
+    """Schedules one guest's checkpoints, and executes the life cycle's ``Restart``, ``FollowGuard`` and ``ShutDown``."""
 
-    def __init__(self, agent: Agent) -> None:
-        self.agent = agent
-        self.checkpoints = Checkpoints(agent)
-        self.guard = GuardLink(lambda: self.checkpoints.kept, agent.event, self._guard_has, self._taken_over)
-        self.leases = LeaseServer(agent, self.checkpoints, self.guard)
-        self.starting_again = False
-        self.connected_at = 0.0
-        """Wall time at which the guest was last seen to make a connection, whose effects no undo reaches."""
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, requests: RequestBuilder,
+        checkpoints: Checkpoints, signals: SignalForwarder, exit_report: ExitReport,
+    ) -> None:  # fmt: skip
+        self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
+        self._requests, self._checkpoints, self._signals, self._exit_report = requests, checkpoints, signals, exit_report
+        self._guard = GuardLink(lambda: checkpoints.kept, guest.event, checkpoints.on_replicated, lambda: guest.post(lc.GuardTookOver()))
+        self._leases = LeaseServer(guest, keepers, self._guard, resources.conflicts)
         self.cut_off: list[int] | None = None
-        """Input pipes whose writer was lost when home restarted, by their ids."""
-        agent.conflicts.lacks = self._lacks
+        """The ids of the input pipes whose writers were lost when home rebooted."""
+        self._connected_at = 0.0  # wall time of the guest's last connection to a service, whose effects no undo reaches
         self._saving: asyncio.Future[None] | None = None
-        self._why_not = ""
-        """Why the last checkpoint could not be taken."""
-        self._leaving = False
+        self._restart: asyncio.Future[None] | None = None
+        self._last_failure = ""
         self._began = time.monotonic()
-        self._due = 0.0
-        """When the next checkpoint is, by the monotonic clock; moves do not put it off."""
-        self._again: asyncio.Task[object] | None = None
-        self._host_saves = True
+        self._due = 0.0  # monotonic time of the next checkpoint; moves do not postpone it
+        self._host_can_save = True
 
-    # -- saving -------------------------------------------------------------------------------------------------------------------
+    # -- taking checkpoints ----------------------------------------------------------------------------------------------------
 
-    def wanted(self, order: orders.Move) -> None:
-        """What an order says of checkpoints."""
-        self.checkpoints.wanted |= bool(order.saves or order.save_s)
-        if self.checkpoints.wanted and not self.agent.present()[0]:
-            self.agent.resources.tracked, self.checkpoints.files.untracked = True, not order.frozen
-        self.checkpoints.flags = order.flags or self.checkpoints.flags
-        if order.save_s:
-            self.checkpoints.every, self.checkpoints.strict = order.save_s, bool(order.strict)
-            self.checkpoints.keep(order.keep or 0)
-        if order.guarded and self.guard.by is None:
-            self.guard.begin(self.checkpoints.guard_by(Guarded.from_map(order.guarded)))
+    def configure(self, order: orders.Move) -> None:
+        """Apply what a move order says about checkpoints and the guard."""
+        if order.saves or order.save_s:
+            self._requests.enable_checkpoints()
+        if self._requests.is_checkpointed and not self._guest.life.epoch:
+            self._checkpoints.files.track_from_start(has_run=not order.frozen)
+        self._checkpoints.configure(order)
+        if order.guarded and self._guard.by is None:
+            self._guard.start(self._checkpoints.set_guard(Guarded.from_map(order.guarded)))
 
-    async def save_order(self, order: orders.Save, reply: Reply) -> None:
-        """Take a checkpoint now."""
-        a = self.agent
-        if not self._host_saves and a.row.where != a.node.name and a.row.state in RUNS:
-            why = f"no checkpoint can be taken of {a.facts.comm} ({a.pid}): {a.row.where} runs an older version; it runs on there"
+    async def save_now(self, order: orders.Save, reply: Reply) -> None:
+        """Take a checkpoint on request, and answer the order."""
+        g = self._guest
+        if not self._host_can_save and g.row.where != g.node.name and g.life.can_checkpoint:
+            why = f"no checkpoint can be taken of {g.name}: {g.row.where} runs an older version; it runs on there"
             await reply(orders.Saved(ok=False, error=CannotMove(why, hint="move it to another node first").to_wire()))
             return
-        self.checkpoints.wanted = True
-        self.leases.begin()
+        self._requests.enable_checkpoints()
+        self._require_lease()
         try:
             result = await self._save(order.reason)
         except MigError as e:
@@ -121,324 +104,314 @@ class Supervisor:
             await reply(orders.Saved(ok=True, result=result))
 
     async def _save(self, reason: str) -> SaveResult:
-        """Take a checkpoint, and tell what came of it.  Raises :class:`MigError`."""
+        """Take a checkpoint, and report the outcome as an event.  Raises :class:`MigError`."""
+        g = self._guest
         try:
-            cgroups.check_thawed(self.agent.pid, f"no checkpoint can be taken of {self.agent.facts.comm} ({self.agent.pid})")
-            result = await self.checkpoints.take()
+            cgroups.check_thawed(g.pid, f"no checkpoint can be taken of {g.name}")
+            result = await self._checkpoints.take()
         except MigError as e:
-            if (why := "; ".join([e.message, *e.reasons])) != self._why_not:  # it may be the same every 10 s for hours
-                self._why_not = why
-                await self.agent.event("checkpoint", "failed", reason=reason, error=e.message, reasons=e.reasons)
+            if (why := "; ".join([e.message, *e.reasons])) != self._last_failure:  # it may be the same every 10 s for hours
+                self._last_failure = why
+                await g.event("checkpoint", "failed", reason=reason, error=e.message, reasons=e.reasons)
             raise
-        self._why_not = ""
-        self.guard.saved(self.checkpoints.number)
-        self._outlives_home()
-        await self.agent.event("checkpoint", "saved", reason=reason, **result)
+        self._last_failure = ""
+        self._guard.replicate(self._checkpoints.number)
+        self._survive_shutdown()
+        await g.event("checkpoint", "saved", reason=reason, **result)
         return result
 
-    async def arrived(self, saves: bool) -> None:
-        """The guest has come to a place from which checkpoints can be taken, or to one from which they cannot."""
-        self._host_saves = saves
-        self.checkpoints.files.runs()
+    async def on_arrival(self, can_save: bool) -> None:
+        """Start or stop periodic checkpoints, depending on whether the guest's new keeper can take them."""
+        self._host_can_save = can_save
+        self._checkpoints.files.on_running()
+        self.stop_saving()
+        if can_save and self._requests.is_checkpointed:
+            self._saving = self._guest.tasks.spawn(self._save_periodically())
+            self._require_lease()
+        else:
+            self._due = 0.0
+            await self._checkpoints.discard()
+            self._guard.on_job_end()
+
+    def stop_saving(self) -> None:
+        """Take no more periodic checkpoints."""
         if self._saving is not None:
             self._saving.cancel()
             self._saving = None
-        if saves and self.checkpoints.wanted:
-            self._saving = self.agent.tasks.spawn(self._save_regularly())
-            self.leases.begin()
-        else:
-            self._due = 0.0
-            await self.checkpoints.stop()
-            self.guard.over()
 
-    def stop_saving(self) -> None:
-        """Take no more regular checkpoints."""
-        if self._saving is not None:
-            self._saving.cancel()
-
-    def ended(self, status: int | None = None, *, reported: int = 0) -> None:
-        """The guest has ended by itself, or stays an ordinary process of this machine.  ``reported``: the status that its user gets, if
-        that is another."""
-        if (root := self.agent.resources.root) and status is not None:
-            notes.note_end(root, reported or status)  # its home will ask for that
-        self.stop_saving()
-        self.checkpoints.ended(status)
-        self.guard.over()
-
-    async def _save_regularly(self) -> None:
-        ahead = time.time() - clock()
-        while self.checkpoints.every:
-            set_back = time.time() - clock() < ahead - 1  # what others change in its files would look older than its own changes
+    async def _save_periodically(self) -> None:
+        g, ahead = self._guest, time.time() - clock()
+        while every := self._checkpoints.every:
+            set_back = time.time() - clock() < ahead - 1  # others' changes to its files would look older than its own
             ahead = max(ahead, time.time() - clock())
             if time.monotonic() < self._due and not set_back:
                 await asyncio.sleep(min(1.0, self._due - time.monotonic()))
-            elif self.agent.moving.locked() or self.agent.row.state not in RUNS or self.guard.left_s <= 0:
-                await asyncio.sleep(0.5)
+            elif not g.life.can_checkpoint:
+                await g.until(lambda life: life.can_checkpoint)
+                await asyncio.sleep(_SETTLE_S)
+            elif self._guard.left_s <= 0:
+                await self._guard.wait_for_permit()
             else:
                 ahead = time.time() - clock()
                 try:
-                    await self._save("the clock was set back" if set_back else f"every {self.checkpoints.every:g} s")
-                    self._due = time.monotonic() + self._next_in()
+                    await self._save("the clock was set back" if set_back else f"every {every:g} s")
+                    self._schedule_next()
                 except MigError as e:
                     log.warning("no checkpoint: %s", "; ".join([e.message, *e.reasons]))
-                    self._due = time.monotonic() + min(AGAIN_S, self.checkpoints.every)
+                    self._due = time.monotonic() + min(RETRY_S, every)
 
-    def _next_in(self) -> float:
-        """Seconds from one checkpoint to the next."""
-        c = self.checkpoints
-        return next_in(c.every, c.number, time.monotonic() - self._began, guarded=self.guard.by is not None)
+    def _schedule_next(self) -> None:
+        c, now = self._checkpoints, time.monotonic()
+        self._due = now + next_in(c.every, c.number, now - self._began, guarded=self._guard.by is not None)
 
-    # -- its host is lost ----------------------------------------------------------------------------------------------------------
+    # -- the lease -------------------------------------------------------------------------------------------------------------
 
-    async def start_again(self, why: str) -> str:
-        """Start the guest from its last checkpoint; returns "", or why that was not possible."""
-        a = self.agent
-        self.starting_again, self._again = True, asyncio.current_task()
-        self.checkpoints.came_from, self.checkpoints.damaged = "", []
-        began, where = time.monotonic(), a.row.where
-        log.warning("%s: the guest is started again from its last checkpoint", why)
-        e = MoveFailed(f"{a.facts.comm} ({a.pid}) was lost: {why}; it is started again from its last checkpoint")
-        a.answer_hop(home.Moved(ok=False, error=e.to_wire()))
-        a.change(state="settling")
+    def _require_lease(self) -> None:
+        if not self._requests.is_leased:
+            self._requests.require_lease()
+            self._leases.start()
+
+    async def grant_lease(self, k: KeeperLink) -> None:
+        """Answer a keeper that asks whether its copy may run."""
+        await self._leases.grant(k)
+
+    def on_cell_destroyed(self, why: str) -> None:
+        """Declare the present cell lost.  It is known to be gone, so a restart need not wait for its lease."""
+        self._leases.forget(self._guest.life.epoch)
+        self._guest.post(lc.CellLost(why))
+
+    # -- the end of the job ----------------------------------------------------------------------------------------------------
+
+    async def release_locks(self, status: int) -> None:
+        """Release the file locks of a guest that has exited, even if its host had no time to, before anybody learns of the exit."""
+        await self._checkpoints.release_locks(status)
+
+    def on_exit(self, status: int | None = None, *, reported: int = 0) -> None:
+        """Clean up after a guest that has exited, or (``status`` None) stays an ordinary process.
+
+        ``reported``: the wait status that its user gets, if that differs.
+        """
+        if (root := self._resources.root) and status is not None:
+            guard_state.note_end(root, reported or status)  # this node is its guard, and its home will ask for the status
+        self.stop_saving()
+        self._checkpoints.on_exit(status)
+        self._guard.on_job_end()
+
+    def on_lost(self) -> None:
+        """Clean up after a guest that is lost for good."""
+        self._checkpoints.on_lost()
+
+    # -- the host is lost ------------------------------------------------------------------------------------------------------
+
+    def begin_restart(self, why: str) -> None:
+        """Restart the guest from its last checkpoint, in the background."""
+        log.warning("%s: the guest is restarted from its last checkpoint", why)
+        self.stop_saving()
+        self._restart = self._guest.tasks.spawn(self._restart_guest(why))
+
+    def cancel_restart(self) -> None:
+        if self._restart is not None:
+            self._restart.cancel()
+
+    async def _restart_guest(self, why: str) -> None:
+        g, began, where = self._guest, time.monotonic(), self._guest.row.where
         try:
-            self.stop_saving()
-            self.checkpoints.gone()
-            for k in list(a.links.values()):
-                k.hang_up()  # whatever it still says comes from a copy that does not count any more
-            a.links.clear()
-            a.listener.hosts.pop(a.present()[0] + 1, None)  # nor does one that a move was about to make
-            stands = time.monotonic() + self.leases.stands_in()
-            async with a.moving:
-                a.stalls.set(Cause.GUARD, self.guard.standing)
-                await self.guard.permitted()
-                a.stalls.clear(Cause.GUARD)
-                taken = await self._store(stands)
-            a.late = self.checkpoints.signals()
-            self._due = time.monotonic() + self._next_in()
-            a.change(state=a.idle_state())
-            a.stalls.clear(Cause.RESTART)
-            a.is_at(a.node)
+            fenced_at = time.monotonic() + self._leases.expires_in()
+            await g.until(lambda life: not life.is_moving)
+            g.stalls.set(Cause.GUARD, self._guard.stall_reason)
+            await self._guard.wait_for_permit()
+            g.stalls.clear(Cause.GUARD)
+            point = await self._store(fenced_at)
+            self._signals.replay(self._checkpoints.signals_since_restart_point())
+            self._schedule_next()
+            g.stalls.clear(Cause.RESTART)
+            g.set_host(g.node)
         except Exception as error:  # whatever it is, the deputy must not wait for ever
-            log.exception("it cannot be started again")
-            a.change(state=a.idle_state())  # who ends the deputy waits while it settles
+            log.exception("the guest cannot be restarted")
             reasons = "; ".join(filter(None, [str(error) or repr(error), *getattr(error, "reasons", []), getattr(error, "hint", "")]))
-            return f"{why}, and it cannot be started again: {reasons}"
-        finally:
-            self.starting_again = self._again is None
-        again = f"{why}; it goes on from its checkpoint of {time.time() - taken:.0f} s ago"
-        again += f", which came from its guard {guard}, as none here could be used" if (guard := self.checkpoints.came_from) else ""
-        again += "".join(f"; {what}" for what in dict.fromkeys(self.checkpoints.damaged))
-        again += self._with_old_files()
-        if max(self.connected_at, a.resources.network.last_contact()) > taken:
+            g.post(lc.RestartFailed(f"{why}, and it cannot be started again: {reasons}"))
+            return
+        g.post(lc.Restarted())
+        text = f"{why}; it goes on from its checkpoint of {time.time() - point.taken:.0f} s ago"
+        text += f", which came from its guard {point.guard}, as none here could be used" if point.guard else ""
+        text += "".join(f"; {what}" for what in dict.fromkeys(point.damaged))
+        text += self._describe_old_files()
+        if max(self._connected_at, self._resources.network.last_contact()) > point.taken:
             repeats = "it was connected to the network or a service after its checkpoint, and may have done there twice what it did"
-            again += f"; {repeats}"
-            a.exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
-        took = round((time.monotonic() - began) * 1e3, 1)
-        await a.event("recover", "stored", reason=again, total_ms=took, **{"from": where})
-        await a.watchers.changed()
-        return ""
+            text += f"; {repeats}"
+            self._exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
+        await g.event("recover", "stored", reason=text, total_ms=round((time.monotonic() - began) * 1e3, 1), **{"from": where})
+        await g.watchers.changed()
 
-    def _with_old_files(self) -> str:
-        old = self.checkpoints.files.old
+    def _describe_old_files(self) -> str:
+        old = self._checkpoints.files.old
         return f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
 
-    async def may_resume(self) -> bool:
-        """Whether the stored guest's files are still as they were found when it was restarted.  If not, it is restarted once more."""
-        if await self.checkpoints.files.are_unchanged():
-            return True
-        self.agent.tasks.spawn(self.agent.lost("a file that it uses has changed while it waited for a node"))
-        return False
+    async def _store(self, fenced_at: float) -> RestartPoint:
+        """Make a stored guest of the last checkpoint, and return no earlier than ``fenced_at``, when the old copy's lease has expired.
 
-    async def _store(self, stands: float) -> float:
-        """Make a stored guest of the last checkpoint; returns when that was taken.  Raises :class:`CannotMove`.
-
-        ``stands``: from when on no other copy can run, by the monotonic clock.  A job is not given up for what may pass, or be mended: a
-        full disk, no pids, a killed helper, a permission."""
-        a, wait, said = self.agent, 0.25, ""
+        Errors that may pass or be repaired (a full disk, no free PIDs, a killed helper, a permission) are retried for ever.  Raises
+        :class:`CannotMove` for the others.
+        """
+        g, backoff, reported = self._guest, 0.25, ""
         while True:
             try:
-                taken = await self.checkpoints.start_again()
-                await asyncio.sleep(stands - time.monotonic())
-                if a.present()[1] is None:
+                point = await self._checkpoints.restart()
+                await asyncio.sleep(fenced_at - time.monotonic())
+                if self._keepers.current is None:
                     raise MigError("its keeper was killed")
-                return taken
+                return point
             except CannotMove:
                 raise
             except Exception as e:
-                log.exception("it could not be stored; once more in %g s", wait)
-                error = failure(f"{a.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {a.pid}")
-            await self.checkpoints.drop_stored()
-            a.stalls.set(Cause.RESTART, error.message)
-            if error.message != said:
-                said = error.message
-                await a.event("recover", "waits", reason="; ".join(filter(None, [said, *error.reasons, error.hint])))
-            await asyncio.sleep(wait)
-            wait = min(2 * wait, AT_THE_LATEST_S)
+                log.exception("the guest could not be stored; retrying in %g s", backoff)
+                error = failure(f"{g.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {g.pid}")
+            await self._checkpoints.drop_stored()
+            g.stalls.set(Cause.RESTART, error.message)
+            if error.message != reported:
+                reported = error.message
+                await g.event("recover", "waits", reason="; ".join(filter(None, [reported, *error.reasons, error.hint])))
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, MAX_BACKOFF_S)
 
-    def _not_again(self) -> None:
-        """The job goes on in another way: the end of its keeper's connection is no loss, and a new start that waits is dropped."""
-        if self.starting_again and self._again is not None:
-            self._again.cancel()
-        self.starting_again, self._again = True, None
+    def note_connection(self) -> None:
+        """Record that the guest has connected to a service, so that a restart can warn of repeated effects."""
+        self._connected_at = time.time()
 
-    def differs(self, external: int, at: int, text: str) -> None:
-        """Started again, the guest has not written what it had written before."""
-        a = self.agent
-        e = next((e for e in a.facts.externals if e.id == external), None)
+    def on_output_differs(self, external: int, at: int, text: str) -> None:
+        """Report that the restarted guest's output differs from what was delivered before; with ``--strict``, end the guest."""
+        g, strict = self._guest, self._checkpoints.strict
+        e = next((e for e in g.facts.externals if e.id == external), None)
         what = f"its output to {e.key if e else external} is another from byte {at} after its checkpoint on: {text}"
-        a.tasks.spawn(a.event("differs", "ended" if self.checkpoints.strict else "goes on", reason=what))
+        g.emit("differs", "ended" if strict else "goes on", reason=what)
         # Programs read pipes and would take the spliced output for a result; people read terminals and standard error.
         is_result = e is None or (e.kind == "pipe" and any(fd != 2 for _, fd in e.holders))
-        a.exit_report.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
-        if self.checkpoints.strict:
-            self.checkpoints.give_up()
-            a.tasks.spawn(a.lost(what))
+        self._exit_report.warn(f"it was restarted from a checkpoint, and {what}; that output comes from two runs", unreliable=is_result)
+        if strict:
+            g.post(lc.CellLost(what, is_final=True))
 
-    def alone(self) -> None:
-        """The job has no guard any more."""
-        self.guard.alone()
-        self.checkpoints.alone()
+    # -- the guard -------------------------------------------------------------------------------------------------------------
 
-    def _guard_has(self) -> None:
-        self.checkpoints.guard_has = True
+    def drop_guard(self) -> None:
+        """Continue the job without its guard."""
+        self._guard.drop()
+        self._checkpoints.drop_guard()
 
-    def _taken_over(self, guard: NodeInfo) -> None:
-        """The guard could not hear us, and has the job now."""
-        self.agent.tasks.spawn(self._elsewhere(guard))
-
-    async def _elsewhere(self, guard: NodeInfo) -> None:
-        """Ours ends, wherever it stands still; its deputy ends when the job has ended at the guard, and omdiscd has its results."""
-        a = self.agent
-        self._not_again()
-        self.checkpoints.give_up()
-        self.checkpoints.gone()
-        for k in list(a.links.values()):
-            with contextlib.suppress(OSError):
-                await k.send(home.Kill())
-            k.hang_up()
-        a.links.clear()
-        async with a.moving:
-            self.stop_saving()
-            await a.resources.stop()
-            a.is_at(guard)
-            a.stalls.clear(*Cause)
-            a.change(state="running")
-        await a.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
-        kept = self.checkpoints.kept
+    async def follow_guard(self) -> None:
+        """After a failover, wait until omdiscd has fetched the job's results from the guard, and end the deputy with the job's status."""
+        g, guard = self._guest, self._guard.taken_by
+        assert guard is not None
+        await g.until(lambda life: not life.is_moving)
+        self.stop_saving()
+        await self._resources.stop()
+        g.set_host(guard)
+        g.stalls.clear(*Cause)
+        await g.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
+        kept = self._checkpoints.kept
         kept.goes_elsewhere("taken")
-        while not (said := kept.elsewhere).startswith(ENDED):
+        while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
             await asyncio.sleep(RENEWED_S)
         await asyncio.to_thread(kept.forget)
-        await a.deputy.end(int(said.removeprefix(ENDED)))
-        a.finish()
+        await self._deputy.end(int(note.removeprefix(ENDED)))
+        g.post(lc.Finished())
 
-    def _lacks(self, path: str) -> None:
-        """This node was the job's guard, and has no copy of a file that the job needs only now."""
-        self.agent.tasks.spawn(self.agent.event("guard", "waits", reason=lacking(path)))
+    # -- home shuts down -------------------------------------------------------------------------------------------------------
 
-    # -- home goes down ---------------------------------------------------------------------------------------------------------------
+    def detect_shutdown(self, sig: int) -> bool:
+        """Return whether a signal for the guest only means that this machine shuts down, and tell the life cycle if so."""
+        g = self._guest
+        if sig in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) and not g.life.is_over and g.can_restart and systemd.stopping():
+            g.post(lc.HomeShutsDown())
+        return g.life.state is lc.State.SHUTTING_DOWN
 
-    def ends_with_home(self, sig: int) -> bool:
-        """Whether a signal to the guest's process here only means that this machine is shut down; the guest goes on afterwards."""
-        if self._leaving:
-            return True
-        if sig not in (signal.SIGTERM, signal.SIGHUP, signal.SIGKILL) or not self.checkpoints.there or not systemd.stopping():
-            return False
-        self._leave()
-        return True
+    def _survive_shutdown(self) -> None:
+        """From now on, take a SIGTERM to the agent itself for a shutdown, at which all processes get one."""
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._guest.post, lc.HomeShutsDown())
 
-    def _outlives_home(self) -> None:
-        """From now on it can go on after a shutdown, at which all processes get SIGTERM."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._leave)
-
-    def _leave(self) -> None:
-        if not self._leaving:
-            self._leaving = True
-            self.agent.tasks.spawn(self._home_goes_down())
-
-    async def _home_goes_down(self) -> None:
-        a = self.agent
-        log.info("this machine is shut down: the guest goes on from its last checkpoint afterwards")
-        self._not_again()
-        for k in list(a.links.values()):
-            k.hang_up()
-        await a.resources.stop()
+    async def shut_down(self) -> None:
+        """Record an orderly shutdown beside the checkpoints and at the guard, and end the deputy."""
+        log.info("this machine shuts down: the guest restarts from its last checkpoint afterwards")
+        await self._resources.stop()
         try:
             number = time.time_ns()
-            await asyncio.to_thread(self.checkpoints.kept.leave, number)
+            await asyncio.to_thread(self._checkpoints.kept.leave, number)
         except OSError as e:
-            log.error("that all is on the disk cannot be noted: %s", e)
+            log.error("the orderly shutdown cannot be recorded: %s", e)
         else:
-            await self.guard.leave(number)
-        # a shell tells of a signal on its standard error, which may be a file that the job writes to; of a status it does not
-        await a.deputy.end(128 + signal.SIGTERM << 8)
-        a.finish()
+            await self._guard.announce_shutdown(number)
+        # An exit status, not a signal: a shell reports a signal on its standard error, which may be a file that the job writes to.
+        await self._deputy.end(128 + signal.SIGTERM << 8)
+        self._guest.post(lc.Finished())
 
-    # -- home was restarted --------------------------------------------------------------------------------------------------------
+    # -- home has rebooted -----------------------------------------------------------------------------------------------------
 
     async def revive(self, order: orders.Revive, reply: Reply) -> None:
-        """Stand for a guest whose process here is gone; the process of this agent is its deputy from now on."""
-        a = self.agent
+        """Recover a job whose deputy is gone from its checkpoint.  The agent's process becomes the job's new deputy."""
+        g = self._guest
+        await g.until(lambda life: not life.is_busy)
+        g.post(lc.MoveAdvanced(lc.Move.SETTLING))
         try:
-            async with a.moving:
-                taken = await self._revive(order)
+            taken = await self._revive(order)
         except (MigError, OSError) as e:
             error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot go on: {e}")
-            await a.event("recover", "failed", error=error.message, reason="; ".join(filter(None, [*error.reasons, error.hint])))
+            await g.event("recover", "failed", error=error.message, reason="; ".join(filter(None, [*error.reasons, error.hint])))
             await reply(orders.Moved(ok=False, error=error.to_wire()))
-            a.finish()
+            g.post(lc.Finished())
             return
-        again = f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago{self._with_old_files()}"
-        await a.event("recover", "stored", reason=again)
-        self.cut_off = [e.id for e in a.facts.externals if e.kind == "pipe" and e.dir == "r" and not e.ended] or None
+        finally:
+            g.post(lc.MoveAdvanced(lc.Move.NONE))
+        text = f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago{self._describe_old_files()}"
+        await g.event("recover", "stored", reason=text)
+        self.cut_off = [e.id for e in g.facts.externals if e.kind == "pipe" and e.dir == "r" and not e.ended] or None
         if self.cut_off:
-            await a.event("recover", "cut off", reason=CUT_OFF)
-        await reply(orders.Moved(ok=True, result={"pid": a.pid, "to": a.node.name}))
+            await g.event("recover", "cut off", reason=CUT_OFF)
+        await reply(orders.Moved(ok=True, result={"pid": g.pid, "to": g.node.name}))
 
     async def _revive(self, order: orders.Revive) -> float:
-        a = self.agent
-        await _old_copy_stands(order.checkpoint)
-        state, begin = await self.checkpoints.adopt(order.checkpoint, trust=order.trust)
-        if guarded := self.checkpoints.guarded:
-            self.guard.begin(guarded, needed=True)
-        self.leases.begin()
-        a.facts = f = state.facts
-        a.change(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses, state="settling")
+        """Return the wall time at which the checkpoint was taken."""
+        g = self._guest
+        await _wait_until_fenced(order.checkpoint)
+        state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
+        self._requests.enable_checkpoints()
+        if guarded := self._checkpoints.guarded:
+            self._guard.start(guarded, has_replica=True)
+        self._require_lease()
+        g.set_facts(f := state.facts)
+        g.update(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
-        async def stored() -> None:
-            await self.guard.permitted()
+        async def store() -> None:
+            await self._guard.wait_for_permit()
             await begin()
 
-        source = RestartSource(HomeContext(a.pid, a.node, a.resources, a.listener), f, order.ends, a.new_move(), stored)
+        source = RestartSource(HomeContext(g.pid, g.node, self._resources, self._keepers.listener), f, order.ends, g.new_move_id(), store)
         try:
             result = await Runner(source, list(restart_source.PLAN)).run()
             if result.outcome is Outcome.ARRIVED:
-                await a.deputy.convert(source)
+                await self._deputy.convert(source)
             await source.settled(result.outcome)
         finally:
             await source.close()
         if result.outcome is not Outcome.ARRIVED:
-            raise as_error(result, f"{f.comm} ({a.pid}) could not be started again", a.node.name, left="saved")
-        a.change(state=a.idle_state())
-        a.is_at(a.node)
-        self._due = time.monotonic() + self._next_in()
-        self._outlives_home()
+            raise as_error(result, f"{g.name} could not be started again", g.node.name, left="saved")
+        g.set_host(g.node)
+        self._schedule_next()
+        self._survive_shutdown()
         return state.taken
 
 
 def next_in(every: float, number: int, age: float, *, guarded: bool) -> float:
-    """Seconds until the checkpoint after ``number``, of a job that is saved for ``age`` seconds.
+    """Return the seconds from checkpoint ``number`` to the next, for a job that has had checkpoints for ``age`` seconds.
 
-    What a guard has is of little use while the job still opens files that it needs.  So there it is saved again each time that its age has
-    doubled, until that is as long as it is to be anyway.
+    A guard's replica is of little use while the job is still opening the files that it needs.  So a guarded job is checkpointed each time
+    its age has doubled, until that interval reaches ``every``.
     """
     if guarded:
         return min(every, max(SOON_S, age))
     return every if number > 1 else min(every, SECOND_S)
 
 
-async def _old_copy_stands(checkpoint: str) -> None:
-    """Returns when no copy of the guest can run any more on a host that has not heard of the end of its home: see :mod:`mig.cell.lease`."""
+async def _wait_until_fenced(checkpoint: str) -> None:
+    """Wait until the last lease that the job's previous agent can have granted has expired (:mod:`mig.cell.lease`)."""
     kept, _ = disk.find(checkpoint)
     silent = 0.0
     if kept.about().boot != pidfd.boot_id():

@@ -1,4 +1,4 @@
-"""Home has another address while its guest is away: what keepers connect to is opened there, on the same ports."""
+"""Handling of a change of home's IP address while its guest is away: the listeners reopen on the new address, with the same ports."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 EVERY = 2.0
-"""Seconds between two looks."""
+"""Seconds between two checks of the address."""
 
 
 async def follow(node: NodeInfo, listener: KeeperListener, resources: Resources) -> None:
-    """Keep ``listener`` and the file server where this ``node`` is, and its address as it is."""
-    said = ""
+    """Keep ``node.addr``, the ``listener`` and the file server on this node's present address. Runs until cancelled."""
+    reported = ""
     while True:
         await asyncio.sleep(EVERY)
         addr = links.addresses().of(node.id)
@@ -30,9 +30,9 @@ async def follow(node: NodeInfo, listener: KeeperListener, resources: Resources)
                 listener.listen(addr)
             await resources.move(addr)
         except (OSError, EOFError, TimeoutError, MigError) as e:
-            if said != addr:
+            if reported != addr:
                 log.warning("this node is %s now, but its guest cannot be served there yet: %s", addr, e or type(e).__name__)
-                said = addr
+                reported = addr
             continue
         log.info("this node was %s and is %s now: the guest is served there", node.addr, addr)
         node.addr = addr

@@ -1,4 +1,7 @@
-"""Home's ends of everything that the guest shares with the world at home: opened once, re-pointed at every move."""
+"""Home's ends of the guest's *externals*: the pipes, terminals and sockets that it shares with processes at home.
+
+They are opened once, and attached to the new cell after each move.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +29,16 @@ log = logging.getLogger(__name__)
 
 
 class DescriptorClosed(MoveFailed):
-    """What was to be copied has been closed since it was seen: looking again helps."""
+    """A descriptor was closed between the inspection of the process and its duplication; inspecting it again helps."""
 
 
 class Externals:
-    """All proxied pipes, the terminals and connections to services of the process ``pid``.
+    """The proxied pipes, terminals and service connections of the process ``pid``.
 
-    ``on_closed(holders)``: the guest has closed its last descriptor of an external; ``holders`` are the [pid, fd] pairs at home.
-    ``on_foreground(bool)``: the process group of the deputy has got, or lost, the terminal.
-    ``on_differs(external, at, text)``: after a :meth:`rewind` the guest's output is not what was delivered before, from ``at`` bytes after
-    the mark on; called at most once for each external and rewind.
+    * ``on_closed(holders)``: the guest has closed its last descriptor of an external; ``holders`` are its [pid, fd] pairs at home.
+    * ``on_foreground(bool)``: the deputy's process group has gained or lost the terminal.
+    * ``on_differs(external, at, text)``: after a :meth:`rewind` the guest's output differs from what was delivered before, from ``at``
+      bytes after the checkpoint mark on. Called at most once for each external and rewind.
     """
 
     def __init__(
@@ -44,17 +47,18 @@ class Externals:
         on_closed: Callable[[list[list[int]]], None],
         on_foreground: Callable[[bool], None],
         on_differs: Callable[[int, int, str], None] = lambda external, at, text: None,
+        on_refused: Callable[[str], object] = log.warning,
     ) -> None:
         self.pid, self._on_closed, self._on_foreground, self._on_differs = pid, on_closed, on_foreground, on_differs
         self._ends: dict[int, HomePipe | HomeTerminal | SocketEnd] = {}
-        self.on_refused: Callable[[str], object] = log.warning
-        """Called with what its user is told when a connection to a service is ended for what was sent on it."""
+        self.on_refused = on_refused
+        """Called with a message for the user when a connection to a service is closed because of what the guest sent on it."""
         self._made = itertools.count(FIRST_REMOTE_ID)
         self.terminal: HomeTerminal | None = None
         """The controlling terminal among them."""
         self._files: dict[int, int] = {}  # index of a shared file -> our copy of its descriptor
         self._left_at: dict[int, int] = {}
-        self._passed: dict[int, dict[int, int]] = {}  # by mark and connection to a service: how much had passed
+        self._passed: dict[int, dict[int, int]] = {}  # bytes transferred, by mark and service connection
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -78,7 +82,7 @@ class Externals:
             # a process may hold no descriptor of its controlling terminal
             fd = _copy(e.holders) if e.holders else os.open(f"/dev/pts/{e.index}", os.O_RDWR | os.O_NOCTTY)
             try:
-                if e.key != CONTROLLING:  # it has no foreground of the guest's
+                if e.key != CONTROLLING:  # only the controlling terminal has a foreground group
                     return HomeTerminal(fd, self.pid, on_lost=_lost, on_differs=differs)
                 self.terminal = HomeTerminal(fd, self.pid, on_foreground=self._on_foreground, on_lost=_lost, on_differs=differs)
                 return self.terminal
@@ -108,21 +112,21 @@ class Externals:
         return SocketEnd(service, sender=sender, change=change, on_closed=closed, on_lost=_lost, on_refused=refused)
 
     def adopt(self, service: socket.socket) -> tuple[int, SocketEnd]:
-        """The guest has connected to a service, elsewhere: the number of this external, and its end to be attached."""
+        """Add a connection that the guest has made to a service while away. Return the new external's id, and its end to attach."""
         number = next(self._made)
         end = self._ends[number] = self._socket(number, service, [])
         return number, end
 
     def numbers(self) -> dict[int, int]:
-        """Our descriptors of pipes, which a cell at home takes copies of."""
+        """Return our descriptor of each pipe by external id, for a cell at home to duplicate."""
         return {i: p.fd for i, p in self._ends.items() if isinstance(p, HomePipe) and p.fd >= 0}
 
     def files(self) -> dict[int, int]:
-        """Our descriptors of the open files whose position the guest shares with processes at home, by index in its facts."""
+        """Return our descriptors of the open files whose offset the guest shares with processes at home, by index in its facts."""
         return dict(self._files)
 
     def attach(self, epoch: int, listener: KeeperListener, proxied: Collection[int]) -> None:
-        """The guest runs in another cell: talk to its keeper, or stand back where the guest has the real descriptor."""
+        """Connect the externals that are ``proxied`` to the cell of ``epoch``, and detach those whose real descriptor the guest has."""
         for i, end in list(self._ends.items()):
             sock = listener.take(epoch, i)
             if i in proxied and sock is not None:
@@ -133,43 +137,43 @@ class Externals:
                 sock.close()
 
     async def hold(self) -> None:
-        """Pass no more input on; returns when all that was is with the keeper."""
+        """Stop forwarding input, and wait until the keeper has all input that was sent."""
         await asyncio.gather(*(end.hold() for end in list(self._ends.values())))
 
     def resume(self) -> None:
-        """Input flows again to the same cell."""
+        """Forward input to the same cell again."""
         for end in list(self._ends.values()):
             end.resume()
 
     # -- from a checkpoint -----------------------------------------------------------------------------------------------------
 
     def mark(self, number: int) -> None:
-        """The guest stands still, input is held, and all that it wrote has reached us: from now on it can be put back to this moment.
+        """Set a checkpoint mark, to which :meth:`rewind` can return. ``number`` must be larger than that of all earlier marks.
 
-        ``number`` is larger than that of each mark before.
+        The guest must be frozen, its input held, and all of its output received.
         """
         for end in self._marked():
             end.mark(number)
         self._passed[number] = {i: end.passed for i, end in self._ends.items() if isinstance(end, SocketEnd)}
 
     def forget(self, before: int) -> None:
-        """Marks with smaller numbers are not needed any more; -1: none is, and nothing is remembered from now on."""
+        """Drop the marks with numbers below ``before``. With -1, drop all marks and stop logging."""
         for end in self._marked():
             end.forget(before)
         self._passed = {n: passed for n, passed in self._passed.items() if n >= before >= 0}
 
     def check(self, to: int) -> None:
-        """Raises :class:`MoveFailed` when :meth:`rewind` could not go to this mark."""
+        """Raise :class:`MoveFailed` if :meth:`rewind` could not return to this mark."""
         if to not in self._passed:
             raise MoveFailed(f"nothing is known of the guest's pipes and terminals since checkpoint {to}")
         if not all(end.has(to) for end in self._marked()):
             raise MoveFailed(f"the guest has read more since checkpoint {to} than could be kept")
 
     def rewind(self, to: int) -> None:
-        """The guest's cell is gone for good, and the guest goes on elsewhere from this mark, which stays; later ones are void.
+        """Return to the mark ``to`` after the loss of the guest's cell, and drop all later marks.
 
-        The next :meth:`attach` brings its new cell.  There it gets the same input again, and what it repeats of its output goes nowhere.
-        Raises :class:`MoveFailed` as :meth:`check` does, and then nothing has changed.
+        After the next :meth:`attach` the guest's input is replayed, and output that it repeats is dropped. Raises :class:`MoveFailed` as
+        :meth:`check` does, without changing anything.
         """
         self.check(to)
         for end in self._marked():
@@ -178,7 +182,7 @@ class Externals:
         self._passed = {n: passed for n, passed in self._passed.items() if n <= to}
 
     def _break_off(self, then: dict[int, int]) -> None:
-        """The guest knows only the connections to services that it had ``then``, and nothing of what has passed since."""
+        """Close each service connection that was made or used after the mark. ``then``: the bytes that each had transferred at the mark."""
         for i, end in list(self._ends.items()):
             if isinstance(end, SocketEnd):
                 if end.passed == then.get(i):
@@ -195,20 +199,24 @@ class Externals:
         return [end for end in self._ends.values() if not isinstance(end, SocketEnd)]
 
     def busy(self) -> list[int]:
-        """Externals with bytes in our memory: the guest must not be given the real descriptor beside them."""
+        """Return the ids of the pipes with bytes in our buffers. The guest must not get their real descriptors, or data would be
+        reordered.
+        """
         return [i for i, end in self._ends.items() if isinstance(end, HomePipe) and not end.idle]
 
     async def finished(self) -> None:
-        """The guest has ended: returns when its output has reached the descriptors at home."""
+        """Wait until all output of the guest, which has exited, is written to the descriptors at home."""
         await asyncio.gather(*(end.finished() for end in list(self._ends.values())))
 
     def record_offsets(self) -> None:
-        """The guest stands still at home: where it is in files whose description it shares with processes that stay."""
+        """Record the offsets of the shared open files, while the guest is frozen for its first move."""
         self._left_at = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._files.items()}
 
     def set_positions(self, positions: dict[int, int]) -> None:
-        """Where the guest left off in those files, if an older version has given it a position of its own: home goes on from there, unless
-        it is the only one that has gone on."""
+        """Apply the final offsets of a guest to which an older keeper gave private offsets for its shared open files.
+
+        An offset that the guest has not changed is left alone. If a process at home has changed it too, the larger one wins.
+        """
         for i, at in positions.items():
             if i in self._files and at != (left_at := self._left_at.get(i)):
                 with contextlib.suppress(OSError):
@@ -231,9 +239,9 @@ _CLOSED = (errno.ESRCH, errno.EBADF)
 
 
 def _copy(holders: list[list[int]], key: str = "") -> int:
-    """A duplicate of what the first of the [pid, fd] pairs has that is still there: a short-lived child may have ended meanwhile.
+    """Duplicate the first of the [pid, fd] pairs that still exists; a short-lived child may have exited meanwhile.
 
-    ``key``: what it must be, as in /proc/PID/fd.  Raises ``OSError``.
+    ``key``: the target that the descriptor must have, as in /proc/PID/fd. Raises ``OSError``.
     """
     for pid, fd in holders:
         try:
@@ -244,7 +252,7 @@ def _copy(holders: list[list[int]], key: str = "") -> int:
             continue
         if not key or os.readlink(f"/proc/self/fd/{copy}") == key:
             return copy
-        os.close(copy)  # the number has been used again
+        os.close(copy)  # the descriptor number has been reused
     raise OSError(errno.EBADF, f"{key or 'its terminal'} has been closed")
 
 

@@ -1,7 +1,7 @@
-"""Home's ends of the named pipes that the guest has open, while it is away.
+"""Home's ends of the named pipes (FIFOs) that the guest has open while it is away.
 
-What lies unread in them travels with the guest.  Home's own pipe would keep the same bytes, and the guest would find them there a second
-time when it comes home, so they are taken out.  What others at home write meanwhile waits here for the guest, behind what it brings back.
+Unread data travels with the guest. Home's FIFO would keep the same bytes, and the guest would read them twice when it comes home, so
+they are removed. What others at home write meanwhile waits here, behind the data that the guest brings back.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from mig.tasks import Tasks
 class _Pipe:
     fd: int
     travels: int = 0
-    """Bytes at its beginning that go with the guest, or come with it, until the move is over."""
+    """How many bytes at the head of the FIFO travel with the guest in the move in progress."""
     later: bytes = b""
-    """What others have written, while the guest is restored at home."""
+    """Data written by others, set aside while the guest is restored at home."""
 
 
 class NamedPipes:
-    """Of one guest.  Nothing is held while it is at home."""
+    """The FIFOs held open for one guest; none while it is at home."""
 
     def __init__(self) -> None:
         self._held: dict[tuple[int, int], _Pipe] = {}
@@ -34,7 +34,7 @@ class NamedPipes:
         self._tasks = Tasks()
 
     async def leave(self, pids: Iterable[int]) -> None:
-        """These frozen processes are about to leave home.  A coroutine so that it is done while others are waited for."""
+        """Open the FIFOs of these frozen processes, which are about to leave home. A coroutine, so that it overlaps with other waits."""
         self.close()
         self._leaves = True
         for pid in pids:
@@ -44,24 +44,24 @@ class NamedPipes:
                     self._held[st.st_dev, st.st_ino] = _Pipe(copy)
 
     def take(self, unread: Mapping[int, int]) -> None:
-        """What they take along, as in their images (:func:`mig.criu.pipe_data.unread`)."""
+        """Record how many unread bytes of each FIFO are in the guest's images (:func:`mig.criu.pipe_data.unread`)."""
         for (_, inode), p in self._held.items():
             p.travels = unread.get(inode & 0xFFFFFFFF, 0)
 
     def make_room(self, unread: Mapping[int, int]) -> None:
-        """The guest is about to be restored at home; ``unread``, which it brings, is older than what lies here."""
+        """Empty the FIFOs before a restore at home, because the ``unread`` data that the guest brings must come first."""
         self._comes_home = True
         self.take(unread)
         for p in self._held.values():
             p.later = _take(p.fd)
 
     def settle(self, *, arrived: bool) -> None:
-        """The move is over."""
+        """After a move, remove the bytes that the guest now has elsewhere, and write back the data that was set aside."""
         for p in self._held.values():
             if arrived != self._comes_home:  # the guest has it elsewhere
                 left = _take(p.fd, p.travels)
                 if self._comes_home and len(left) < p.travels:
-                    p.later += left  # the move was given up before the copy had put it here
+                    p.later += left  # the move was aborted before the copy had written its data
             p.travels = 0
             if p.later:
                 self._tasks.spawn(_put(os.dup(p.fd), p.later))
@@ -71,14 +71,14 @@ class NamedPipes:
         self._leaves = self._comes_home = False
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close all FIFOs; idempotent."""
         for p in self._held.values():
             os.close(p.fd)
         self._held.clear()
 
 
 def named(pid: int) -> Iterator[tuple[int, os.stat_result]]:
-    """The descriptors of ``pid`` that are pipes which others can open by name."""
+    """Yield each descriptor of ``pid`` that is a FIFO with a name, and its status."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for fd in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(FileNotFoundError):
@@ -88,7 +88,7 @@ def named(pid: int) -> Iterator[tuple[int, os.stat_result]]:
 
 
 def _take(fd: int, n: int = 1 << 31) -> bytes:
-    """Up to ``n`` of the bytes that lie there."""
+    """Read up to ``n`` bytes without blocking."""
     out = bytearray()
     with contextlib.suppress(BlockingIOError):
         while len(out) < n:
@@ -97,7 +97,7 @@ def _take(fd: int, n: int = 1 << 31) -> bytes:
 
 
 async def _put(fd: int, data: bytes) -> None:
-    """Write it as fast as there is room, and close ``fd``."""
+    """Write all of ``data`` as buffer space allows, then close ``fd``."""
     loop = asyncio.get_running_loop()
     try:
         while data:

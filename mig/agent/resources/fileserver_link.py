@@ -1,4 +1,4 @@
-"""The file server of one guest: a child process of the home agent, spoken to over a unix socket."""
+"""The agent's link to the guest's file server, a child process that takes orders over a unix socket."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ log = logging.getLogger(__name__)
 
 
 class FileServerLink:
-    """Starts ``mig.agent.fileserver`` and asks it things; ``port`` is where the guest's host connects.  ``questions``: what
-    it asks us (:mod:`mig.agent.resources.fileserver_queries`)."""
+    """A running ``mig.agent.fileserver``. Hosts connect to its ``port``; its own queries arrive on the socket ``questions``."""
 
     def __init__(self, proc: spawn.Process, control: socket.socket, questions: socket.socket, addr: str, port: int) -> None:
         self.proc, self.control, self.questions, self.addr, self.port = proc, control, questions, addr, port
         self.again: Callable[[], Awaitable[FileServerLink]]
-        """Start another like this, in the name of who was served last."""
+        """Starts a replacement server with the same settings and the present credentials."""
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
 
@@ -33,9 +32,11 @@ class FileServerLink:
     async def start(
         cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, stand_in: int, root: str = ""
     ) -> FileServerLink:
-        """Spawn the server on ``addr`` (any port); clients must begin with ``token``.  ``groups``: supplementary groups by uid.
-        ``guest``: in whose name it serves; ``stand_in``: the process at home in whose place the guest runs.
-        ``root``: the copy of another home's files that is served in the place of ours."""
+        """Spawn the server on ``addr``, on any port. Clients must present ``token``.
+
+        ``groups``: supplementary groups by uid. ``guest``: the credentials with which it serves. ``stand_in``: the PID of the guest's
+        deputy. ``root``: on a guard, the replica of another home's files to serve in place of ours.
+        """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         token_r, token_w = os.pipe()
@@ -56,7 +57,7 @@ class FileServerLink:
             hello = Listening.from_map(await progress.of(wire.arecv(ours), lambda: progress.used(proc.pid), timeouts.FILES()))
         except (EOFError, TimeoutError) as e:
             proc.kill()
-            raise MigError("the file server of the guest did not start", hint="its words are in the agent's log under /run/mig/log") from e
+            raise MigError("the file server of the guest did not start", hint="see the agent's log under /run/mig/log") from e
         server = cls(proc, ours, questions, addr, hello.port)
         await server.serve(guest)
         server.again = lambda: cls.start(server.addr, token, groups, server._guest, stand_in, root)
@@ -65,11 +66,10 @@ class FileServerLink:
         return server
 
     async def ask(self, question: Message, answer: type[M], *, wait: float = 0.0) -> M:
-        """One question, one answer, for which it has ``wait`` seconds where that is not the usual time.
+        """Send one order, and return its answer. ``wait`` overrides the usual timeout, in seconds.
 
-        Raises ``TimeoutError``, ``OSError``, ``EOFError``, and as :class:`MigError` what the server says.
-
-        Whoever gives up waiting takes only himself away: the answer is read all the same, or the next question would get it.
+        Raises ``TimeoutError``, ``OSError``, ``EOFError``, or the server's :class:`MigError`. After a timeout the late answer is still
+        read and dropped, or the next order would get it.
         """
         async with self._lock:
             if self._exchange is not None and not self._exchange.done():
@@ -88,30 +88,30 @@ class FileServerLink:
         return await wire.arecv(self.control)
 
     async def serve(self, guest: Guest) -> None:
-        """In whose name the guest's host asks from now on."""
+        """Serve the host's requests with these credentials from now on."""
         self._guest = guest
         await self.ask(Serve(guest=Identity.from_map(guest.to_map())), GuestKnown)
 
     async def move(self, addr: str) -> None:
-        """Home has another address: serve there.  Raises as :meth:`ask`."""
+        """Make the server listen on home's new address. Raises as :meth:`ask` does."""
         await self.ask(Listen(addr=addr), Moved)
         self.addr = addr
 
     async def give_up_locks(self) -> None:
-        """The move was given up: the guest has its locks as before, and its copy none."""
+        """After an aborted move, return the file locks from the copy to the original."""
         if lost := (await self.ask(GivenUp(), LocksBack)).lost:
-            log.error("%d lock(s) were taken by others while the guest stood frozen; it runs on without them", lost)
+            log.error("%d lock(s) were taken by others while the guest was frozen; it runs on without them", lost)
 
     async def stop(self) -> None:
-        """End it; idempotent."""
+        """Terminate the server; idempotent."""
         with contextlib.suppress(OSError):  # it has ended already
             self.control.shutdown(socket.SHUT_RDWR)
         if self._exchange is not None and not self._exchange.done():
-            await asyncio.wait({self._exchange}, timeout=1)  # whoever waits for an answer hears of the end
+            await asyncio.wait({self._exchange}, timeout=1)  # let a pending order fail first
         self.control.close()
         self.questions.close()
         self.proc.terminate()
-        if self.proc.returncode is None:  # it had not ended by itself, which it does without its control socket
+        if self.proc.returncode is None:  # it has not yet exited on the EOF of its control socket
             try:
                 await asyncio.wait_for(spawn.ended(self.proc.pid), timeouts.FILES_ENDED())
             except TimeoutError:

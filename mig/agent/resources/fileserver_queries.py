@@ -1,4 +1,4 @@
-"""What the file server asks the home agent, over a connection of its own (:mod:`mig.messages.fileserver_queries`)."""
+"""The queries that the file server sends to the home agent, over a separate connection (:mod:`mig.messages.fileserver_queries`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 class QueryClient:
-    """The file server's end."""
+    """The file server's end of that connection. Each query's ``then`` is called with the answer, or with False if the agent is gone."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.set_inheritable(False)
@@ -28,34 +28,34 @@ class QueryClient:
         threading.Thread(target=self._read, name="questions", daemon=True).start()
 
     def ask(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
-        """See :class:`mig.homefs.coherence.mappings.Ask`."""
+        """Ask whether the guest has mapped a file that process ``pid`` at home uses too, and therefore comes home."""
         self._ask(Used(id=next(self._numbers), file=key, path=path, pid=pid), then)
 
     def offer(self, number: int, kind: int, then: Callable[[bool], None]) -> None:
-        """See :class:`mig.homefs.special.service_sockets.Offer`."""
+        """Have the keeper bind a proxy for a unix socket of home's."""
         self._ask(Offer(id=next(self._numbers), number=number, kind=kind), then)
 
     def lacks(self, path: str, then: Callable[[bool], None]) -> None:
-        """See :data:`mig.guard.files.partial.Lacks`."""
+        """Report that the guest needs a file of which this guard has no replica; the answer says when to look for it again."""
         self._ask(Lacks(id=next(self._numbers), path=path), then)
 
     def dying(self, then: Callable[[bool], None]) -> None:
-        """See :data:`mig.homefs.locks.killed_cell.AskDying`."""
+        """Ask whether the guest's cell is being killed."""
         self._ask(Dying(id=next(self._numbers)), then)
 
     def caller(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
-        """See :class:`mig.homefs.callers.AskCaller`."""
+        """Ask the keeper about the system call in which thread ``tid`` of the guest waits (:mod:`mig.homefs.callers`)."""
         self._ask(Caller(id=next(self._numbers), what=what, tid=tid, ino=ino, name=name), then)
 
     def opened(self, key: Key, path: str, pid: int) -> None:
-        """See :class:`mig.homefs.coherence.mappings.Listener`."""
-        self._tell(Opened(file=key, path=path, pid=pid))
+        """Report that process ``pid`` at home has opened a file which the guest may have mapped."""
+        self._notify(Opened(file=key, path=path, pid=pid))
 
     def unwritten(self, why: str) -> None:
-        """See :class:`mig.homefs.coherence.mappings.Listener`."""
-        self._tell(Unwritten(why=why))
+        """Report that dirty pages of the guest could not be written back."""
+        self._notify(Unwritten(why=why))
 
-    def _tell(self, news: Opened | Unwritten) -> None:
+    def _notify(self, news: Opened | Unwritten) -> None:
         with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends
             wire.send(self._sock, **news.to_map())
 

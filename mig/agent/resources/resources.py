@@ -1,17 +1,17 @@
-"""What the guest has at home and uses from wherever it is, and the answers to what a keeper asks about it: home's files and their locks,
-what is proxied, the clocks.
-"""
+"""The resources at home that the guest uses from any node: files and their locks, externals, named pipes, network and clocks."""
 
 from __future__ import annotations
 
 import dataclasses
 import logging
 import os
-from collections.abc import Callable
 
 from mig import wire
 from mig.agent import cgroups
+from mig.agent.clocks import caught_up
+from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
+from mig.agent.keepers import Keepers
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
@@ -33,114 +33,136 @@ log = logging.getLogger(__name__)
 
 
 class Resources:
-    """Of process ``pid``; served to who has the ``token``.  ``at_home`` tells whether a keeper is this node's own: another one has nothing
-    to say about processes and files of this node."""
+    """Owns the guest's file server, externals, named pipes, network and clock offset at home, and answers keepers' requests about them."""
 
-    def __init__(
-        self, pid: int, token: bytes, externals: Externals, conflicts: ConflictResolver, network: HomeNetwork,
-        at_home: Callable[[KeeperLink], bool],
-    ) -> None:  # fmt: skip
-        self.pid, self.token, self.externals, self.conflicts = pid, token, externals, conflicts
+    def __init__(self, guest: HomeGuest, keepers: Keepers, externals: Externals, conflicts: ConflictResolver, network: HomeNetwork) -> None:
+        self._guest, self._keepers = guest, keepers
+        self.externals, self.conflicts, self.network = externals, conflicts, network
         self._originals: list[f.Original] = []  # in the move that is under way
-        self.network, self.at_home = network, at_home
         self.pipes = NamedPipes()
         self.root = ""
-        """The copy of another home's files that the guest has in the place of ours (:mod:`mig.guard`); to be said before :meth:`open`."""
+        """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
         self.used = ""
-        """Where it is noted what the guest uses of home's files, for the guard of its job; to be said before :meth:`open`."""
-        self.tracked = False
-        """Whether the file server tracks the guest's files for its checkpoints from the start; to be said before :meth:`open`."""
-        self.ahead: clocks.Pair = (0, 0)
-        """By how much the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
+        """The file in which the file server logs which files the guest uses, for the job's guard."""
+        self.clock_offset: clocks.Pair = (0, 0)
+        """Nanoseconds by which the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
+        self._is_tracked = False
         self._files: FileServerLink | None = None
         self._kept = 0
         self._tasks = Tasks()
 
     @property
     def files(self) -> FileServerLink:
-        """The file server; only after :meth:`open`."""
+        """The file server; available after :meth:`open`."""
         assert self._files is not None
         return self._files
 
+    def set_root(self, root: str) -> None:
+        """Set :attr:`root`.  Call before :meth:`open`."""
+        self.root = root
+
+    def log_accesses(self, file: str) -> None:
+        """Set :attr:`used`.  Call before :meth:`open`."""
+        self.used = file
+
+    def track_files(self) -> None:
+        """Have the file server track the guest's files for its checkpoints from the start.  Call before :meth:`open`."""
+        self._is_tracked = True
+
+    def set_clock_offset(self, offset: clocks.Pair) -> None:
+        self.clock_offset = offset
+
+    def advance_clocks(self, guest: clocks.Pair) -> None:
+        """Raise the clock offset if the guest's clocks, as just reported, are further ahead."""
+        self.clock_offset = caught_up(self.clock_offset, guest, clocks.now())
+
     async def open(self, facts: ProcessFacts, addr: str) -> None:
-        """Take copies of everything that will be proxied, and start the file server on ``addr`` if there is none."""
+        """Duplicate every descriptor that will be proxied, and start the file server on ``addr`` unless it runs already."""
         self.externals.open(facts)
         if self._files is None:
-            groups = {facts.uid: list(procfs.status(self.pid).groups)}
-            guest = Guest.of(self.pid, facts.tree)
-            if self.root:  # what stands for it here may not be in all groups of its user at home
+            groups = {facts.uid: list(procfs.status(self._guest.pid).groups)}
+            guest = Guest.of(self._guest.pid, facts.tree)
+            if self.root:  # on a guard the deputy may lack some of the groups that its user has at home
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.told(facts)
-            self._files = await FileServerLink.start(addr, self.token, groups, guest, self.pid, self.root)
-            await self._begin()
+            self._files = await FileServerLink.start(addr, self._keepers.listener.token, groups, guest, self._guest.pid, self.root)
+            await self._configure_server()
         await self._share()
 
     async def _share(self) -> None:
         await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
 
-    async def _begin(self) -> None:
-        """The file server is new."""
+    async def _configure_server(self) -> None:
+        """Set up a file server that has just started."""
         self._tasks.spawn(self.conflicts.listen(self.files))
-        if self.tracked:
+        if self._is_tracked:
             await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
             await self.files.ask(f.NoteUse(file=self.used), f.UseNoted)
 
     async def restart_file_server(self) -> None:
-        """Have another file server where this one was killed: it has neither locks nor marks, and no mount."""
+        """Replace the file server if it was killed. The new one has no locks, checkpoint marks or mounts."""
         if self.files.proc.poll() is not None:
             log.warning("the guest's file server was killed: another takes its place")
             await self.files.stop()
             self._files = await self.files.again()
-            await self._begin()
+            await self._configure_server()
             await self._share()
 
     async def move(self, addr: str) -> None:
-        """Home has another address; as :meth:`FileServerLink.move`."""
+        """Move the file server to home's new address."""
         if self._files is not None and self._files.addr != addr:
             await self._files.move(addr)
 
     async def expire_names(self, *, heard: bool) -> list[str]:
-        """Names that the destination may have cached are looked up again from now on, those of whose change home would hear only if
-        ``heard``; see :meth:`mig.homefs.server.HomeServer.misnamed`."""
+        """Invalidate the names that the destination may have cached. Return the guest's open files that were renamed or replaced at
+        home.
+
+        Names whose changes inotify would report are invalidated only if ``heard``.
+        """
         return (await self.files.ask(f.Expire(heard=heard), f.Expired)).misnamed
 
     async def keep_names(self, sockets: list[str]) -> int:
-        """The names of its sockets, before the images go to a restore that binds them anew; how many of them :meth:`names` can put back."""
+        """Save the names of the guest's unix sockets before a restore rebinds them. Return how many :meth:`settle_names` can put back."""
         self._kept = (await self.files.ask(f.Keep(names=sockets), f.Kept)).count if sockets else 0
         return self._kept
 
     async def settle_names(self, *, back: bool, done: bool = False) -> None:
-        """The names of its sockets: ``back`` to what they were if the move fails, ``done`` when it is over either way.  Its locks are the
-        copy's from then on, if that has arrived."""
+        """Settle the guest's socket names, locks and FIFOs after a move.
+
+        ``back``: the move has failed, so the original gets its names back. ``done``: the move is over, with either outcome.
+        """
         try:
             if self._kept:
                 await self.files.ask(f.Names(back=back, done=done), f.NamesSettled)
             if done and not back and self._files is not None:
                 await self.files.ask(f.Arrived(), f.ArrivalKnown)
         except (EOFError, OSError, TimeoutError) as e:
-            log.error("%d name(s) of its sockets and its locks are left to themselves: the file server is silent (%s)", self._kept, e)
+            log.error("%d socket name(s) and the locks of the guest cannot be settled: the file server is silent (%s)", self._kept, e)
         if done:
             self._kept, self._originals = 0, []
             self.pipes.settle(arrived=not back)
 
     def in_use(self) -> Taken:
-        """The names, ports and IPC objects of programs at home."""
+        """Return the abstract socket names, ports and IPC objects that programs at home use."""
         return dataclasses.replace(self.network.in_use(), objects=ipc.objects(), queues=ipc.queues())
 
     async def locks(self) -> list[HeldLock]:
-        """Those of home's files that the guest has."""
+        """Return the locks that the guest holds on home's files."""
         return (await self.files.ask(f.AskLocks(), f.Locks)).locks
 
     async def inherit_locks(self, pids: list[int], *, locked: bool = True) -> None:
-        """Locks of these frozen processes, if any is ``locked``, are the guest's own when it asks for them; no process: the move was given
-        up, and nothing that its copy has taken is held any more."""
+        """Pass the locks of these frozen processes on to the guest's copy. ``locked``: whether they may hold any.
+
+        Without ``pids`` the move was aborted, and the locks that the copy has taken are released.
+        """
         if pids:
             await self.files.ask(f.Inherit(pids=pids, locked=locked), f.Inherited)
         else:
             await self.files.give_up_locks()
 
-    async def answer(self, k: KeeperLink, m: wire.Map, facts: ProcessFacts, *, stored: bool) -> bool:
-        """Answer a question of a keeper; False if ``m`` is none.  ``facts``: of the process as it left; ``stored``: its images lie here."""
+    async def answer(self, k: KeeperLink, m: wire.Map) -> bool:
+        """Answer a keeper's request about home's resources. Return False if ``m`` is no such request."""
+        facts, stored = self._guest.facts, self._guest.life.is_stored
         match read(m, *home.QUESTIONS):
             case home.Hold(ports=ports, quiet=quiet):
                 await reach(Fault.BEFORE_HELD)
@@ -152,7 +174,7 @@ class Resources:
             case home.HoldNetwork(connections=connections, pids=pids):
                 if pids is None:
                     self.network.hold_there(_connections(connections))
-                elif self.at_home(k):
+                elif self._keepers.is_local(k):
                     self.network.hold_here(sockets.of_tree(pids))
                 await k.send(home.NetworkHeld())
             case home.LetFinish(connections=connections):
@@ -168,11 +190,11 @@ class Resources:
             case home.AskLocks():
                 await k.send(home.Locks(locks=await self.locks()))
             case home.Inherit(pids=pids):
-                if self.at_home(k):
+                if self._keepers.is_local(k):
                     await self.inherit_locks(pids)
                 await k.send(home.Inherited(whole=True))
             case home.Leaves(pids=pids):
-                if self.at_home(k):
+                if self._keepers.is_local(k):
                     await self.files.serve(Guest.of(pids[0], pids))
                 await k.send(home.Leave())
             case home.Unlock():
@@ -182,31 +204,32 @@ class Resources:
                 await self.files.give_up_locks()
                 await k.send(home.Relocked())
             case home.AskClocks():
-                k.told_ahead, (monotonic, boottime) = self.ahead[0], clocks.now(self.ahead)
-                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.ahead))
+                k.set_clock_offset(self.clock_offset[0])
+                monotonic, boottime = clocks.now(self.clock_offset)
+                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.clock_offset))
             case home.AskEnds():
-                fds, groups = self.externals.numbers(), cgroups.cgroups(self.pid)
+                fds, groups = self.externals.numbers(), cgroups.cgroups(self._guest.pid)
                 ends_here = home.Ends(
                     pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups,
                     files=self.externals.files() or None,
                 )  # fmt: skip
                 await k.send(ends_here)
             case home.AskRefused(files=wanted, sockets=ends):
-                if self.at_home(k):
-                    # what is stored here was looked at when it came
+                if self._keepers.is_local(k):
+                    # a stored guest's files were checked when it was stored
                     files = [] if stored else (await self.files.ask(f.AskRefused(files=wanted), f.Refused)).files
                     await k.send(home.Refused(files=files, sockets=self.network.refuses(_connections(ends))))
             case home.Answer() as answer:
-                self.conflicts.answered(answer)
+                self.conflicts.on_answer(answer)
             case home.AskBusy(unread=unread):
-                if self.at_home(k):
+                if self._keepers.is_local(k):
                     self.pipes.make_room(unread)
                     self.network.make_room()
-                await k.send(home.Busy(busy=self.externals.busy(), originals=self._originals if self.at_home(k) else []))
+                await k.send(home.Busy(busy=self.externals.busy(), originals=self._originals if self._keepers.is_local(k) else []))
             case home.Expire(leaves=leaves, unread=unread, heard=heard):
                 misnamed = await self.expire_names(heard=heard)
                 self._originals = (await self.files.ask(f.AskOriginals(), f.Originals)).files
-                if leaves is not None and self.at_home(k):
+                if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
                 await k.send(home.Expired(keeps=True, knows=True, misnamed=misnamed, originals=self._originals))
@@ -222,7 +245,7 @@ class Resources:
         return True
 
     async def stop(self) -> None:
-        """End the file server; the externals end with the guest's output.  Idempotent."""
+        """Stop the file server, and close FIFOs and network. The externals stay open for the guest's last output. Idempotent."""
         if self._files is not None:
             await self.settle_names(back=False, done=True)
             self._tasks.cancel()

@@ -1,10 +1,8 @@
-"""The guest's connections to unix sockets of services at home.
+"""The guest's connections to the unix sockets of services at home.
 
-The file server finds out to which sockets the guest may connect (:mod:`mig.homefs.special.service_sockets`), the keeper has one of its
-own in the place of
-each (:mod:`mig.cell.resources.services`).  A connection of the guest is made anew here, by the deputy: so the service sees the process
-number, user
-and groups that the guest has at home.  Abstract names have no file: :mod:`mig.network.home_names`.
+The file server finds the sockets to which the guest may connect (:mod:`mig.homefs.special.service_sockets`), and the keeper binds a
+proxy for each (:mod:`mig.cell.resources.services`). The deputy makes the real connection, so the service sees the PID, user and groups
+that the guest has at home. For abstract names, which have no file, see :mod:`mig.network.home_names`.
 """
 
 from __future__ import annotations
@@ -28,26 +26,26 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_AGAIN_S = 0.01
-"""Seconds until a service is tried again for which too many wait."""
+_RETRY_S = 0.01
+"""Seconds until a service with a full backlog is tried again."""
 
 
 class Services:
-    """Makes them, as the process that stands for the guest, and adds them to its ``externals``."""
+    """Connects to services through the ``deputy``, and adds the connections to the guest's ``externals``."""
 
     def __init__(self, deputy: DeputyHandle, externals: Externals) -> None:
         self._deputy, self._externals = deputy, externals
         self._tasks = Tasks()
-        self._told = ""
+        self._reported = ""
 
     def serve(self, files: FileServerLink, connection: socket.socket, hello: Hello) -> None:
-        """A keeper brings a connection of the guest."""
+        """Join a ``connection`` that a keeper has opened for the guest to the service that ``hello`` names."""
         which = hello.name if hello.name and hello.name[0] == 0 else hello.number
         if which is None or hello.type is None or hello.uid is None:
             connection.close()
             return
         if hello.named:
-            self._tell("it sends datagrams to a unix socket at home from a socket with a name: no answer will reach it there (mosrun -h)")
+            self._report("it sends datagrams to a unix socket at home from a socket with a name: no answer will reach it there (mosrun -h)")
         self._tasks.spawn(self._serve(files, connection, which, hello.type, hello.uid))
 
     async def _serve(self, files: FileServerLink, connection: socket.socket, which: int | bytes, kind: int, uid: int) -> None:
@@ -56,30 +54,30 @@ class Services:
             service = await (self._reach(which, kind) if isinstance(which, bytes) else self._reach_file(files, which, kind))
         except (OSError, EOFError, TimeoutError) as e:
             log.warning("unix socket %r cannot be reached for the guest: %s", which, e or type(e).__name__)
-            # its connect(2) has succeeded, and so may have a write
-            self._tell(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
+            # The guest's connect(2) has already succeeded, and so may a write.
+            self._report(f"it could not be connected to {_shown(which, e)}, and what it has sent there is lost: {e or type(e).__name__}")
             connection.close()
             return
         made, end = self._externals.adopt(service)
         try:
             await wire.asend(connection, **Reached(id=made).to_map())
         except OSError:
-            pass  # the end that is attached finds out
+            pass  # the attached end will notice
         end.attach(connection)
 
-    def _tell(self, why: str) -> None:
-        """An event, but not for each try of a program that retries."""
-        if why != self._told:
-            self._told = why
+    def _report(self, why: str) -> None:
+        """Report a problem as an event, but only once for a program that keeps retrying."""
+        if why != self._reported:
+            self._reported = why
             self._externals.on_refused(why)
 
     def _check(self, uid: int) -> None:
-        """Raises ``PermissionError`` unless what stands for the guest is that user's and may connect."""
+        """Raise ``PermissionError`` unless the deputy belongs to user ``uid`` and has no seccomp filter."""
         deputy = procfs.status(self._deputy.pid)
         if deputy.uids[1] != uid:
-            raise PermissionError(f"user {uid} asks, and what stands for the guest at home is user {deputy.uids[1]}'s")
+            raise PermissionError(f"user {uid} asks, but the guest's deputy belongs to user {deputy.uids[1]}")
         if deputy.seccomp:
-            raise PermissionError("what stands for the guest at home has its seccomp filter")
+            raise PermissionError("the guest's deputy has its seccomp filter")
 
     async def _reach_file(self, files: FileServerLink, number: int, kind: int) -> socket.socket:
         fd = (await files.ask(Service(number=number), ServiceFile)).fd
@@ -99,10 +97,10 @@ class Services:
             try:
                 return await self._deputy.reach(to, kind)
             except BlockingIOError:
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
 
     def close(self) -> None:
-        """End them all."""
+        """Cancel the connections that are being made."""
         self._tasks.cancel()
 
 

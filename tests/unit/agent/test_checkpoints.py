@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from mig.agent.lifecycle import Exited, Life
 from mig.agent.recovery.checkpoints import Checkpoints
 from mig.checkpoints import disk
 from mig.errors import MigError, MoveFailed
@@ -26,9 +27,12 @@ class Guest:
         self.told: list[Any] = []
         self.answers = asyncio.Event()
         self.who, self.facts = pidfd.identity(os.getpid()), gather(os.getpid())
-        self.row: Any = SimpleNamespace(state="running", where="n2", rss=0)
+        self.name, self.life = "guest", Life(epoch=1, keepers=frozenset({1}))
+        self.row: Any = SimpleNamespace(where="n2", rss=0)
         self.node: Any = None
-        self.listener: Any = SimpleNamespace(take=lambda *_: None, moves={1: "move"}, wait_for=lambda *_: asyncio.Event().wait())
+        listener = SimpleNamespace(take=lambda *_: None, wait_for=lambda *_: asyncio.Event().wait())
+        self.keepers: Any = SimpleNamespace(current=self, listener=listener)
+        self.requests: Any = SimpleNamespace(build=lambda *_: {})
         externals = SimpleNamespace(mark=lambda number: None)
         self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
 
@@ -37,17 +41,8 @@ class Guest:
             await self.answers.wait()
         return SimpleNamespace(files=[], unwritten=b"")
 
-    def present(self) -> tuple[int, Any]:
-        return 1, self
-
     async def send(self, m: Any) -> None:
         self.told.append(m)
-
-    def home_request(self, mid: str, epoch: int, kind: str) -> dict[str, Any]:
-        return {}
-
-    def new_move(self) -> str:
-        raise AssertionError
 
 
 def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,7 +50,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
 
     async def save() -> None:
         guest: Any = Guest()
-        checkpoints = Checkpoints(guest)
+        checkpoints = Checkpoints(guest, guest.keepers, guest.resources, guest.requests)
 
         async def begun(number: int) -> asyncio.Task[Any]:
             task = asyncio.create_task(checkpoints.take())
@@ -68,7 +63,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         first = await begun(1)
         mark = asyncio.create_task(checkpoints.mark(guest, 1))
         await asyncio.sleep(0)
-        checkpoints.saved(home.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
+        checkpoints.on_saved(home.Saved(number=1, error=MoveFailed("home does not answer").to_wire()))
         with pytest.raises(MigError):
             await first
         second = await begun(2)
@@ -77,7 +72,7 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
         assert not guest.told
         await checkpoints.mark(guest, 2)
         assert isinstance(guest.told.pop(), home.Marked)
-        checkpoints.gone()
+        checkpoints.on_keeper_lost()
         with pytest.raises(MigError):
             await second
 
@@ -87,8 +82,8 @@ def test_a_late_mark_is_no_answer_for_the_next_checkpoint(tmp_path: Path, monkey
 def test_none_is_begun_of_a_guest_that_has_just_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "DIRECTORY", tmp_path)
     guest: Any = Guest()
-    checkpoints = Checkpoints(guest)
-    checkpoints.ended(0)
+    checkpoints = Checkpoints(guest, guest.keepers, guest.resources, guest.requests)
+    guest.life, _ = guest.life.handle(Exited(1, 0), has_checkpoint=False)
     with pytest.raises(MigError, match="has ended"):
         asyncio.run(checkpoints.take())
     assert not os.listdir(tmp_path)

@@ -1,0 +1,298 @@
+"""The agent's side of a move.  In the first move the agent is the source; in later ones the keeper is, and the agent holds input."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from functools import partial
+
+from mig import timeouts
+from mig.agent import cgroups
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.guest import HomeGuest
+from mig.agent.keeper_link import KeeperLink
+from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import AnswerMove, Arrived, CellLost, HostReported, Move, MoveAdvanced, OrderAnswered
+from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
+from mig.agent.move.hop_watch import HopWatch
+from mig.agent.move.order import MoveOrder
+from mig.agent.recovery.job_files import JobFiles
+from mig.agent.resources.home_request import RequestBuilder
+from mig.agent.resources.network_link import NetworkLink
+from mig.agent.resources.resources import Resources
+from mig.agent.stall_reason import Cause
+from mig.control_socket import Reply
+from mig.criu.log import CriuKilled
+from mig.errors import BadInput, CannotMove, MigError, MoveFailed
+from mig.kernel import pidfd, procfs, reserve
+from mig.messages import home, orders
+from mig.migration.machine import Outcome
+from mig.migration.peer import Destination
+from mig.migration.runner import Runner, as_error
+from mig.migration.source import Changed
+from mig.model import MoveResult, NodeInfo
+from mig.os_errors import failure
+
+log = logging.getLogger(__name__)
+
+TRIES = 3
+"""Attempts to move a process that changes what it shares between its inspection and the freeze; more would be a livelock."""
+_ARRIVAL_S = 10.0
+"""Seconds after which a move is in doubt if its source has reported success and the new keeper has not."""
+
+
+class MoveCoordinator:
+    """Carries out move orders, one at a time, and switches home's channels to each cell in which the guest arrives."""
+
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, network: NetworkLink,
+        requests: RequestBuilder, job_files: JobFiles,
+    ) -> None:  # fmt: skip
+        self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
+        self._network, self._requests, self._job_files = network, requests, job_files
+        self.order: MoveOrder | None = None
+        """The move in progress, or the last one."""
+        self._hop: HopWatch | None = None
+        self._source: HomeSource | None = None  # of the first move, until it has served all memory
+        self._host_boots: set[str] = set()  # boot ids of the host that do not mean that it has rebooted under the guest
+
+    async def move(self, wanted: orders.Move, reply: Reply) -> None:
+        """Carry out an order, and answer it."""
+        g = self._guest
+        order = MoveOrder(wanted, reply, g.pid, g.facts.comm, g.row.where, g.tasks)
+        started, was_stored = time.monotonic(), g.life.is_stored
+        if g.life.is_busy:
+            await order.answer(CannotMove(f"{g.name} is just being moved", hint="wait for the move under way to end"), {})
+            return
+        error: MigError | None = None
+        result: MoveResult = {}
+        self.order = order
+        g.post(MoveAdvanced(Move.RUNNING))
+        try:
+            if wanted.kind != "store" and g.node.name in (g.row.where, order.to.name):
+                cgroups.check_thawed(g.pid, f"{g.name} cannot be moved")
+            result = await (self._move_on(order) if g.life.epoch else self._leave_home(order))
+        except MigError as e:
+            error = e
+        except Exception as e:
+            log.exception("the move failed")
+            error = failure(f"{g.node.name} could not move {g.name}", e, "mosps shows where it is")
+        finally:
+            g.post(MoveAdvanced(Move.NONE))
+        result |= {"pid": g.pid, "from": order.here, "to": order.to.name, "total_ms": round((time.monotonic() - started) * 1e3, 1)}
+        if was_stored:
+            result["was"] = "stored"
+            g.stalls.set(Cause.PLACE, "; ".join([error.message, *error.reasons]) if error is not None and g.life.is_stored else "")
+        outcome = ("stored" if g.life.is_stored else "arrived") if error is None else error.code
+        failed = {} if error is None else {"error": error.message, "reasons": error.reasons, "step": order.step}
+        await g.watchers.changed()
+        await g.event("move", outcome, reason=wanted.reason, mid=order.mid, **failed, **result)
+        await order.answer(error, result)
+        g.post(OrderAnswered())
+
+    async def close(self) -> None:
+        if self._source is not None:
+            await self._source.close()
+
+    # -- the first move --------------------------------------------------------------------------------------------------------
+
+    async def _leave_home(self, order: MoveOrder) -> MoveResult:
+        g, to, listener = self._guest, order.to, self._keepers.listener
+        if order.wanted.kind != "remote" and not self._requests.is_checkpointed:
+            raise BadInput(f"{g.name} is at home already; nothing was done")
+        what = f"{g.name} could not be moved to {to.name}"
+        for attempt in range(TRIES):
+            listener.expect(1, to.id, order.begin(g.new_move_id()))
+            ours = HomeContext(g.pid, g.node, self._resources, listener, bool(order.wanted.by_hand))
+            request = partial(self._requests.build, 1, order.wanted.kind, order.wanted.hold_s)
+            source = self._source = HomeSource(ours, g.facts, Destination(to), order.mid, request, held=order.held, memory=order.memory)
+            runner = Runner(source, list(PLAN), progress=order.progress, doubt=self.on_doubt)
+            result = await runner.run(order.wanted.timeout, stretch=order.wanted.stretch)
+            g.set_facts(source.facts)
+            if result.outcome is Outcome.ARRIVED:
+                break
+            await source.settled(result.outcome)
+            await source.close()
+            if not pidfd.still(g.who) or procfs.state(g.pid) in (None, "Z"):
+                why = [result.error] if isinstance(result.cause, CriuKilled) else []
+                raise MoveFailed(f"{g.name} ended while it was being moved to {to.name}; nothing runs there", reasons=why)
+            if not isinstance(result.cause, (Changed, ProcessLookupError)) or attempt == TRIES - 1:
+                raise as_error(result, what, g.node.name)
+        await self._settle(source, order)
+        times = result.times()
+        log.info("moved to %s: %s", to.name, times)
+        return {**times, **source.moved()}
+
+    async def _settle(self, source: HomeSource, order: MoveOrder) -> None:
+        """After the commit, attach the cell's channels and convert the original into the deputy."""
+        g = self._guest
+        g.post(MoveAdvanced(Move.SETTLING))
+        g.update(nmigs=1)
+        self._set_host(order.to, order.boots)
+        self.on_arrival(1, [e.id for e in source.facts.externals])
+        await g.watchers.changed()
+        await self._deputy.convert(source)
+        g.update(holder=self._deputy.holder)
+        # Only now: until the original is dealt with, the journal lets a dead agent's move be recovered.
+        await source.settled(Outcome.ARRIVED)
+        g.tasks.spawn(self._serve_memory(source))
+
+    async def _serve_memory(self, source: HomeSource) -> None:
+        """Serve the original's memory until the guest has all of it, then free it.  A full dump leaves nothing to serve."""
+        try:
+            moved = await source.carrier.serve()
+            self._guest.update(arriving=0)
+            log.info("all memory has arrived: %d bytes", source.bytes + moved.bytes)
+        except MigError as e:
+            log.error("the memory of the original is lost: %s", e.message)  # the keeper kills the guest and reports why
+        with self._guest.reporting_errors():
+            await self._deputy.release_memory()
+        self._guest.update(holder=0)
+        self._source = None
+        await source.close()
+        await self._guest.watchers.changed()
+
+    # -- later moves -----------------------------------------------------------------------------------------------------------
+
+    async def _move_on(self, order: MoveOrder) -> MoveResult:
+        """Have the present keeper move the guest, and wait for the outcome."""
+        g, k, wanted = self._guest, self._keepers.current, order.wanted
+        if k is None or g.life.is_over:
+            raise MigError(f"{g.row.where}, where {g.name} runs, has no connection to us")
+        epoch, to = k.epoch + 1, order.to
+        hop = self._hop = HopWatch(k, order)  # from now on the guest's loss is an answer
+        reserve.hold_back()
+        try:
+            if not await self.may_resume():
+                raise MoveFailed(f"{g.name} was not resumed: a file that it uses has changed")
+            await self._resources.restart_file_server()  # a guest at home does not use it, so its death went unnoticed
+            if not hop.is_answered:
+                self._keepers.listener.expect(epoch, to.id, order.begin(g.new_move_id()))
+                request = self._requests.build(epoch, wanted.kind, wanted.hold_s)
+                await k.send(home.Move(to=to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory))
+            answer = await hop.wait(lambda: g.life)
+        except OSError as e:
+            raise MigError(f"the connection to {g.row.where} broke: {e}") from e
+        finally:
+            self._hop = None
+            reserve.release()
+        if not answer.ok:
+            self._keepers.listener.drop(epoch)
+            self._resources.network.drop(epoch)
+        await self._resources.settle_names(back=not answer.ok, done=True)
+        if not answer.ok:
+            raise MigError.from_wire(answer.error)
+        await self._await_arrival(epoch, to.name)
+        g.update(nmigs=g.row.nmigs + 1)
+        self._set_host(to, order.boots)
+        return answer.result or {}
+
+    async def _await_arrival(self, epoch: int, where: str) -> None:
+        """Wait for the new keeper's own report, which says what it proxies.  Raises :class:`MigError` if that keeper dies first."""
+        g = self._guest
+        doubt = asyncio.get_running_loop().call_later(_ARRIVAL_S, self.on_doubt, f"{where} has not confirmed the guest's arrival")
+        try:
+            await g.until(lambda life: life.epoch >= epoch or epoch not in life.keepers)
+        finally:
+            doubt.cancel()
+        if g.life.epoch < epoch:
+            why = f"its keeper on {where} died right after it had arrived"
+            g.post(CellLost(why))
+            raise MigError(f"{g.name} is lost: {why}")
+
+    async def may_resume(self) -> bool:
+        """Return whether a restarted guest's files are unchanged since its restart.  If they are not, it is restarted once more."""
+        if await self._job_files.are_unchanged():
+            return True
+        self._guest.post(CellLost("a file that it uses has changed while it waited for a node"))
+        return False
+
+    def answer(self, what: AnswerMove) -> None:
+        """End the wait for a keeper that is the source of a move, and will not report."""
+        if self._hop is not None:
+            error = (MigError if what.is_lost else MoveFailed)(f"{self._guest.name} {what.failure}")
+            self._hop.answer(home.Moved(ok=False, error=error.to_wire()) if what.failure else home.Moved(ok=True))
+
+    # -- news from keepers and from the pool -----------------------------------------------------------------------------------
+
+    def on_connect(self, k: KeeperLink) -> None:
+        if self.order is not None:
+            self.order.add_boot(k.boot)
+
+    def on_report(self, k: KeeperLink, m: home.Progress | home.Doubt | home.Moved | home.Accepted) -> None:
+        """Handle a keeper's report about a move.  Only the source of the move in progress can put it in doubt or end it."""
+        hop = self._hop if self._hop is not None and self._hop.source is k else None
+        match m:
+            case home.Progress(step=step) if self.order is not None:
+                self.order.progress(step)
+            case home.Doubt(error=error) if hop is not None:
+                self.on_doubt(error)
+            case home.Moved() if hop is not None:
+                hop.answer(m)
+            case home.Accepted() if k.epoch > self._guest.life.epoch:
+                self._resources.network.goes_on(k.epoch)
+                if self._guest.life.epoch:
+                    self._keepers.send(home.Elsewhere())
+                elif self._source is not None:
+                    self._source.hear_of_copy()
+
+    def on_doubt(self, error: str) -> None:
+        """Mark the move as in doubt: it is committed, and the answer is missing.  Its caller is told so after a while."""
+        log.warning("in doubt: %s", error)
+        self._guest.post(MoveAdvanced(Move.IN_DOUBT))
+        if self.order is not None:
+            self._guest.tasks.spawn(self._report_doubt(self.order))
+
+    async def _report_doubt(self, order: MoveOrder) -> None:
+        await self._guest.watchers.changed()
+        await asyncio.sleep(timeouts.DOUBT())
+        if self._guest.life.word == Move.IN_DOUBT.value:
+            await order.answer_unknown()
+
+    def on_arrival(self, epoch: int, proxied: list[int], *, stored: home.Stored | None = None) -> None:
+        """Switch to the cell of ``epoch``, in which the externals ``proxied`` go through the agent, or where the guest is ``stored``."""
+        g, network = self._guest, self._resources.network
+        if epoch <= g.life.epoch:
+            return
+        if stored:
+            self._set_host(g.node, {g.node.boot})
+        elif self.order is not None:  # the new keeper's next reports are about that node
+            self._set_host(self.order.to, self.order.boots)
+        g.stalls.clear(Cause.PLACE, Cause.SILENT_HOST, Cause.KEEPER)
+        g.post(Arrived(epoch, g.row.where, stored is not None))
+        if stored:
+            network.stored(epoch, stored)
+        else:
+            self._network.join(epoch)
+            network.arrived(epoch, home=self._keepers.listener.hosts.get(epoch) == g.node.id)
+        self._resources.externals.attach(epoch, self._keepers.listener, proxied)
+
+    def _set_host(self, host: NodeInfo, boots: set[str]) -> None:
+        self._host_boots = set(boots)
+        self._guest.set_host(host)
+
+    def on_node(self, name: str, state: str, boot: str) -> bool:
+        """Handle a change in omdiscd's view of a node.  Return True if it is the guest's host, and has rebooted under the guest.
+
+        A silent node may only be busy or cut off; a move to it is aborted by the timeout of its own connection.
+        """
+        log.info("%s is %s", name, state)
+        g, order, copy = self._guest, self.order, self._keepers.next
+        if order is not None and name == order.to.name:
+            if copy is not None and _has_rebooted(boot, order.boots):
+                copy.hang_up()  # the connection is idle, so nobody would notice that it is dead
+            elif copy is None and order.step == "ask" and g.life.is_moving:
+                order.add_boot(boot)  # a keeper of an older version does not report its boot id
+        if name != g.row.where:
+            return False
+        if g.life.epoch and _has_rebooted(boot, self._host_boots):
+            return True
+        g.post(HostReported(state))
+        g.publish()
+        return False
+
+
+def _has_rebooted(boot: str, known: set[str]) -> bool:
+    """Return whether ``boot`` differs from all ``known`` boot ids of a node; "" stands for an unknown id."""
+    return bool(boot) and boot not in known and any(known)

@@ -1,0 +1,71 @@
+"""Forwarding of signals from the deputy to the guest, and of stops from the guest to the deputy."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Iterable
+
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.guest import HomeGuest
+from mig.agent.keepers import Keepers
+from mig.agent.resources.externals import Externals
+from mig.deputy import link
+from mig.messages import home
+
+GROUP_SIGNALS = {signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGHUP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGWINCH}
+"""Signals that a terminal sends to a whole process group."""
+
+
+def is_for_group(s: link.Signal) -> bool:
+    """Return whether the signal is meant for the guest's process group, and not only for its root."""
+    return (s.code == link.SI_KERNEL and s.sig in GROUP_SIGNALS) or s.sig == signal.SIGCONT
+
+
+class SignalForwarder:
+    """Sends signals to the guest's keeper, and queues them while the guest is being moved, stored or restarted."""
+
+    def __init__(self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, externals: Externals) -> None:
+        self._guest, self._keepers, self._deputy, self._externals = guest, keepers, deputy, externals
+        self._queued: list[home.Signal] = []
+
+    def notify_terminal(self, s: link.Signal) -> bool:
+        """Update the proxied terminal for a signal.  Return True if the cell's terminal raises that signal by itself."""
+        terminal = self._externals.terminal
+        if terminal is not None and s.sig == signal.SIGWINCH and s.code == link.SI_KERNEL:
+            terminal.winsize_changed()
+            return True
+        if terminal is not None and s.sig == signal.SIGCONT:
+            terminal.check_foreground()  # a guest that reads before its cell knows would be stopped again
+        return False
+
+    def forward(self, s: link.Signal) -> None:
+        if self._guest.life.can_signal:
+            self._keepers.send(home.Signal(sig=s.sig, group=is_for_group(s), sender=s.pid))
+        else:
+            self._queued.append(home.Signal(sig=s.sig, group=is_for_group(s)))
+
+    def replay(self, signals: Iterable[tuple[int, bool]]) -> None:
+        """Replace the queue with the signals, as (number, is for the group), that a restarted guest must get again."""
+        self._queued = [home.Signal(sig=sig, group=group) for sig, group in signals]
+
+    def flush(self) -> None:
+        """Send the queued signals."""
+        for m in self._queued:
+            self._keepers.send(m)
+        self._queued.clear()
+
+    async def stop_deputy(self, sig: int) -> None:
+        """Stop the deputy with the signal that has stopped the guest."""
+        if (terminal := self._externals.terminal) is not None:
+            with contextlib.suppress(ConnectionError):
+                await terminal.sync()  # the guest's output and modes must arrive before the shell takes the terminal
+        self._deputy.stop(sig)
+
+    async def watch_sigstop(self) -> None:
+        """Forward SIGSTOP, which the deputy cannot catch, by polling whether it is stopped.  Runs until cancelled."""
+        while True:
+            await asyncio.sleep(0.25)
+            if self._guest.life.word == "running" and self._deputy.is_stopped():
+                self._keepers.send(home.Signal(sig=int(signal.SIGSTOP)))

@@ -1,0 +1,90 @@
+"""The steps that end a guest at home when it has exited, is lost, or its deputy was killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+
+from mig import timeouts
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.guest import HomeGuest
+from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import Finished, Move
+from mig.agent.recovery.supervisor import Supervisor
+from mig.agent.resources.resources import Resources
+from mig.agent.termination.exit_report import ExitReport
+from mig.messages import home
+
+log = logging.getLogger(__name__)
+
+_KILL_S = 0.45
+"""Seconds that the keeper gets to act on the order to kill the guest, before the agent closes its connections."""
+
+
+class Terminator:
+    """Executes the life cycle's ``ReportExit``, ``ReportLoss`` and ``KillGuest``.  The deputy ends whichever step fails."""
+
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, supervisor: Supervisor, report: ExitReport
+    ) -> None:
+        self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
+        self._supervisor, self._report = supervisor, report
+
+    async def report_exit(self, status: int, positions: dict[int, int]) -> None:
+        """Deliver the guest's last output, then make the deputy exit with the guest's wait status."""
+        g, externals = self._guest, self._resources.externals
+        self._supervisor.stop_saving()
+        with g.reporting_errors():
+            await self._deputy.kill_members()  # they hold the write ends of pipes whose readers wait for EOF
+        await g.until(lambda life: not life.is_moving)  # a move that has just ended is reported before the exit
+        try:
+            status = await self._report.flush(externals.finished()) or status
+            externals.set_positions(positions)
+        except Exception as e:
+            log.exception("the guest's last output was not delivered")
+            g.report_error(e)
+            self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        if unwritten := self._resources.conflicts.unwritten:
+            self._report.warn(unwritten, unreliable=True)
+        reported = self._report.status(status)
+        with g.reporting_errors():
+            await self._supervisor.release_locks(status)
+        with g.reporting_errors():
+            self._supervisor.on_exit(status, reported=reported)
+        self._report.print_warnings(g.name, into_files=not g.can_restart)
+        with g.reporting_errors():
+            externals.close()
+        await g.event("end", "ended", status=reported)
+        await self._end_deputy(reported)
+        g.post(Finished())
+
+    async def report_loss(self, why: str, *, after_restart: bool) -> None:
+        """Tell the user that the guest is lost, and kill the deputy."""
+        g = self._guest
+        log.error("the guest is lost: %s", why)
+        if after_restart:
+            self._report.warn(why, unreliable=True)
+        with g.reporting_errors():
+            self._supervisor.on_lost()
+        await g.event("lost", "lost", reason=f"the guest is lost: {why}", **{"from": g.row.where})
+        self._report.print_warnings(g.name, into_files=False)
+        with g.reporting_errors():
+            await self._deputy.kill_members()
+        await self._end_deputy(signal.SIGKILL)
+        with contextlib.suppress(TimeoutError):  # the caller of a move in progress gets its answer
+            await asyncio.wait_for(g.until(lambda life: not life.is_moving), timeouts.OUTPUT())
+        g.post(Finished())
+
+    def kill_guest(self) -> None:
+        """Pass on the SIGKILL that has ended the deputy."""
+        with self._guest.reporting_errors():
+            self._supervisor.on_exit(signal.SIGKILL)
+        self._keepers.send(home.Kill())
+        asyncio.get_running_loop().call_later(_KILL_S, self._guest.post, Finished())
+
+    async def _end_deputy(self, status: int) -> None:
+        await self._guest.until(lambda life: life.move is not Move.SETTLING)  # the guest may end before its deputy exists
+        with self._guest.reporting_errors():
+            await self._deputy.end(status)
