@@ -1,6 +1,6 @@
 """Take an incremental checkpoint of a guest on its host.
 
-A checkpoint is a move that is always aborted just before the commit and whose images are kept, so it shares the rollback code of moves.
+A checkpoint is a move that sets a mark in place of the commit and whose images are kept; the rollback code of moves resumes the guest.
 Memory is sent home while the guest runs: first the pages that home lacks (:mod:`mig.checkpoints.receive`), then rounds of dirty pages.
 The pages that are still dirty at the freeze are copied locally during the dump, and are sent with the images after the guest resumes.
 """
@@ -28,7 +28,7 @@ from mig.memory.source.lazy_memory import Checkpointed
 from mig.messages import home
 from mig.messages.migration import HomesPart, PagesAhead
 from mig.migration.journal import BEGIN, Journal
-from mig.migration.machine import Step
+from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import NodeInfo, ProcessFacts
@@ -37,10 +37,6 @@ from mig.network import sockets as inet
 log = logging.getLogger(__name__)
 
 PLAN = (Step.ASK, Step.PRECOPY, Step.HOLD, Step.FREEZE, Step.DUMP, Step.DRAIN, Step.LOCKS)
-
-
-class Dumped(OSError):
-    """Raised in place of the commit when the dump is complete, so that the runner rolls back and the guest resumes."""
 
 
 class CheckpointSource(HostSource):
@@ -54,7 +50,6 @@ class CheckpointSource(HostSource):
         self.mid = f"{self.mid}-{order.number}"  # the move that brought it may still have its directory, and its journal, on this node
         self.journal = Journal(self.mid, "source")
         self.number, self.ahead_of_images = order.number, order.ahead
-        self.whole = False
         self._sockets: list[dict[str, Any]] = []
         self.thawed_at = 0.0
         """Monotonic time at which the guest resumed."""
@@ -138,17 +133,13 @@ class CheckpointSource(HostSource):
             await self.dest.tell(PagesAhead(source=await self.carrier.prepare(), pids=list(self.carrier.pids.values())))
         await self.start_dumper(self.prepared.cell.init_pid)
 
-    async def write_commit(self) -> None:
-        """Have home record the checkpoint mark (the checkpoint's position in its logs), then raise :class:`Dumped` instead of
-        committing.
-        """
+    async def set_mark(self) -> None:
+        """Have home set the checkpoint mark, after which it logs the guest's effects.  The guest is dumped and still frozen."""
         if self._links:
             raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
         await self.keeper.ask_agent(home.Mark(number=self.number), home.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
-        self.whole = True
-        raise Dumped("the checkpoint is dumped")
 
     async def send(self) -> int:
         """Send the images and the remaining memory to the agent while the guest runs. Return the total number of bytes sent."""
@@ -165,10 +156,10 @@ async def take(keeper: Host, order: home.Save) -> home.Saved:
     facts, began = keeper.facts, asyncio.get_running_loop().time()
     source = CheckpointSource(keeper, keeper.home, order)
     try:
-        result = await Runner(source, list(PLAN)).run()
+        result = await Runner(source, list(PLAN), set_mark=source.set_mark).run()
         pause = round(((source.thawed_at or result.ended_at) - result.frozen_at) * 1e3, 1) if result.frozen_at else 0.0
         await source.settled(result.outcome)
-        if not source.whole:
+        if result.outcome is not Outcome.CHECKPOINTED:
             raise as_error(result, f"no checkpoint of {facts.comm} ({facts.pid}) was taken", keeper.node.name)
         sent = await source.send()
         log.info("checkpoint %d: %.1f ms, %s", order.number, pause, {k: round(v * 1e3, 1) for k, v in result.spent.items()})

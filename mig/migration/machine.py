@@ -53,6 +53,7 @@ class State(Enum):
     IDLE = auto()
     WORKING = auto()  # a step before the commit is being done
     UNDOING = auto()  # rolling back
+    MARKING = auto()  # a checkpoint: its mark is being set, in place of a commit
     COMMITTING = auto()  # the commit record is being written
     COMMITTED = auto()  # GO sent, the answer awaited
     IN_DOUBT = auto()  # no answer: asking the destination's node
@@ -64,6 +65,8 @@ class Outcome(Enum):
 
     ARRIVED = "arrived"
     ROLLED_BACK = "rolled-back"
+    CHECKPOINTED = "checkpointed"
+    """A plan without a commit has done all its steps, and has undone them: the process continues where it was."""
 
 
 # -- events -----------------------------------------------------------------------------------------------------------------------
@@ -103,6 +106,13 @@ class CommitFailed:
 
 
 @record(frozen=True)
+class MarkSet:
+    """The checkpoint mark is set, or could not be set because of ``error``."""
+
+    error: str = ""
+
+
+@record(frozen=True)
 class Running:
     """The destination's answer to GO, or to the question: its copy runs."""
 
@@ -121,7 +131,7 @@ class Answer:
     state: str
 
 
-Event = Begin | Done | Failed | CommitWritten | CommitFailed | Running | AnswerLost | Answer
+Event = Begin | Done | Failed | CommitWritten | CommitFailed | MarkSet | Running | AnswerLost | Answer
 
 
 # -- instructions -----------------------------------------------------------------------------------------------------------------
@@ -147,6 +157,11 @@ class WriteCommit:
 
 
 @record(frozen=True)
+class SetMark:
+    """End a plan without a commit: have home set the checkpoint mark while the process is frozen; answer with :class:`MarkSet`."""
+
+
+@record(frozen=True)
 class SendGo:
     """Tell the destination to run its copy; answer with :class:`Running` or :class:`AnswerLost`."""
 
@@ -166,7 +181,7 @@ class Finish:
     error: str = ""
 
 
-Instruction = Do | Undo | WriteCommit | SendGo | AskDestination | Finish
+Instruction = Do | Undo | WriteCommit | SetMark | SendGo | AskDestination | Finish
 
 
 class InvalidTransition(Exception):
@@ -181,8 +196,11 @@ class Source:
     enough not to be a load.
     """
 
-    def __init__(self, plan: Iterable[Step] = PLAN, *, ask_every: float = 0.5) -> None:
+    def __init__(self, plan: Iterable[Step] = PLAN, *, ask_every: float = 0.5, commits: bool = True) -> None:
+        """Without ``commits`` the plan is a checkpoint: it ends with :class:`SetMark`, and is then undone."""
         self.plan = list(plan)
+        self.commits = commits
+        self.is_marked = False
         self.ask_every = ask_every
         self.state = State.IDLE
         self.begun: list[Step] = []
@@ -208,6 +226,9 @@ class Source:
             case State.UNDOING, Done(step=step, undo=True) if self.begun and step is self.begun[-1]:
                 self.begun.pop()
                 return self._undo_next()
+            case State.MARKING, MarkSet(error=error):
+                self.is_marked = not error
+                return self._roll_back(error)
             case State.COMMITTING, CommitWritten():
                 self.state = State.COMMITTED
                 return [SendGo()]
@@ -229,6 +250,9 @@ class Source:
 
     def _next(self) -> list[Instruction]:
         if len(self.begun) == len(self.plan):
+            if not self.commits:
+                self.state = State.MARKING
+                return [SetMark()]
             self.state = State.COMMITTING
             return [WriteCommit()]  # <=== the commit
         step = self.plan[len(self.begun)]
@@ -244,4 +268,4 @@ class Source:
         if self.begun:
             return [Undo(self.begun[-1])]
         self.state = State.DONE
-        return [Finish(Outcome.ROLLED_BACK, self.error)]
+        return [Finish(Outcome.CHECKPOINTED if self.is_marked else Outcome.ROLLED_BACK, self.error)]

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import field
 from typing import Protocol
 
@@ -77,9 +77,12 @@ class Runner:
         *,
         progress: Callable[[str], None] = lambda step: None,
         doubt: Callable[[str], None] = lambda error: None,
+        set_mark: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        """With ``set_mark`` the plan is a checkpoint, and that function takes the place of the commit."""
+        self._set_mark = set_mark
         self.actions = actions
-        self.machine = m.Source(plan)
+        self.machine = m.Source(plan, commits=set_mark is None)
         self.progress = progress
         self.doubt = doubt
         self.result = Result(m.Outcome.ROLLED_BACK)
@@ -140,6 +143,14 @@ class Runner:
                     self.result.cause = e
                     return self.machine.handle(m.CommitFailed(e.message))
                 return self.machine.handle(m.CommitWritten())
+            case m.SetMark():
+                assert self._set_mark is not None
+                try:
+                    await self._set_mark()
+                except (OSError, MigError) as e:
+                    self.result.cause = e
+                    return self.machine.handle(m.MarkSet(describe(e) or type(e).__name__))
+                return self.machine.handle(m.MarkSet())
             case m.SendGo():
                 self.progress("go")
                 began = time.monotonic()

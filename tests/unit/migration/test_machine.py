@@ -57,6 +57,16 @@ def test_trouble_in_any_step_undoes_what_was_begun_in_reverse(step: Step) -> Non
     assert finish == m.Finish(Outcome.ROLLED_BACK, "boom")
 
 
+@pytest.mark.parametrize(("error", "outcome"), [("", Outcome.CHECKPOINTED), ("home is silent", Outcome.ROLLED_BACK)])
+def test_a_plan_without_a_commit_sets_a_mark_and_undoes_every_step(error: str, outcome: Outcome) -> None:
+    s = m.Source(commits=False)
+    todo = s.handle(m.Begin())
+    for step in PLAN:
+        todo = s.handle(m.Done(step))
+    assert todo == [m.SetMark()]
+    assert roll_back(s, s.handle(m.MarkSet(error))) == (list(reversed(PLAN)), m.Finish(outcome, error))
+
+
 def test_a_commit_that_could_not_be_written_is_no_commit() -> None:
     s = until(PLAN[-1])
     s.handle(m.Done(PLAN[-1]))
