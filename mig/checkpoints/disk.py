@@ -376,7 +376,7 @@ class Kept:
         sums = _read(d / "sums").get("files")
         found = {str(f.relative_to(d)) for f in _files(d)} - {"sums"}
         if not isinstance(sums, dict) or found != set(sums):
-            raise Damaged(f"checkpoint {number} of {self.name} lacks files, or has others")
+            raise Damaged(f"checkpoint {number} of {self.name} has missing or unexpected files")
         for name, told in sums.items():
             if _sum(d / name) != tuple(told):
                 raise Damaged(f"checkpoint {number} of {self.name} is damaged: {name} is not as it was written")

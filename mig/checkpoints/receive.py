@@ -117,13 +117,13 @@ class PageReceiver:
             case Kind.STORED:
                 self._there.setdefault(f.process, []).append((f.addr, f.addr + f.length * PAGE))
             case Kind.DAMAGED:
-                raise MigError(f"the page at {f.addr:#x} is damaged there")
+                raise MigError(f"the page at {f.addr:#x} is damaged on the host")
             case Kind.ALL:
                 self._whole = True
 
     def _pid(self, f: Frame) -> int:
         if (pid := self.places.get(f.process)) is None or f.addr % PAGE or f.length % PAGE:
-            raise wire.WireError(f"{f.length} bytes at {f.addr:#x} of process {f.process}, which we do not have")
+            raise wire.WireError(f"{f.length} bytes at {f.addr:#x} of process {f.process}, which is not part of this checkpoint")
         return pid
 
     def finish(self, lacking: list[Any]) -> int:
@@ -225,7 +225,7 @@ class Arrival:
         assert head.facts is not None
         facts = dataclasses.replace(head.facts, **{name: getattr(self.facts, name) for name in _HOMES})
         if (self._pages is None) != (head.lacking is None):
-            raise wire.WireError("the images and the memory that came ahead do not belong together")
+            raise wire.WireError("the images and the memory that was sent ahead do not belong together")
         img = self.kept.begin(self.number, sum(int(size) for _, size in head.files), memory=self._pages is not None)
         await receive_images(conn, head.files, str(img))
         images.forget_sizes(str(img))
@@ -248,7 +248,7 @@ class Arrival:
             try:
                 memory.follow(last)
             except Damaged as e:
-                log.error("the last checkpoint is of no use for the next one: %s", e.message)
+                log.error("the last checkpoint cannot serve as the base of the next one: %s", e.message)
                 memory.clear()
             finally:
                 last.close()

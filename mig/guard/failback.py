@@ -38,15 +38,15 @@ async def refused(kept: Kept, about: About) -> Refused | None:
     except SILENT:
         why = f"it has a guard, {guard.name}, which does not answer, and may have taken it over"
         hint = f"get {guard.name} back; if it stays switched off: mosctl recover --force {kept.name}"
-        return Refused(f"{what} does not go on by itself", reasons=[why], hint=hint)
+        return Refused(f"{what} does not resume automatically", reasons=[why], hint=hint)
     if answer.ok:
         return None
     out = Refused(
-        f"{what} goes on at its guard {guard.name}, which has taken it over",
-        hint=f"see there: mosps -a; to go back to the checkpoint of before: mosctl recover --force {kept.name}",
+        f"{what} continues at its guard {guard.name}, which has taken it over",
+        hint=f"run mosps -a there; to restart from the earlier checkpoint instead: mosctl recover --force {kept.name}",
     )
     if answer.ended is not None:
-        out = Refused(f"{what} has ended at its guard {guard.name}", hint="its results come home by themselves: mosctl events")
+        out = Refused(f"{what} has ended at its guard {guard.name}", hint="its results are copied home automatically: mosctl events")
     out.final = answer.taken
     return out
 
@@ -67,7 +67,7 @@ async def _refused_at_guard(about: About) -> Refused | None:
             gone = not (await ask(g.node(g.home), nodes.AskWanted(job=g.job), nodes.Wanted)).yes
     if not gone:
         return None
-    out = Refused(f"{about.comm} ({about.pid}) goes on at its home {g.node(g.home).name}", hint="see there: mosps -a")
+    out = Refused(f"{about.comm} ({about.pid}) continues at its home {g.node(g.home).name}", hint="run mosps -a there")
     out.final = True
     return out
 
@@ -133,7 +133,7 @@ async def _has_yielded(kept: Kept, about: About, g: Guarded) -> bool:
         return False
     guard = g.node(g.guard)
     if answer.ended is not None:
-        hint = f"its results come home by themselves; to do without them: mosctl checkpoints drop {g.job} on {guard.name}"
+        hint = f"its results are copied home automatically; to discard them: mosctl checkpoints drop {g.job} on {guard.name}"
         raise CannotMove(f"{about.comm} ({about.pid}) has ended at its guard {guard.name}; nothing was done", hint=hint)
     async with asyncio.timeout(timeouts.SAVED()):
         while not (await ask(guard, nodes.Yield(job=g.job), nodes.Yielded)).done:
@@ -144,6 +144,6 @@ async def _has_yielded(kept: Kept, about: About, g: Guarded) -> bool:
 def _unsure(what: str, guard: NodeInfo, e: BaseException) -> CannotMove:
     why = f"{guard.name} is up, but does not answer this node"
     if isinstance(e, wire.WireError):
-        why = f"{guard.name} does not end its copy: {e}"
-    hint = f"mend the network, or switch {guard.name} off, and try again"
-    return CannotMove(f"{what} does not go on here: two copies would run", reasons=[why], hint=hint)
+        why = f"{guard.name} does not stop its copy: {e}"
+    hint = f"repair the network, or switch {guard.name} off, and try again"
+    return CannotMove(f"{what} cannot resume here: two copies would run", reasons=[why], hint=hint)

@@ -91,7 +91,7 @@ def receive(conn: socket.socket, kept: Kept, most: int) -> int:
     m = expect(conn, Checkpoint)
     size = m.memory + sum(size for _, size in m.files)
     if size > most:
-        raise MigError(f"its checkpoint has {size >> 20} MiB, and the guard takes {most >> 20} MiB")
+        raise MigError(f"its checkpoint has {size >> 20} MiB, and the guard accepts at most {most >> 20} MiB")
     memory = None
     try:
         if m.key is not None:

@@ -75,7 +75,7 @@ def of(about: About) -> Guarded | None:
 def job(name: str) -> Kept:
     """Return the checkpoint directory of the guarded job ``name``, which need not exist.  Raises :class:`BadInput`."""
     if not _NAME.fullmatch(name):
-        raise BadInput(f"{name!r} is no job")
+        raise BadInput(f"{name!r} is not a job name")
     return Kept(GUARDS / name)
 
 

@@ -61,7 +61,7 @@ def _over(name: str, kept: Kept, here: Kept, groups: list[int], output: str) -> 
     store = Replica(kept.directory / "files")
     whole = [n for n in kept.numbers() if n == store.mark or (store.directory / str(n)).exists()]
     if not whole and not here.numbers():
-        raise MoveFailed(f"the copy of job {name} is not whole", reasons=["its files and its memory do not belong together"])
+        raise MoveFailed(f"the replica of job {name} is incomplete", reasons=["its files and its memory do not belong together"])
     tree = state.tree(name)
     if whole:
         store.commit(whole[-1])

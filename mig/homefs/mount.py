@@ -85,8 +85,8 @@ class Mount:
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
         self.operations = Operations(
-            self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached, self.in_order,
-            self.proxies,
+            self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
+            self.in_order, self.proxies,
         )  # fmt: skip
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
         self._access_layer, self._access_log = AccessLogLayer(self.nodes, server.access_log), server.access_log
@@ -198,7 +198,7 @@ class Mount:
         try:
             return answers.get(timeout=timeouts.BARRIER())
         except queue.Empty:
-            log.warning("mount %s did not confirm in time that its names are expired", self.name)
+            log.warning("mount %s did not acknowledge an invalidation in time", self.name)
             return False
 
     def misnamed(self, validity: CacheTimeouts, *, tell: bool) -> list[str]:

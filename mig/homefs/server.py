@@ -159,12 +159,12 @@ class HomeServer:
                 log.info("%s has resumed an earlier connection", source)
                 return
             except (OSError, EOFError) as e:
-                self._strangers.say(log, source, f"callers are turned away: {e or 'no greeting in time'}")
+                self._strangers.say(log, source, f"connections are rejected: {e or 'no greeting in time'}")
                 return
             finally:
                 self._greeting.release()
             if not hmac.compare_digest(token, self._token) or kind not in (p.REQUESTS, p.NOTIFICATIONS):
-                self._strangers.say(log, source, "callers are turned away: they do not know the token")
+                self._strangers.say(log, source, "connections are rejected: they do not know the token")
                 return
             s.settimeout(None)
             tune(s)
@@ -172,7 +172,7 @@ class HomeServer:
             try:
                 mount = self._join(name, s, kind)
             except ConnectionRefusedError as e:
-                self._strangers.say(log, source, f"a mount is turned away: {e.strerror}")
+                self._strangers.say(log, source, f"a mount is rejected: {e.strerror}")
                 return
             try:
                 s.sendall(p.ACCEPTED)
@@ -305,7 +305,7 @@ class HomeServer:
         try:
             self.undo_log.mark(number, directory, rights.of_guest(self.guest, self.groups))
         except OSError as e:
-            raise MigError(f"what the guest changes in home's files cannot be noted in {directory}: {e.strerror}") from e
+            raise MigError(f"the guest's changes to home's files cannot be logged in {directory}: {e.strerror}") from e
         self.descriptions.mark(number)
         self._note_changes(on=True)
 
@@ -328,7 +328,7 @@ class HomeServer:
         try:
             self.access_log.begin(file)
         except OSError as e:
-            raise MigError(f"what the guest uses of home's files cannot be noted in {file}: {e.strerror}") from e
+            raise MigError(f"the guest's accesses to home's files cannot be logged in {file}: {e.strerror}") from e
         with self._lock:
             served = list(self._served)
         for m in served:
@@ -345,7 +345,7 @@ class HomeServer:
         try:
             result = self.undo_log.undo(to, directory, rights.of_guest(self.guest, self.groups))
         except OSError as e:
-            raise failure("what the guest has changed in home's files could not be undone", e) from e
+            raise failure("the guest's changes to home's files could not be undone", e) from e
         if not result.conflicts:
             self.descriptions.rewind(to)
         return result
@@ -358,7 +358,7 @@ class HomeServer:
                 m.fenced = True
                 m.shut_down()
             if not self._ended.wait_for(lambda: not self._served, timeouts.DROPPED()):
-                raise MigError("a request of the guest's host is still being done at home")
+                raise MigError("a request of the guest's host is still running at home")
 
     def note(self, host: str, what: str) -> None:
         """Count a refused request of ``host``, and log it at most once a minute."""

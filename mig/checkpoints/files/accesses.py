@@ -52,7 +52,7 @@ class Writer:
             except OSError as e:
                 self.unwritten = data
                 if not failed_before:
-                    log.error("what the guest reads is kept in memory, as it cannot be written: %s", e)
+                    log.error("the log of the guest's reads cannot be written and is kept in memory: %s", e)
             else:
                 self.unwritten, self._size = b"", self._size + len(data)
 

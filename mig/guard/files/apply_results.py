@@ -231,7 +231,7 @@ class ResultApplier:
                 if local_copies.digests(fd, os.fstat(fd).st_size) != digests[number]:
                     raise MigError(
                         f"{os.fsdecode(self._paths[number])} differs from the guard's copy of {thing.size} bytes after it was written",
-                        hint="the guard keeps its copy, and it is tried again",
+                        hint="the guard keeps its copy, and the transfer is retried",
                     )
 
     def finish(self) -> None:

@@ -75,9 +75,9 @@ class Changes:
             out = cls({int(n): FileInfo(*t) for n, t in things}, [Link(*a) for a in gone], [Link(*a) for a in new])
             for link in out.gone + out.new:
                 if link.name in (b"", b".", b"..") or b"/" in link.name or not {link.above, link.thing} <= out.things.keys():
-                    raise ValueError(f"{link.name!r} is no name in a directory")
+                    raise ValueError(f"{link.name!r} is not a valid file name")
         except (ValueError, TypeError, msgpack.UnpackException) as e:
-            raise MigError(f"what came are no changes of files: {e}") from e
+            raise MigError(f"the received list of file changes is invalid: {e}") from e
         return out
 
 

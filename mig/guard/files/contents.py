@@ -72,4 +72,4 @@ def receive(source: wire.Reads) -> Iterator[tuple[Key, int, bytearray | None]]:
         elif 0 < size <= BLOCK:
             yield (device, inode), number, wire.recv_exact(source, size)
         else:
-            raise MigError("what came is no block of a file")
+            raise MigError("an invalid file block was received")

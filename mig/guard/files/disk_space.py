@@ -61,5 +61,5 @@ def _try(place: int, size: int) -> None:
         if e.errno in (errno.ENOSPC, errno.EDQUOT) or (v.f_blocks and v.f_bavail * v.f_frsize < size):
             raise MigError(
                 f"there is no room for {size >> 10} KiB of results in {directory}",
-                hint="free some space or quota there: the guard keeps them, and they come by themselves",
+                hint="free some space or quota there: the guard keeps them, and the transfer is retried",
             ) from e

@@ -102,7 +102,7 @@ def _take(conn: socket.socket, kept: str, changed: Changes, root: str, apart: st
         came, sizes = dict[int, dict[int, bytes]]({number: {} for number, _ in digests}), list[tuple[int, int, int]]()
         for key, number, data in contents.receive(conn):
             if data is None or _number(key) not in came or number >= blocks(changed.things[_number(key)].size):
-                raise MigError("what came is no block of a file")
+                raise MigError("an invalid file block was received")
             block = memoryview(data or bytes(BLOCK))
             its = came[_number(key)][number] = contents.digest(block)
             taken.bytes += contents.send(contents.InFile(spool), key, number, block, its)
@@ -146,5 +146,5 @@ def _number(key: tuple[int, int]) -> int:
 
 def _within(size: int) -> int:
     if not 0 <= size <= MOST:
-        raise MigError(f"{size} bytes are announced")
+        raise MigError(f"the peer announces an invalid size of {size} bytes")
     return size

@@ -131,7 +131,7 @@ class LiveView:
 
 
 def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
-    """Send the files that a job waits for after a takeover; the peer of :meth:`Store.fetch`.
+    """Send the files that a job waits for after a takeover; the peer of :meth:`Replica.fetch`.
 
     Home's files must be rolled back to the checkpoint of the takeover.  Arguments and errors are as for :func:`send`.
     """
@@ -163,7 +163,7 @@ def _tree(past: SnapshotView, mark: int, look: Scanner, kept: str, had: Set[Key]
                 look.find(key, list(places(key, seen, past)))
     except TooMany as e:
         raise MigError(f"there are more than {scan.MOST_NAMES:,} names in the directories that the job uses") from e
-    raise MigError("directories that the job uses are renamed all the time", reasons=[_name(past, key) for key in list(lacking)[:5]])
+    raise MigError("directories that the job uses keep being renamed", reasons=[_name(past, key) for key in list(lacking)[:5]])
 
 
 def _gone(past: SnapshotView) -> dict[Key, Fact]:
@@ -272,7 +272,7 @@ class _Sending:
                 self._sent.bytes += contents.send(self._conn, key, number, block, its)
         if ready.readable(self._conn, seconds=0):
             self._answer(replicas.Arrived)  # it says why it takes no more
-            raise MigError("the guard says that it has all before it has")
+            raise MigError("the guard acknowledged the files before all were sent")
 
     def _open(self, key: Key) -> int:
         """Open the file ``key`` wherever it is now, even if only the undo log has it; -1 if it is gone."""
@@ -320,5 +320,5 @@ def _opened(path: bytes) -> int:
 
 def _within(size: int) -> int:
     if not 0 <= size <= MOST:
-        raise MigError(f"the guard announces {size} bytes")
+        raise MigError(f"the guard announces an invalid size of {size} bytes")
     return size

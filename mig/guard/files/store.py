@@ -79,7 +79,7 @@ class Replica:
             coming.check(most)
             number = coming.run()
         except (MigError, OSError) as e:
-            error = e if isinstance(e, MigError) else MigError(f"the files do not get onto the guard's disk: {e}")
+            error = e if isinstance(e, MigError) else MigError(f"the files cannot be stored on the guard's disk: {e}")
             with contextlib.suppress(OSError):
                 wire.send(conn, **replicas.Refused(error=error.to_wire()).to_map())
             shutil.rmtree(self.directory / "coming", ignore_errors=True)
@@ -205,7 +205,7 @@ class _TreeReceiver:
         self._store, self._conn, self._old = store, conn, store.table
         tree = replicas.Tree.from_map(wire.recv(conn))
         if not 0 < tree.size <= MOST:
-            raise MigError("what came is no tree of files")
+            raise MigError("the received file table is invalid")
         self._table = Table.unpack(wire.recv_exact(conn, tree.size))
         self._place = store.directory / "coming"
         self._digests: dict[Key, dict[int, bytes]] = {}
@@ -217,7 +217,7 @@ class _TreeReceiver:
         """Raise :class:`MigError` if the tree exceeds ``most`` bytes or does not fit on the disk."""
         size = sum(c.size for c in self._table.contents.values())
         if size > most:
-            raise MigError(f"the job uses files of {size >> 20} MiB at home, and its guard takes {most >> 20} MiB")
+            raise MigError(f"the job uses files of {size >> 20} MiB at home, and its guard accepts at most {most >> 20} MiB")
         new = sum(c.size for key, c in self._table.contents.items() if key not in self._old.contents)
         try:
             workdir.room_on_disk(self._store.directory, new)
@@ -278,7 +278,7 @@ class _TreeReceiver:
     def _one(self, key: Key, number: int, data: bytearray | None, journal: contents.InFile, new: _Files) -> None:
         content = self._table.contents.get(key)
         if content is None or number >= blocks(content.size):
-            raise MigError("a block came of a file that is not in the tree")
+            raise MigError("a block was received for a file that is not in the tree")
         if data is None:
             self._gone.add(key)
             return
@@ -297,7 +297,7 @@ class _TreeReceiver:
             return b""
         out = b"".join(came.get(n) or was[n * DIGEST : (n + 1) * DIGEST] for n in range(blocks(size)))
         if len(out) != blocks(size) * DIGEST:
-            raise MigError("the contents of a file did not come whole")
+            raise MigError("the contents of a file arrived incomplete")
         return out
 
 

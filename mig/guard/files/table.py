@@ -82,18 +82,18 @@ class Table:
             table = cls(int(mark), [Entry(*e) for e in entries], found, [(int(a), int(b)) for a, b in parts])
             table._check()
         except (ValueError, TypeError, IndexError, zlib.error, msgpack.UnpackException) as e:
-            raise MigError(f"what came is no tree of files: {e}") from e
+            raise MigError(f"the received file table is invalid: {e}") from e
         return table
 
     def _check(self) -> None:
         for n, e in enumerate(self.entries):
             if n == 0:
                 if e.name or not stat.S_ISDIR(e.mode):
-                    raise ValueError("its root is no directory")
+                    raise ValueError("its root is not a directory")
             elif not (0 <= e.parent < n and stat.S_ISDIR(self.entries[e.parent].mode)) or e.name in (b"", b".", b"..") or b"/" in e.name:
-                raise ValueError(f"{e.name!r} is no name in a directory")
+                raise ValueError(f"{e.name!r} is not a valid file name")
             if stat.S_ISREG(e.mode) and e.known and e.size and e.key not in self.contents:
-                raise ValueError(f"there are no contents of {e.name!r}")
+                raise ValueError(f"the contents of {e.name!r} are missing")
 
     def took(self, parts: Set[Key], others: Set[Key]) -> None:
         """Resolve :attr:`parts`: the contents of ``parts`` were received, those of ``others`` were not."""

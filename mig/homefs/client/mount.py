@@ -66,7 +66,7 @@ def connect(
             wire.tune(s)
             s.sendall(p.GREETING.pack(token, kind, mount_id))
             if wire.recv_exact(s, len(p.ACCEPTED)) != p.ACCEPTED:
-                raise MountError(f"what listens on {addr} port {port} is no server of home's files")
+                raise MountError(f"what listens on {addr} port {port} is not home's file server")
             s.settimeout(None)
     except BaseException as e:
         for s in made:
@@ -243,6 +243,6 @@ def _initialise(device: int, connection: socket.socket) -> None:
     header = wire.recv_exact(connection, p.OUT_HEADER.size)
     length, error, _ = p.OUT_HEADER.unpack(header)
     if error or not p.OUT_HEADER.size < length <= 4096:
-        raise OSError(-error or errno.EPROTO, "home does not want to serve this kernel")
+        raise OSError(-error or errno.EPROTO, "home refused this kernel's FUSE INIT request")
     os.write(device, header + wire.recv_exact(connection, length - p.OUT_HEADER.size))
     connection.settimeout(None)

@@ -250,7 +250,7 @@ class SharingTracker:
                 self._events.watch(f"/proc/self/fd/{fd}")
                 use.watched, use.writing, use.found = True, 0, UNKNOWN if maybe_others() else 0
             except OSError as e:
-                log.debug("who else uses this file cannot be told: %s", e)
+                log.debug("cannot watch for other users of this file: %s", e)
         if use.found:
             use.scanned_at = time.monotonic()  # avoids an immediate scan of all of /proc while a restore has the guest frozen
             self._scan(use, after_s=GATHER_S)
@@ -370,7 +370,7 @@ class SharingTracker:
                 self._on_lease_break(*openers.broken(self._signals))
             for until, go_on in self._waiting:
                 if until <= time.monotonic() and not go_on.made:
-                    log.warning("a program at home opened a file although the guest's host did not answer: the guest may read what it was")
+                    log.warning("a program at home opened a file although the guest's host did not answer: the guest may read stale data")
                     go_on()
         for _, go_on in self._waiting:
             go_on()

@@ -45,7 +45,7 @@ class DirectoryWatcher:
         try:
             self._watcher = inotify.Watcher()
         except OSError as e:
-            log.warning("names that home changes are seen by the guest a second later: %s", e)
+            log.warning("without inotify, the guest sees changes to home's directories up to a second late: %s", e)
 
     @property
     def fd(self) -> int:

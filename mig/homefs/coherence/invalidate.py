@@ -132,7 +132,7 @@ class Invalidator:
             for s in held:
                 s.answers = []
         if answers:
-            log.warning("%d answer(s) go out before the host has done what it was told", len(answers))
+            log.warning("%d replies are sent although the host has not acknowledged earlier invalidations", len(answers))
         for answer in answers:
             answer()
 

@@ -85,7 +85,7 @@ class _Generation:
     def read_new(self) -> None:
         """Read the records that were appended since the last call."""
         if why := read_seen(self._path)[0]:
-            raise MigError("what was changed since the checkpoint could not be noted", reasons=[why])
+            raise MigError("the changes since the checkpoint could not be logged", reasons=[why])
         while self._read_some():
             pass
 
@@ -171,7 +171,7 @@ class Snapshot:
         told, until = self._creations, time.monotonic() + _SOON
         while self._makes and self._creations == told:
             if time.monotonic() > until:
-                raise MigError("what the job has made since the checkpoint is not told")
+                raise MigError("timed out waiting for a file that the job is creating to be logged")
             time.sleep(0.001)
             self.read()
 

@@ -281,7 +281,7 @@ def _unpack(body: bytes) -> Record:
         made: Any = KINDS[number]
         return made(*fields)  # type: ignore[no-any-return]
     except (ValueError, TypeError, IndexError, msgpack.UnpackException) as e:
-        raise Damaged("a record makes no sense") from e
+        raise Damaged("a record is malformed") from e
 
 
 def is_directory(mode: int) -> bool:

@@ -164,11 +164,11 @@ class Trial:
         return was
 
     def copy(self) -> bool:
-        """Have the guard get the tree of the last mark; False: what has changed since could not be noted."""
+        """Have the guard get the tree of the last mark; False: what has changed since could not be logged."""
         try:
             copied(Replica(self.guard), self.kept, self.marks - 1, self.top)
         except MigError as e:
-            if "could not be noted" in e.message:  # the undo log cannot have a link to a deleted file on another disk
+            if "could not be logged" in e.message:  # the undo log cannot have a link to a deleted file on another disk
                 return False
             raise
         return True

@@ -90,7 +90,7 @@ def test_the_guard_gets_what_it_lacks(both: tuple[Kept, Kept]) -> None:
 def test_one_that_is_too_large_or_damaged_does_not_count(both: tuple[Kept, Kept]) -> None:
     home, guard = both
     save(home, 1, {PAGE: b"a" * PAGE})
-    with pytest.raises(MigError, match="the guard takes 0 MiB"):
+    with pytest.raises(MigError, match="the guard accepts at most 0 MiB"):
         carry(home, guard, 1, most=PAGE)
     with open(home.memory(1) / f"{PID}.0", "r+b") as f:
         f.write(bytes(PAGE) + b"b")

@@ -139,7 +139,7 @@ def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> 
         path = directory_of(directory, number)
         given_up, slots = read_seen(path)
         if given_up:
-            why.append(f"what was changed after mark {number} could not be noted: {given_up}")
+            why.append(f"the changes after mark {number} could not be logged: {given_up}")
             continue
         seen: Callable[[int], r.Seen] = functools.partial(r.Seen.at, slots)
         contents = functools.partial(r.Contents.at, read_sums(path))
@@ -182,7 +182,7 @@ def _write_out(history: History, device: int) -> None:
     try:
         durable.write_out(durable.local(devices | {device}))
     except OSError as e:
-        log.warning("what was put back may not be on the disk yet: %s", e)
+        log.warning("the restored files may not be on the disk yet: %s", e)
 
 
 def _settle(path: str, last: r.Record) -> None:

@@ -45,7 +45,7 @@ class MarkSyncer:
         try:
             threading.Thread(target=self._write, args=(mark, directory, self._valid), name="safety", daemon=True).start()
         except RuntimeError as e:
-            log.warning("mark %d would not hold after a power failure: %s", mark, e)
+            log.warning("mark %d would not survive a power failure: %s", mark, e)
 
     def invalidate(self) -> None:
         """Cancel the effect of running syncs and treat all devices as dirty, because files are about to be rolled back or logging ends."""
@@ -66,7 +66,7 @@ class MarkSyncer:
                 pass  # the job has ended
             except OSError as e:
                 self._owed = None
-                log.warning("mark %d would not hold after a power failure: %s", mark, e)
+                log.warning("mark %d would not survive a power failure: %s", mark, e)
 
 
 def write_out(devices: set[int] | None, root: str = "/") -> None:

@@ -200,7 +200,7 @@ class UndoLog:
             noting, self._active, self.files = self._active, None, {}
             if noting is None:
                 return
-            log.error("what the guest changes in home's files cannot be undone until its next checkpoint: %s", why)
+            log.error("the guest's changes to home's files cannot be undone until its next checkpoint: %s", why)
             noting.abandon(why)
             with syscalls.as_root():
                 for number in self._kept:
