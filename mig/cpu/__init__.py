@@ -1,1 +1,6 @@
-"""What the CPUs of different machines can do, and where a program that has seen one of them may go on."""
+"""CPU feature compatibility: which nodes a program can run on after it has detected the features of one CPU.
+
+Start with ``compatibility.py``, which decides whether a move is safe. ``features.py`` describes a CPU, and ``programs.py`` tracks which
+features a running program may be using. ``masks.py`` restricts a new program to the features that all nodes have (``mosrun
+--anywhere``), and ``frames.py`` detects signal frames, whose layout depends on the CPU.
+"""

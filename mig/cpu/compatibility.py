@@ -1,4 +1,4 @@
-"""Whether a program can go on with another CPU: decided from what it may use and what the CPU can do."""
+"""Decide whether a program can continue on another CPU, from the features that it may be using and those that the CPU has."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ from mig.cpu.features import NOTHING, SAVED, SETS, Abilities
 from mig.model import NodeInfo, ProcessFacts
 
 _SHOWN = 4
-"""Names of features in one sentence."""
+"""Maximum number of names listed in one message."""
 _XSAVE = "xsave"
 ANYWHERE = "mosrun --anywhere starts a job so that it can go to all"
 
 
 def of(node: NodeInfo, me: NodeInfo) -> Abilities | None:
-    """What the CPU of ``node`` can do; None when nobody knows.  A version that does not tell has the same CPU as ``me``, or another."""
+    """Return the features of ``node``'s CPU, or None if unknown. An older node that reports none counts as ``me`` if its CPU is the
+    same.
+    """
     return Abilities.from_text(node.can) or (Abilities.from_text(me.can) if node.cpu == me.cpu else None)
 
 
 def against(uses: Abilities, node: NodeInfo, me: NodeInfo, who: str = "", home: NodeInfo | None = None) -> str:
-    """Why the program ``who`` of ``home`` cannot go on at ``node``; "" when it can."""
+    """Return why the program ``who`` from ``home``, which may be using ``uses``, cannot run on ``node``, or "" if it can."""
     cpu, here = of(node, me), of(me, me)
     if cpu and here and (_XSAVE in cpu.features) != (_XSAVE in here.features):
         old, new = (me, node) if _XSAVE in cpu.features else (node, me)
@@ -43,15 +45,15 @@ def against(uses: Abilities, node: NodeInfo, me: NodeInfo, who: str = "", home: 
 
 
 def other_layout(node: NodeInfo, me: NodeInfo) -> bool:
-    """Whether that CPU lays registers out for a signal handler in another way than this one does (:mod:`mig.cpu.frames`)."""
+    """Return whether ``node``'s CPU saves registers in signal frames in another layout than this one (:mod:`mig.cpu.frames`)."""
     there, here = of(node, me), Abilities.from_text(me.can)
     return bool(there and here and there.layout != here.layout)
 
 
 def refusal(facts: ProcessFacts, home: NodeInfo, me: NodeInfo, nodes: Iterable[NodeInfo]) -> list[str]:
-    """Why this node, ``me``, does not go on with the process of ``facts``, in at most one sentence; ``nodes``: others that may take it.
+    """Return at most one reason why this node, ``me``, cannot run the process in ``facts``. ``nodes`` are alternatives to suggest.
 
-    What a source of an older version does not tell is what ``home`` can do.  Home takes back what such a one has had.
+    If an older source reports no features, those of ``home`` are assumed, and home itself always accepts the process.
     """
     uses = Abilities.from_text(facts.uses)
     if uses is None:
@@ -67,12 +69,12 @@ def refusal(facts: ProcessFacts, home: NodeInfo, me: NodeInfo, nodes: Iterable[N
 
 
 def would_do(uses: Abilities, nodes: Iterable[NodeInfo], me: NodeInfo) -> list[str]:
-    """Names of those of ``nodes`` where a program can go on that uses this."""
+    """Return the names of the ``nodes`` that can run a program which may be using ``uses``."""
     return [n.name for n in nodes if not against(uses, n, me)]
 
 
 def remedy(names: list[str]) -> str:
-    """The end of a sentence that says why it cannot go somewhere; ``names``: where it can."""
+    """Return the advice that ends a CPU refusal, given the ``names`` of the nodes that would work."""
     return f"{_several(names)} would do" if names else f"no other node would do now; {ANYWHERE}"
 
 

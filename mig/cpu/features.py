@@ -1,8 +1,8 @@
-"""The features of a CPU that matter to programs, and the short text in which nodes tell each other of them.
+"""The CPU features that matter to programs, and the compact text in which nodes exchange them.
 
-Counted are the features that a program can use without asking the kernel: it looks for them once, at its start or when it loads a library,
-and then executes their instructions, wherever it is.  Without them it is ended by SIGILL, or (``lzcnt``, ``tzcnt``) it computes something
-else.  Hints that every CPU takes (``erms``, ``prefetchw``, ``hle``) and what is the kernel's business are left out.
+These are the features that a program can use without asking the kernel. It detects them once, at startup or when it loads a library, and
+then executes their instructions wherever it runs. Without them it gets SIGILL or (``lzcnt``, ``tzcnt``) a wrong result. Hints that every
+CPU accepts (``erms``, ``prefetchw``, ``hle``) and kernel-only features are omitted.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from mig.cpu import cpuid
 from mig.records import record
 
 LACKS = "MIG_CPU_LACKS"
-"""Environment of an omdiscd: features, with commas, that it and its helpers take its CPU not to have.  For trials of a mixed pool on one
-machine: the programs see the CPU as it is."""
+"""The environment variable that lists, with commas, features that omdiscd and its helpers pretend the CPU lacks.
+
+It serves to test a mixed pool on one machine. Programs still see the real CPU.
+"""
 
 _FEATURES: tuple[tuple[tuple[int, int, int], dict[int, str]], ...] = (
     ((1, 0, 2), {
@@ -53,25 +55,29 @@ _FEATURES: tuple[tuple[tuple[int, int, int], dict[int, str]], ...] = (
     ((0x80000001, 0, 3), {27: "rdtscp", 30: "3dnowext", 31: "3dnow"}),
     ((0x80000008, 0, 1), {0: "clzero", 4: "rdpru"}),
 )  # fmt: skip
-"""By leaf, subleaf and register of CPUID: bits with their names, mostly the kernel's.  The place of a name in here is its number in the
-text, for ever: new ones go to the end of the last entry, or into a new one."""
+"""The feature names (mostly the kernel's) by bit, for each CPUID leaf, subleaf and register.
+
+A name's position is its permanent number in the text form, so add new names only at the very end.
+"""
 _KNOWN = {(7, 1, 0): (6, 8, 10, 11, 12, 17, 18, 19, 20, 22, 26, 27, 30), (7, 1, 3): (13, 14, 17, 18, 23)}
-"""Bits of newer leaves that are known not to matter.  All others there may be instructions that have no name here yet."""
+"""The bits of newer leaves that are known to be irrelevant. Any other unnamed bit there may be a new instruction."""
 BITS = {r: {bit: name for same, bits in _FEATURES if same == r for bit, name in bits.items()} for r, _ in _FEATURES}
 NAMES = tuple(name for _, bits in _FEATURES for name in bits.values())
 _NUMBERS = {name: i for i, name in enumerate(NAMES)}
 
 YMM, ZMM, TILES, APX = 1 << 2, 7 << 5, 3 << 17, 1 << 19
-"""Sets of registers, as bits of XCR0."""
+"""The XCR0 bits of each register set."""
 _IN_YMM = {"fma", "f16c", "vaes", "vpclmulqdq", "xop", "fma4", "sha512", "sm3", "sm4"}
 SAVED = 1 << 1 | YMM | 1 << 3 | ZMM | APX
-"""What glibc saves each time when it looks up a function for its first call.  It keeps as much room for that as the CPU said at the start
-of the program, and a CPU with more registers writes beyond it."""
+"""The register sets that glibc saves during lazy symbol binding.
+
+glibc sizes the save area at program start, so a CPU with more registers would overrun it.
+"""
 SETS = {"SSE": 1 << 1, "AVX": YMM, "MPX": 1 << 3, "AVX-512": ZMM, "APX": APX}
 
 
 class Asked(Protocol):
-    """See :class:`mig.cpu.cpuid.Asker`."""
+    """The interface of :class:`mig.cpu.cpuid.Asker`, through which :func:`read` queries a CPU."""
 
     def cpuid(self, leaf: int, subleaf: int = 0) -> cpuid.Registers: ...
 
@@ -80,10 +86,11 @@ class Asked(Protocol):
 
 @record(frozen=True)
 class Abilities:
-    """What a CPU can do; or what a program may use of one.
+    """The features that a CPU has, or that a program may be using.
 
-    ``states``: sets of registers that there are; of a program: those that it keeps room for.  ``layout``: where they lie in a signal frame.
-    ``unnamed``: stands for features that have no name here; "" where there are none.
+    * ``states``: the CPU's register sets; for a program, those that it has reserved save space for.
+    * ``layout``: a digest of their positions in a signal frame.
+    * ``unnamed``: a digest of the features that have no name here, or "" if there are none.
     """
 
     features: frozenset[str]
@@ -93,7 +100,7 @@ class Abilities:
 
     @property
     def text(self) -> str:
-        """As it travels: features by number, sets of registers, layout, digest of the rest; 40 characters or less."""
+        """The wire form, at most 40 characters: the feature mask, the register sets, the layout and the unnamed features."""
         mask = 0
         for name in self.features:
             mask |= 1 << (_NUMBERS[name] if name in _NUMBERS else int(name.rpartition(" ")[2]))
@@ -102,7 +109,7 @@ class Abilities:
     @classmethod
     @functools.lru_cache(maxsize=100)
     def from_text(cls, text: str) -> Self | None:
-        """None for what is no such text, as that of a node that does not tell."""
+        """Parse the wire form. Return None if it is invalid or empty, as from a node that reports no features."""
         parts = text.split(".")
         try:
             mask, states = int(parts[0], 16), int(parts[1], 16)
@@ -115,23 +122,23 @@ class Abilities:
         return cls(frozenset(NAMES[i] if i < len(NAMES) else f"feature {i}" for i in numbers), states, layout, unnamed)
 
     def without(self, names: Iterable[str]) -> Self:
-        """Without these features, those that need the same registers, and these registers."""
-        gone = {*names}
+        """Return a copy without these features, their register sets, and the other features that need those registers."""
+        removed = {*names}
         states = self.states
         for name, registers in (("avx", YMM | ZMM | TILES | APX), ("avx512f", ZMM)):
-            if name in gone:
+            if name in removed:
                 states &= ~registers
         layout = self.layout if states == self.states else _digest((self.layout, states))
-        left = frozenset(f for f in self.features - gone if not _registers(f) & ~states)
+        left = frozenset(f for f in self.features - removed if not _registers(f) & ~states)
         return replace(self, features=left, states=states, layout=layout)
 
     @property
     def started(self) -> Self:
-        """What a program may use that was started on this CPU."""
+        """The features that a program may be using if it was started on this CPU."""
         return replace(self, states=self.states & SAVED, layout="")
 
     def joined(self, other: Self) -> Self:
-        """What two programs use that move together: the features of both, and only the room that both keep."""
+        """Combine two programs that move together: the union of their features, and the intersection of their register sets."""
         unnamed = self.unnamed or other.unnamed
         if other.unnamed not in ("", unnamed):
             unnamed = "several"  # what no CPU says of itself
@@ -139,18 +146,18 @@ class Abilities:
 
 
 NOTHING = Abilities(frozenset())
-"""What a program uses that has not begun."""
+"""The features used by a program that has not started yet: none."""
 
 
 def in_common(cpus: Iterable[Abilities]) -> Abilities:
-    """What a program may use that is to run on all of these."""
+    """Return the features that a program may use if it has to run on all of these CPUs."""
     found = list(cpus)
     features = frozenset.intersection(*(c.features for c in found)) if found else frozenset()
     return Abilities(features, functools.reduce(int.__and__, (c.states for c in found), -1) if found else SAVED)
 
 
 def read(asked: Asked) -> Abilities:
-    """What this CPU says, and the kernel allows."""
+    """Return the features that the CPU reports and whose registers the kernel has enabled."""
     states = asked.states()
     features, rest = set(), []
     for (leaf, subleaf, register), bits in BITS.items():
@@ -168,7 +175,7 @@ def read(asked: Asked) -> Abilities:
 
 @functools.cache
 def here() -> Abilities | None:
-    """Those of this machine, without what :data:`LACKS` names; None where programs cannot be asked to find out."""
+    """Return this machine's CPU features, minus those in :data:`LACKS`, or None if CPUID cannot be executed."""
     try:
         found = read(cpuid.Asker())
     except OSError:
@@ -178,7 +185,7 @@ def here() -> Abilities | None:
 
 
 def _registers(feature: str) -> int:
-    """The sets of registers that it works with."""
+    """Return the XCR0 mask of the register sets that a feature needs."""
     if feature.startswith("avx512"):
         return YMM | ZMM
     if feature.startswith("amx"):

@@ -1,7 +1,7 @@
-"""Whether a thread is in a signal handler.
+"""Detect whether a thread is inside a signal handler.
 
-At the end of a handler the kernel takes the registers from where it had put them: on the stack, in the order and size of the CPU of
-then.  On a CPU with another layout it would read some of them from the wrong place, or leave them out, without a word.
+When a handler returns, the kernel reloads the registers from the signal frame, which has the layout of the CPU that saved them. A CPU
+with another layout would silently load some registers from the wrong place, or skip them.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from collections.abc import Iterable
 from mig.kernel import libc, procfs
 
 _MAGIC = 0x46505853, 0x46505845
-"""FP_XSTATE_MAGIC1 and 2 of the kernel: in the area of the registers, and right behind it."""
+"""The kernel's FP_XSTATE_MAGIC1 and FP_XSTATE_MAGIC2, which are inside and directly after the saved register area."""
 _AT = 464
-"""Bytes from the beginning of that area, which is aligned to 64, to its first magic number, sizes and set of registers."""
-_LOOKS, _PAUSE_S = 100, 0.001
+"""Offset of the first magic number, followed by the sizes and register sets, in the 64-byte aligned register area."""
+_MAX_POLLS, _PAUSE_S = 100, 0.001
 _MOST = 8 << 20
-"""Bytes of a stack that are looked through: as much as it has by default."""
+"""Maximum number of stack bytes to search, which is the default stack size."""
 
 
 def in_handler(pid: int) -> bool:
-    """Whether a thread of ``pid``, which stands still, has yet to return from one."""
+    """Return whether a thread of the frozen process ``pid`` is inside a signal handler."""
     stacks = procfs.maps(pid)
     for tid in procfs.threads(pid):
         if (at := at_rest(pid, tid)) is None:
-            return True  # who knows
+            return True  # unknown, so assume that it is
         stack = next((m for m in stacks if m.start <= at.sp < m.end), None)
         if stack is None:
             continue  # it has ended, and has none
@@ -37,8 +37,8 @@ def in_handler(pid: int) -> bool:
 
 
 def at_rest(pid: int, tid: int) -> procfs.Syscall | None:
-    """Where a frozen thread stands; None when it does not stand still."""
-    for _ in range(_LOOKS):
+    """Return a frozen thread's system call, stack pointer and program counter, or None if it keeps running."""
+    for _ in range(_MAX_POLLS):
         if call := procfs.syscall(pid, tid):
             return call
         time.sleep(_PAUSE_S)  # the freezer counts it as frozen just before it leaves its CPU
@@ -46,7 +46,7 @@ def at_rest(pid: int, tid: int) -> procfs.Syscall | None:
 
 
 def any_in_handler(pids: Iterable[int]) -> int:
-    """The first of these processes that is in one; 0 when none is."""
+    """Return the PID of the first of these processes that is inside a signal handler, or 0 if none is."""
     for pid in pids:
         try:
             if in_handler(pid):
@@ -57,7 +57,7 @@ def any_in_handler(pids: Iterable[int]) -> int:
 
 
 def has_frame(memory: bytes) -> bool:
-    """Whether registers saved for a handler lie in this memory, which begins at a multiple of 64."""
+    """Return whether ``memory``, which starts at a 64-byte boundary, contains the saved registers of a signal frame."""
     first = struct.pack("<I", _MAGIC[0])
     at = memory.find(first)
     while at >= 0:

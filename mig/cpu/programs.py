@@ -1,7 +1,7 @@
-"""What running programs may use of a CPU: that which they found when they were started, or when they loaded a library.
+"""Track which CPU features running programs may be using: those that they could detect at startup or when they loaded a library.
 
-A program that was told to use less says so in its environment (:data:`TOLD`, set by ``mosrun --anywhere``).  That is believed of those that
-have a dynamic linker, whose C library obeys; a static one may have asked the CPU itself.
+A program that was restricted to fewer features has them in its environment (:data:`TOLD`, set by ``mosrun --anywhere``). That is trusted
+only for dynamically linked programs, whose C library honours it; a static one may have run CPUID itself.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ from mig.cpu.features import NOTHING, Abilities
 from mig.kernel import procfs
 
 TOLD = "MOSRUN_CPU"
-"""In the environment of a program: the text of the :class:`Abilities` that it was told to use."""
+"""The environment variable with the text of the :class:`Abilities` to which a program was restricted."""
 _AT_BASE = 7
 _ADDR_NO_RANDOMIZE = 0x0040000
 
 
 def started_here(pids: Iterable[int], here: Abilities) -> dict[int, Abilities]:
-    """What each of these processes may use that were started on this machine."""
-    return {p: _told(p) or here.started for p in pids}
+    """Return the features that each of these processes, all started on this machine, may be using."""
+    return {p: _declared(p) or here.started for p in pids}
 
 
 def together(each: Mapping[int, Abilities]) -> Abilities:
-    """What they use as they move together."""
+    """Return the combined features of processes that move together."""
     return functools.reduce(Abilities.joined, {id(a): a for a in each.values()}.values(), NOTHING)  # mostly all have the same
 
 
 class Stay:
-    """A guest on this machine.
+    """Tracks the CPU features that a guest may be using while it runs on this machine.
 
-    Its processes may use what they came with.  What it starts here, and who loads a library here, may use this machine's CPU as well.
+    Each process keeps the features that it arrived with. One that execs or loads a library here may also use this CPU's features.
     """
 
     def __init__(self, here: Abilities) -> None:
@@ -43,25 +43,25 @@ class Stay:
         self._all_the_same = False
 
     def arrived(self, brought: Mapping[int, Abilities]) -> None:
-        """They are in memory as they came and have not run yet; ``brought``: what each of them may use."""
+        """Record the features that each restored process ``brought``. Call this before the processes resume."""
         self._all_the_same = all(a == self._here.started for a in brought.values())
         if not self._all_the_same:
             # one that has not begun will find this CPU, wherever it goes on from here
             self._known = {_exec(p): (_code(p), a) for p, a in brought.items() if a != NOTHING}
 
     def uses(self, pids: Iterable[int]) -> dict[int, Abilities]:
-        """What each may use by now."""
+        """Return the features that each of these processes may be using by now."""
         if self._all_the_same:
             return dict.fromkeys(pids, self._here.started)
         found = {}
         for p in pids:
             code, brought = self._known.get(_exec(p), (frozenset(), NOTHING))
-            found[p] = brought if code and _code(p) <= code else brought.joined(_told(p) or self._here.started)
+            found[p] = brought if code and _code(p) <= code else brought.joined(_declared(p) or self._here.started)
         return found
 
 
 def _exec(pid: int) -> bytes:
-    """Tells one exec from others, as the kernel gives each other addresses; children that have not called exec have their parent's."""
+    """Return an identifier of the process's current exec: its auxv, which ASLR makes unique. Forked children share their parent's."""
     try:
         if int(Path(f"/proc/{pid}/personality").read_text(), 16) & _ADDR_NO_RANDOMIZE:
             return os.urandom(16)  # nothing tells them apart
@@ -71,19 +71,19 @@ def _exec(pid: int) -> bytes:
 
 
 def _code(pid: int) -> frozenset[int]:
-    """Where programs and libraries lie in its memory."""
+    """Return the start addresses of the process's executable file mappings."""
     try:
         return frozenset(m.start for m in procfs.maps(pid) if "x" in m.perms and m.path.startswith("/"))
     except ProcessLookupError:
         return frozenset()
 
 
-def _told(pid: int) -> Abilities | None:
+def _declared(pid: int) -> Abilities | None:
     try:
         environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
         text = next((v for v in environment if v.startswith(TOLD.encode() + b"=")), b"").partition(b"=")[2].decode(errors="replace")
-        told = Abilities.from_text(text)
-        return told if told is not None and _has_linker(pid) else None
+        declared = Abilities.from_text(text)
+        return declared if declared is not None and _has_linker(pid) else None
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
 

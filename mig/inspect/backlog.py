@@ -1,7 +1,7 @@
-"""Connections by unix sockets that wait to be accepted, at a tree that stands still: which of them cannot be carried now.
+"""Check a frozen tree for unaccepted Unix socket connections that CRIU cannot dump.
 
-CRIU makes such a connection anew, as long as both ends are the tree's, are open, and nothing has been sent: what was sent lies in a queue
-that nobody can read but who accepts (it refuses to dump that).  A server accepts within moments, so a freeze that finds one is tried again.
+CRIU can recreate such a connection if both ends belong to the tree, both are open, and no data has been sent; sent data is in a queue
+that can only be read after accept(2). Servers accept quickly, so a freeze that finds such a connection is retried.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from mig.inspect.sockets import UnixDiag
 
 
 def not_now(diag: UnixDiag, pids: Iterable[int]) -> str:
-    """What stands in the way, as the end of "it has …"; "" if nothing does.  ``pids``: all processes of the frozen tree.
+    """Return what prevents dumping the frozen processes ``pids`` now, phrased to follow "it has …", or "" if nothing does.
 
-    Costs one question to the kernel about listening sockets, and more only when a connection waits at any of this network namespace.
+    Costs one sock_diag query, and more only if some listener in this network namespace has a pending connection.
     """
     if not (waiting := diag.unaccepted()):
         return ""
@@ -34,7 +34,7 @@ def not_now(diag: UnixDiag, pids: Iterable[int]) -> str:
 
 
 def _sockets(pid: int) -> set[int]:
-    """Inodes of the sockets that a process has open."""
+    """Return the inodes of the sockets that a process has open."""
     out = set()
     try:
         with os.scandir(f"/proc/{pid}/fd") as fds:

@@ -1,4 +1,4 @@
-"""What the command line of a well-known program tells about its use of device numbers (``st_dev``).  No I/O."""
+"""Infer from the command line of a well-known program whether it depends on device numbers (``st_dev``). No I/O."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ _ONE_FILE_SYSTEM = {"-xdev", "--xdev", "-one-file-system", "--one-filesystem", "
 _SHORT_X = {"cp", "du", "rsync", "tree", "ncdu", "restic", "borg"}
 """Programs whose ``-x`` means ``--one-file-system``."""
 _ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs"}
-"""They recognize hard links, or directories that they return to, by device and inode."""
+"""Programs that always identify hard links, or the directories that they return to, by device and inode."""
 _WITH_OPTION = {
     "cp": ("aRrd", "--archive", "--recursive"), "rm": ("Rr", "--recursive"), "chmod": ("R", "--recursive"), "chown": ("R", "--recursive"),
     "chgrp": ("R", "--recursive"), "rsync": ("H", "--hard-links"), "tail": ("F", "--follow=name"),
 }  # fmt: skip
-"""These do with one of these short options, or long ones.  ``tail -F`` would take its file for a new one, and repeat it."""
+"""Programs that compare devices when given one of these short or long options. ``tail -F`` would take its file for a new one."""
 
 
 def stays_on_one_filesystem(argv: Sequence[str]) -> bool:
@@ -35,7 +35,7 @@ def compares_devices(argv: Sequence[str]) -> bool:
 
 
 def operands(argv: Sequence[str]) -> list[str]:
-    """Every path at which the program may have been told to start, relative to its working directory."""
+    """Return every path, relative to the working directory, that the command line may name as a starting point."""
     paths = [a for a in argv[1:] if not a.startswith("-")]
     bases = [b for a, b in pairwise(argv) if a in ("-C", "--directory")]  # of tar
     bases += [a.removeprefix(o) for a in argv for o in ("-C", "--directory=") if a.startswith(o) and a != o]

@@ -1,4 +1,4 @@
-"""Finding the processes of a tree that depend on the device number of their files.  Cheap enough for the pause of a move."""
+"""Find the processes of a tree that depend on the device number of their files. This is cheap enough for the pause of a move."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ _READ_WRITE = stat.S_IRUSR | stat.S_IWUSR
 
 
 def reasons(targets: procfs.Targets, *, hdf5: bool = True) -> list[str]:
-    """Why the processes with these descriptors must not see another device number.  ``hdf5``: count that library, which fails with an
-    error where the others give a wrong result."""
+    """Return a message for each process in ``targets`` that would misbehave if the device number of its files changed.
+
+    ``hdf5`` includes users of that library, which fails with an error where the others give a wrong result.
+    """
     found = []
     for pid, its in targets.items():
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # it has ended, or closed what we were looking at
@@ -41,7 +43,7 @@ def _uses(pid: int, paths: dict[int, str], *, hdf5: bool) -> Iterator[tuple[str,
 
 
 def _walked(pid: int, paths: dict[int, str]) -> Iterator[tuple[int, str]]:
-    """Directories that it has read from, while it has a directory below them open as well."""
+    """Yield the directories that the process is reading while it also has a subdirectory open, which indicates a tree walk."""
     by_path = {path: fd for fd, path in paths.items()}
     for inner, path in paths.items():
         while path != "/":

@@ -1,6 +1,6 @@
-"""Everything about a tree of processes that a move must know, read from /proc without touching the processes.
+"""Collect everything that a move needs to know about a process tree, from /proc and without disturbing the processes.
 
-It costs about a millisecond a process, plus one pass over the descriptors of all processes where something may be shared.
+This costs about a millisecond per process, plus one pass over all descriptors on the machine if something may be shared.
 """
 
 from __future__ import annotations
@@ -26,42 +26,41 @@ from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
-_LOOKS = 8
-"""Looks at a tree that forks or connects all the time, and about which something is found, before that is believed."""
+_MAX_INSPECTIONS = 8
+"""Maximum number of inspections of a tree that keeps forking or connecting, before an obstacle is accepted as real."""
 _PAUSE_S = 0.001
-"""Seconds by which each of them is later than the one before: whom it shall see act needs a CPU."""
+"""Seconds added to the delay before each further inspection, so that the tree gets CPU time to change."""
 
 
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
     asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
 ) -> ProcessFacts:  # fmt: skip
-    """The facts of ``pid`` and its descendants, with every reason against a move.
+    """Return the facts of ``pid`` (in our PID namespace) and its descendants, including every reason against moving them.
 
-    ``pid`` is a number of our own pid namespace.  At home (``guest=False``) that is also the number in the facts.  A keeper asks about
-    its guest with ``guest=True``: then all numbers in the facts are those that the guest sees, which are those at home; its namespaces
-    are its cell, nothing around it counts but (``at_home``) who maps the same files, and ``known_pipes`` maps the keys of what the keeper
-    serves (a pipe's is ``pipe:[INO]`` as in the cell) to their external ids.
+    A keeper inspects its guest with ``guest=True``. The facts then use the guest's own PIDs, which are those at home, and outside
+    processes are ignored, except ``at_home`` for shared mappings. ``known_pipes`` maps the link targets of what the keeper proxies
+    (``pipe:[INO]``) to external IDs.
 
-    ``ignore``: processes outside of the tree that do not count as holders, such as our own helpers that have duplicates of descriptors.
-    ``asker``: pid of whoever asks for the move; it is named if it is in the tree, and what it has open is not.
-    ``frozen``: it stands still, so that another look would find the same.
-    ``homes_network``: of a guest, whether it has that.
-    ``by_hand``: its user has ordered the move.
-    ``other_mounts``: ids of mounts outside its namespace from which it may have files open.
+    * ``ignore``: outside processes that do not count as holders, such as our helpers with duplicated descriptors.
+    * ``asker``: the PID that requested the move. If it is in the tree it is reported, and its descriptors are not.
+    * ``frozen``: the tree is frozen, so one inspection is enough.
+    * ``homes_network``: whether a guest uses home's network.
+    * ``by_hand``: the user requested the move.
+    * ``other_mounts``: IDs of mounts outside the tree's namespace on which it may have files open.
 
-    Raises ``ProcessLookupError`` when there is no such process.
+    Raises ``ProcessLookupError`` if there is no such process.
     """
-    for n in range(1 if frozen else _LOOKS):
+    for n in range(1 if frozen else _MAX_INSPECTIONS):
         time.sleep(n * _PAUSE_S)
-        facts = _look(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts)
+        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts)
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
     return facts
 
 
-def _look(
+def _inspect(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
     other_mounts: Collection[int],
 ) -> ProcessFacts:  # fmt: skip
@@ -108,18 +107,18 @@ def _look(
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
-        # a child that was born in between passes for a stranger, and one that has not called exec yet has its parent's memory
+        # A child born meanwhile looks like an outside process, and one that has not called exec yet shares its parent's memory.
         passing=any(m.borrows_memory_of for m in scene.members)
-        or _half_seen(scene)
+        or _has_unowned_peer(scene)
         or procfs.tree(pid) != before
-        or _strangers_ended(scene),  # asked last: a child that the tree has no more has ended by then
+        or _holder_exited(scene),  # asked last: a child that the tree has no more has ended by then
     )
 
 
 def _scene(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool
 ) -> tuple[Scene, dict[int, procfs.Status]]:
-    """What is to be judged, and the status of each member by its number in our own pid namespace."""
+    """Return the snapshot of the tree, and each member's status by its PID in our namespace."""
     members = []
     outer: dict[int, procfs.Status] = {}
     diag = sockets.UnixDiag(pid)
@@ -154,21 +153,20 @@ def _scene(
     ), outer  # fmt: skip
 
 
-def _half_seen(scene: Scene) -> bool:
-    """Whether a connection has an end that nobody was seen to hold: it was made or closed between the looks at its two processes, or the
-    other has closed it and this one has not yet noticed."""
+def _has_unowned_peer(scene: Scene) -> bool:
+    """Return whether a Unix socket's peer has no known holder, which suggests that it was opened or closed during the inspection."""
     ends = {f"socket:[{f.socket.peer}]" for m in scene.members for f in m.files if f.socket and f.socket.peer}
     return any(e not in scene.held for e in ends - scene.targets)
 
 
-def _strangers_ended(scene: Scene) -> bool:
-    """Whether somebody outside who was found to hold something is no more, as a child that lived for less time than the look took."""
+def _holder_exited(scene: Scene) -> bool:
+    """Return whether an outside holder has exited since it was found, as a short-lived child of the tree does."""
     found = {h.pid for kind in (scene.held, scene.same, scene.mapped) for holders in kind.values() for h in holders}
     return any(not os.path.exists(f"/proc/{p}") for p in found)
 
 
 def _mounts(pid: int) -> tuple[frozenset[int] | None, tuple[str, ...]]:
-    """Mount ids of the namespace of ``pid`` (None when its root hides some of them), and where hugetlbfs is mounted."""
+    """Return the mount IDs in the namespace of ``pid`` (None if its root hides some), and the hugetlbfs mount points."""
     try:
         whose = "self" if procfs.ns(pid, "mnt") == procfs.ns(os.getpid(), "mnt") else str(pid)
         known = mounts.parse_info(Path(f"/proc/{whose}/mountinfo").read_bytes())
@@ -179,7 +177,7 @@ def _mounts(pid: int) -> tuple[frozenset[int] | None, tuple[str, ...]]:
 
 
 def _inner(pid: int) -> int:
-    """The number of a process in its innermost pid namespace; 0 or -1 (nobody) stay."""
+    """Return a process's PID in its innermost namespace, or 0 if it has exited. 0 and -1 are returned unchanged."""
     if pid <= 0:
         return pid
     try:
@@ -204,7 +202,7 @@ def _inner_thread(pid: int, tid: int) -> int:
 
 
 def _memory(fields: dict[str, str]) -> int:
-    """Bytes that have to travel: anonymous, shared and swapped out."""
+    """Return the number of bytes that a move has to transfer: anonymous, shared and swapped-out memory."""
     return sum(int(fields[k].split()[0]) * 1024 for k in ("RssAnon", "RssShmem", "VmSwap") if k in fields)
 
 
@@ -220,10 +218,10 @@ def _cpu(pids: list[int]) -> float:
 
 
 def _pipes(scene: Scene, known: dict[str, int]) -> list[External]:
-    """Pipes whose other end is outside of the tree (for guests: those that the keeper serves); all others travel inside the image.
+    """Return the pipes whose other end is outside the tree (for a guest: those that its keeper proxies). CRIU dumps all others.
 
-    An end whose other end we see nowhere counts as well: its holder may be in a pid namespace above ours, and if there is none,
-    the proxy passes on just that (end of file, or EPIPE).
+    A pipe whose other end is not found counts too: its holder may be in an outer PID namespace, and if there is none, the proxy passes
+    on EOF or EPIPE.
     """
     holders: dict[str, list[list[int]]] = {}
     for m in scene.members:
@@ -244,7 +242,7 @@ def _pipes(scene: Scene, known: dict[str, int]) -> list[External]:
 
 
 def _services(scene: Scene, known: dict[str, int], free_id: int) -> list[External]:
-    """Connections by unix socket to services that stay at home."""
+    """Return the tree's Unix socket connections to services that stay at home."""
     holders: dict[str, list[list[int]]] = {}
     ends: dict[str, Socket] = {}
     for m in scene.members:

@@ -1,7 +1,7 @@
-"""Threads that have run into a fault and are stopped on the way to its signal.
+"""Detect threads that were frozen between a fault and the delivery of its signal.
 
-The kernel hands out such a signal before any other, even while it is blocked, and so also to the code by which CRIU looks at a process
-from within: the dump fails.  Runtimes that take null pointers, guard pages or refused system calls as ordinary events stand there often.
+The kernel delivers such a signal first, even if it is blocked, so it hits CRIU's parasite code and the dump fails. Runtimes that handle
+null pointers, guard pages or refused system calls as ordinary events are often in this state.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def takes_calls(pids: Iterable[int]) -> bool:
 
 
 def first(pids: Iterable[int], in_calls: Collection[int] = ()) -> int:
-    """The process of a frozen thread that stands there, 0: none.  ``in_calls``: threads that need no look."""
+    """Return the PID of a frozen process that has a fault signal pending, or 0. The threads in ``in_calls`` are skipped."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             for tid in procfs.threads(pid):

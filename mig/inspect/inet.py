@@ -1,4 +1,4 @@
-"""State of a TCP or UDP socket that no move can carry."""
+"""Detect state of a TCP or UDP socket that a move cannot preserve."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _INSTRUCTION = 8
 """Bytes of one instruction of classic BPF."""
 _BY_FAMILY, _INFO = 20, 2
 _IDLE = slice(44, 48)
-"""``tcpi_last_data_sent``: milliseconds since the handshake, for a connection that has sent nothing."""
+"""The position of ``tcpi_last_data_sent``, which is the milliseconds since the handshake if a connection has sent nothing."""
 _POLL_S = 0.02
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def extra_state(s: socket.socket, protocol: int) -> str:
-    """What the kernel keeps for this socket and a restored one would silently lack; "" for nothing."""
+    """Return a description of kernel state that this socket has and a restored one would silently lack, or "" if there is none."""
     if protocol == socket.IPPROTO_TCP and (ulp := s.getsockopt(protocol, _TCP_ULP, 16).rstrip(b"\0").decode()):
         return "kernel TLS" if ulp == "tls" else f"the upper layer protocol {ulp}"
     if protocol == socket.IPPROTO_UDP and s.getsockopt(protocol, _UDP_CORK):
@@ -40,7 +40,7 @@ def extra_state(s: socket.socket, protocol: int) -> str:
 
 
 def _classic_filter(s: socket.socket) -> int:
-    """Bytes that its classic BPF filter is charged; 0 without one."""
+    """Return the number of bytes that the socket is charged for its classic BPF filter, or 0 if it has none."""
     count = ctypes.c_uint(0)  # SO_GET_FILTER counts instructions, so Python's getsockopt would overrun its buffer
     if _libc.getsockopt(s.fileno(), socket.SOL_SOCKET, _SO_FILTER, None, ctypes.byref(count)) or not count.value:
         return 0  # EACCES: an eBPF program
@@ -71,7 +71,7 @@ def is_stalled(s: socket.socket, pid: int) -> bool:
 
 
 def _waiting(s: socket.socket, pid: int) -> dict[bytes, float]:
-    """Seconds for which each connection has been in the accept queue, by its cookie."""
+    """Return how many seconds each connection has been in the accept queue, by socket cookie."""
     host, port = s.getsockname()[:2]
     request = struct.pack("=BBBxI", s.family, socket.IPPROTO_TCP, 1 << _INFO - 1, 1 << ESTABLISHED | 1 << CLOSE_WAIT)
     found = {}

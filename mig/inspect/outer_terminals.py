@@ -1,4 +1,4 @@
-"""The terminals of a tree whose masters are outside of it: home's agent and the keeper carry them over the network."""
+"""Find the terminals of a tree whose masters are outside it. The home agent and the keeper relay these over the network."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from mig.kernel.tty_devices import DEV_PTMX, pts_index
 from mig.model import External
 
 CONTROLLING = "tty"
-"""The key of the root's controlling terminal; others have that and their number."""
+"""The external key of the root's controlling terminal. Other terminals have this key plus their number."""
 
 
 def key(index: int, tty_nr: int) -> str:
-    """The key of terminal ``index`` for a tree whose root has the controlling terminal ``tty_nr``."""
+    """Return the external key of pty ``index`` for a tree whose root has the controlling terminal ``tty_nr``."""
     return CONTROLLING if index == pts_index(tty_nr) else f"{CONTROLLING}:{index}"
 
 
 def count(scene: Scene) -> int:
-    """How many descriptions, at most, lead to a pseudo-terminal or its master, hung up ones too."""
+    """Return an upper bound on the tree's open descriptions of pty slaves and masters, including hung-up ones."""
     return sum(f.rdev == DEV_PTMX or pts_index(f.rdev) >= 0 for m in scene.members for f in m.files)
 
 
 def outer_terminals(scene: Scene, outer: Sequence[int], known: dict[str, int], free_id: int) -> Iterator[External]:
-    """The controlling terminal of the root first, then all others that are open.
+    """Yield an external for each terminal whose master is outside the tree, starting with the root's controlling terminal.
 
-    ``outer``: the members as our own pid namespace numbers them.  ``known``: ids by key; others are numbered from ``free_id`` on.
+    ``outer`` has the members' PIDs in our namespace. ``known`` has existing IDs by key; new ones are numbered from ``free_id``.
     """
     holders: dict[int, list[list[int]]] = {}
     paths: dict[int, list[str]] = {}
@@ -51,7 +51,7 @@ def outer_terminals(scene: Scene, outer: Sequence[int], known: dict[str, int], f
 
 
 def _settings(index: int, paths: list[str]) -> tuple[list[object], bytes] | None:
-    """Modes and window size; None when the terminal was hung up, or is of another devpts."""
+    """Return a pty's termios modes and window size, or None if it is hung up or belongs to another devpts instance."""
     for path in paths:
         try:
             # a new description: O_NONBLOCK on it does not reach the guest's own

@@ -1,4 +1,4 @@
-"""Who else on this machine holds what a tree holds: one pass over /proc, and only for what can be shared with effect."""
+"""Find the processes outside a tree that share its pipes, sockets, files or memory, in one pass over /proc."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
 
 class Around:
-    """Holders outside of a tree; see :class:`~mig.inspect.snapshot.Scene` for the maps."""
+    """The outside processes that share something with a tree. See :class:`~mig.inspect.snapshot.Scene` for the three maps."""
 
     def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
-        """``inside``: processes that do not count, as we number them.  ``guest``: of the tree, which shares memory and named pipes only."""
+        """Scan /proc, skipping the PIDs in ``inside``. For a ``guest`` only shared memory and named pipes are considered."""
         self.held: dict[str, list[Holder]] = {}
         self.same: dict[tuple[int, int], list[Holder]] = {}
         self.mapped: dict[Place, list[Holder]] = {}
@@ -123,7 +123,7 @@ class Around:
             self.held.setdefault(slave, []).append(Holder(pid, st.comm))
 
     def _same_ptys(self, pid: int, slave: str) -> bool:
-        """Whether this name is the same terminal there: containers have terminals of their own, with the same numbers."""
+        """Return whether ``slave`` is the same terminal for process ``pid``. Containers have their own ptys with the same numbers."""
         ours, theirs = self._ptys[slave], mounts.device(pid, "/dev/pts")
         return not (ours and theirs) or ours == theirs
 
@@ -140,10 +140,10 @@ class Around:
 
 
 def deleted(f: OpenFile) -> bool:
-    """A regular file without a name: elsewhere only a copy of it can be opened."""
+    """Return whether the descriptor is an unlinked regular file, of which another node could only have a copy."""
     return stat.S_ISREG(f.mode) and f.target.endswith(" (deleted)") and not f.target.startswith("/memfd:")
 
 
 def used_in_turns(f: OpenFile) -> bool:
-    """A regular file whose offset matters to whoever shares the description: one that is not always written at its end."""
+    """Return whether the descriptor is a regular file whose offset matters to others that share it, so not one opened with O_APPEND."""
     return stat.S_ISREG(f.mode) and not f.flags & (os.O_APPEND | os.O_PATH) and not f.target.startswith("/memfd:")

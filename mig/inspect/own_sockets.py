@@ -1,7 +1,7 @@
-"""Whether the named unix sockets of a tree are for its own processes alone, so that they may go along with it.
+"""Record that a tree's named Unix sockets are used only by its own processes, so that they can move with it.
 
-What a name is for cannot be seen: the user says so (``mosrun -S``, ``migrate --own-sockets``), and a file in the run-time directory
-remembers it, where every helper that looks at the process finds it.  Python's multiprocessing has names that speak for themselves.
+This cannot be detected, so the user declares it (``mosrun -S``, ``migrate --own-sockets``). A file in the run-time directory keeps the
+declaration for every helper that inspects the process. The sockets of Python's multiprocessing are recognized by name.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ KNOWN = re.compile(r"/pymp-[^/]+/listener-[^/]+$")
 
 
 def declare(pid: int) -> None:
-    """The sockets of ``pid`` and all below it are its own from now on.  Raises ``ProcessLookupError`` when there is no such process."""
+    """Declare the named sockets of ``pid`` and its descendants private to that tree. Raises ``ProcessLookupError``."""
     start = procfs.stat(pid).start
     paths.OWN_SOCKETS.mkdir(mode=0o755, parents=True, exist_ok=True)
     for name in os.listdir(paths.OWN_SOCKETS):
@@ -30,7 +30,7 @@ def declare(pid: int) -> None:
 
 
 def declared(pid: int) -> bool:
-    """Whether :func:`declare` was called for the process that has this number now."""
+    """Return whether :func:`declare` was called for the process that has this PID now."""
     try:
         return (paths.OWN_SOCKETS / f"{pid}").read_text() == str(procfs.stat(pid).start)
     except (FileNotFoundError, ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Reading one process of a tree from /proc, as far as it matters for a move."""
+"""Read the state of one process that matters for a move from /proc."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from mig.kernel.tty_devices import device_of
 
 _FUSE = 0x65735546
 _AT_RANDOM = 25
-"""The entry of /proc/PID/auxv that tells where 16 random bytes lie, which are others in each program that is started."""
+"""The auxv entry with the address of 16 random bytes, which differ for every exec."""
 _FILES_GONE = (errno.ECONNABORTED, errno.ENOTCONN)
-"""What a FUSE mount says whose server has gone."""
+"""The errnos of a FUSE mount whose server has exited."""
 NAMESPACES = {"mnt": "mnt", "pid": "pid", "net": "net", "ipc": "ipc", "uts": "uts", "user": "user", "cgroup": "cgroup",
               "time": "time", "time_for_children": "time"}  # fmt: skip
-"""What a user calls each of /proc/PID/ns."""
+"""The user-facing name of each entry in /proc/PID/ns."""
 OUR_PROGRAMS = {"omdiscd": "omdiscd", "moslab": "moslab", "criu": "criu"}
 OUR_MODULES = {
     "mig.agent.main": "a home agent",
@@ -36,11 +36,11 @@ OUR_MODULES = {
 
 
 def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDiag) -> Member:
-    """What there is to see of ``pid`` (a number of our own pid namespace); raises ``ProcessLookupError`` when it is gone."""
+    """Inspect the process ``pid`` (in our PID namespace). Raises ``ProcessLookupError`` if it has exited."""
     st = procfs.stat(pid)
 
     def inner(key: str, outer: int) -> int:
-        """The number in the process's innermost pid namespace; 0 where what is meant is not in there."""
+        """Return a guest's ID ``key`` in its innermost PID namespace (0 if it has none there), and ``outer`` for a process at home."""
         return int(status.fields[key].split()[-1]) if guest and key in status.fields else outer
 
     base = Member(
@@ -93,7 +93,7 @@ def _foreign_namespaces(pid: int) -> tuple[str, ...]:
 
 
 def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: bool = False) -> OpenFile | None:
-    """A descriptor with what its kind needs; None when it was closed while we looked."""
+    """Inspect one descriptor, with the details that its kind needs. Return None if it was closed meanwhile."""
     f = OpenFile(d.fd, d.target, d.flags, d.pos, d.mnt_id)
     try:
         if d.target.startswith("socket:["):
@@ -137,12 +137,12 @@ def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: 
 
 
 def _shows_its_memory(pid: int, fd: int) -> bool:
-    """Whether the memory behind this descriptor is what the process has now, not what it had before it started another program."""
+    """Return whether this /proc/PID/mem descriptor refers to the process's current address space, not one from before an exec."""
     auxv = procfs.read(f"/proc/{pid}/auxv")
     at = next((value for kind, value in struct.iter_unpack("@LL", auxv[: len(auxv) // 16 * 16]) if kind == _AT_RANDOM), 0)
-    with open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as there, open(f"/proc/{pid}/{kernel_files.MEMORY}", "rb", buffering=0) as now:
+    with open(libc.pidfd_getfd(pid, fd), "rb", buffering=0) as held, open(f"/proc/{pid}/{kernel_files.MEMORY}", "rb", buffering=0) as now:
         try:
-            return os.pread(there.fileno(), 16, at) == os.pread(now.fileno(), 16, at) != b""
+            return os.pread(held.fileno(), 16, at) == os.pread(now.fileno(), 16, at) != b""
         except OSError as e:
             if e.errno != errno.EIO:  # nothing is mapped there: it is another process's
                 raise
@@ -158,7 +158,7 @@ def _filesystem(path: str) -> int:
 
 
 def _terminal(pid: int, fd: int) -> int:
-    """The terminal behind a descriptor, for a master that of its slave; 0 for one that was hung up."""
+    """Return the device number of the terminal behind a descriptor (for a master, of its slave), or 0 if it is hung up."""
     try:
         copy = libc.pidfd_getfd(pid, fd)
     except OSError as e:
@@ -176,7 +176,7 @@ def _terminal(pid: int, fd: int) -> int:
 
 
 def _directory(pid: int) -> tuple[str, bool]:
-    """Its working directory, and whether that is deleted and set-group-ID."""
+    """Return the process's working directory, and whether it is both deleted and set-group-ID."""
     link = f"/proc/{pid}/cwd"
     try:
         cwd = os.readlink(link)
@@ -191,7 +191,7 @@ def _directory(pid: int) -> tuple[str, bool]:
 
 
 def _program(pid: int) -> tuple[str, int, int, bool]:
-    """(path, bytes on disk if deleted, 32 or 64 bit, set-user-ID or set-group-ID) of the executable."""
+    """Return the executable's path, its size on disk if it is deleted, its word size (32 or 64), and whether it is set-ID."""
     link = f"/proc/{pid}/exe"
     try:
         exe = os.readlink(link)
@@ -209,7 +209,7 @@ def _program(pid: int) -> tuple[str, int, int, bool]:
 
 
 def _role(pid: int, exe: str) -> str:
-    """Which of our own processes it is, or nothing.  The command line counts, not the name: ``vim omdiscd.toml`` is a user's."""
+    """Return which of this project's processes ``pid`` is, or "". The command line decides, so ``vim omdiscd.toml`` does not match."""
     if os.path.basename(exe) == "deputy" and os.path.dirname(exe) == str(paths.libexec().resolve()):
         return "deputy"
     argv = [os.fsdecode(a) for a in procfs.cmdline(pid)]
@@ -229,7 +229,7 @@ def _role(pid: int, exe: str) -> str:
 
 
 def _shares(pid: int, ppid: int, what: int) -> str:
-    """The parent, where ``pid`` has a kernel object of this kind (KCMP_VM, KCMP_FS) in common with it, or nothing."""
+    """Return a description of the parent if ``pid`` shares the kernel object ``what`` (KCMP_VM, KCMP_FS) with it, otherwise ""."""
     try:
         if ppid and libc.kcmp(pid, ppid, what) == 0:
             return f"its parent, {procfs.comm(ppid)} ({ppid})"
@@ -249,13 +249,13 @@ def _is_sealed(path: str) -> bool:
 def _mappings(pid: int) -> list[Mapping]:
     out: dict[tuple[str, int], Mapping] = {}
     for v in procfs.maps(pid):
-        shared, gone = v.perms[3] == "s", v.path.endswith(" (deleted)")
-        if not v.path or v.path[0] == "[" or not (shared or gone or v.path.startswith(("/dev/", "anon_inode:"))):
+        shared, is_deleted = v.perms[3] == "s", v.path.endswith(" (deleted)")
+        if not v.path or v.path[0] == "[" or not (shared or is_deleted or v.path.startswith(("/dev/", "anon_inode:"))):
             continue
         if v.path == uring.RING and not uring.is_left_over(pid, v.ino):
             continue  # its descriptor tells
         disk, set_id = 0, False
-        if gone:
+        if is_deleted:
             with contextlib.suppress(OSError):  # unmapped meanwhile, or a kernel without map_files for us: then it is not too large
                 s = os.stat(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
                 disk, set_id = s.st_blocks * 512 if stat.S_ISREG(s.st_mode) and not shared else 0, bool(s.st_mode & SET_ID)

@@ -1,7 +1,7 @@
-"""Why a process cannot move: decided from a :class:`~mig.inspect.snapshot.Scene` alone, each reason a sentence with its remedy.
+"""Decide from a :class:`~mig.inspect.snapshot.Scene` alone why a tree cannot move, and phrase each reason with its remedy.
 
-What is known of each subject stands in a file of its own in :mod:`mig.inspect.against`.  ``docs/cannot-move.md`` is made from their kinds
-(``python -m omdev.manual``); a test compares them.
+The rules for each subject are in :mod:`mig.inspect.against`. ``python -m omdev.manual`` generates the manual's list from their kinds,
+and a test compares the two.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KINDS: dict[str, Kind] = {key: kind for kinds in SUBJECTS.values() for key, kind
 
 
 def cannot_move(scene: Scene) -> list[str]:
-    """Every reason why the tree cannot move, as sentences; empty when it can."""
+    """Return a message for every reason why the tree cannot move; empty if it can."""
     grouped: dict[Obstacle, list[int]] = {}
     for o in obstacles(scene):
         key = Obstacle(o.kind, o.member, o.what, o.other)
@@ -33,7 +33,7 @@ def cannot_move(scene: Scene) -> list[str]:
 
 
 def sentence(o: Obstacle, fds: list[int]) -> str:
-    """The sentence of an obstacle that these descriptors have in common (none: it is a mapping)."""
+    """Format the message for an obstacle that applies to the descriptors ``fds``, or to a mapping if there are none."""
     kind = KINDS[o.kind]
     if not fds:
         fd = "mapped into its memory"
@@ -42,12 +42,12 @@ def sentence(o: Obstacle, fds: list[int]) -> str:
     else:
         shown = ", ".join(map(str, fds[:8]))
         fd = f"descriptors {shown}{' …' if len(fds) > 8 else ''}"
-    said = kind.says.format(who=who(o.member), what=o.what, other=o.other, fd=fd)
-    return f"{said}: {kind.remedy.format(pid=o.member.pid)}"
+    message = kind.says.format(who=who(o.member), what=o.what, other=o.other, fd=fd)
+    return f"{message}: {kind.remedy.format(pid=o.member.pid)}"
 
 
 def obstacles(scene: Scene) -> Iterator[Obstacle]:
-    """Every obstacle found, one per process and descriptor."""
+    """Yield every obstacle in the tree, one per process and descriptor."""
     for m in scene.members:
         if m.pid == scene.asker:
             yield Obstacle("asker", m)

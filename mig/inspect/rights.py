@@ -1,4 +1,4 @@
-"""What the processes of a tree may do by their ids, groups and privileges."""
+"""Determine the privileges of a tree's processes: capabilities, scheduling priority, OOM protection and groups."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mig.kernel import procfs
 from mig.model import Rights
 
 HARMLESS = 1 << 35
-"""CAP_WAKE_ALARM: may wake a machine that sleeps, by a timer.  systemd gives it to all that a user starts at the machine itself."""
+"""The capabilities that do not count as privileges: CAP_WAKE_ALARM, which systemd grants to every process of a local login."""
 _ORDINARY = {os.SCHED_OTHER, os.SCHED_BATCH, os.SCHED_IDLE}
 _SETS = ("CapInh", "CapPrm", "CapEff", "CapAmb")
 _NAMES = (
@@ -18,11 +18,11 @@ _NAMES = (
     "sys_tty_config mknod lease audit_write audit_control setfcap mac_override mac_admin syslog wake_alarm block_suspend audit_read "
     "perfmon bpf checkpoint_restore"
 )
-"""By number; see capabilities(7)."""
+"""The capability names in numeric order; see capabilities(7)."""
 
 
 def of(pid: int, status: procfs.Status) -> Rights:
-    """What an ordinary user could not have given the process."""
+    """Return the privileges of the process that an ordinary user could not have given it."""
     mask = 0
     for name in _SETS:
         mask |= int(status.fields.get(name, "0"), 16)
@@ -37,7 +37,7 @@ def of(pid: int, status: procfs.Status) -> Rights:
 
 
 def together(all_rights: Iterable[Rights]) -> Rights:
-    """What a tree has whose processes have these."""
+    """Return the union of these privileges, which is what a tree of such processes has."""
     out = Rights()
     for r in all_rights:
         out.caps |= r.caps
@@ -47,7 +47,7 @@ def together(all_rights: Iterable[Rights]) -> Rights:
 
 
 def words(r: Rights) -> list[str]:
-    """Each in words."""
+    """Return a user-facing description of each privilege in ``r``."""
     out = [names(r.caps)] if r.caps else []
     if r.nice:
         out.append(f"nice value {r.nice}")
@@ -58,14 +58,14 @@ def words(r: Rights) -> list[str]:
 
 
 def names(mask: int) -> str:
-    """``cap_net_raw, cap_chown`` …; many are only counted."""
+    """Format a capability mask as names, such as ``cap_chown, cap_net_raw``, or as a count if there are more than four."""
     known = _NAMES.split()
     found = [f"cap_{known[n]}" if n < len(known) else f"capability {n}" for n in range(mask.bit_length()) if mask >> n & 1]
     return ", ".join(found) if len(found) <= 4 else f"{len(found)} capabilities, {found[0]} among them"
 
 
 def common_groups(processes: Sequence[procfs.Status]) -> list[int] | None:
-    """The supplementary groups, if all of these have the same user and groups, and none is root's."""
+    """Return the supplementary groups if all these processes have the same non-root user and the same groups, otherwise None."""
     first = processes[0]
     same = all((s.uids, s.gids, s.groups) == (first.uids, first.gids, first.groups) for s in processes)
     alone = len({*first.uids}) == len({*first.gids}) == 1 and first.uids[0]

@@ -1,15 +1,13 @@
-"""Whether a program has shut itself in: by Landlock, or by a seccomp filter under which nothing could stand for it at home.
+"""Detect whether a process is sandboxed by Landlock, or by a seccomp filter that would kill its deputy.
 
-Of Landlock /proc says nothing; CRIU cannot work in such a program, or forgets its rules.
+/proc does not show Landlock, and CRIU either fails in such a process or loses its rules. But the kernel keeps a Landlocked process from
+inspecting processes outside its domain. So one kcmp(2) on an unprivileged helper of the same user is injected, which stops one thread
+for a millisecond. Only processes with no_new_privs or a seccomp filter are probed, and those are rare.
 
-The kernel lets who is shut in look at nobody outside.  So the program is made to ask about a helper that it could see otherwise, of its own
-user and without any privilege: one kcmp(2), for which a thread of it stands still for a millisecond.  Asked are only those that can get no
-new privileges any more, which goes with a sandbox and is rare.
+A seccomp filter survives the conversion into a deputy. So the filters are read and evaluated for the deputy's system calls.
 
-``python -m mig.inspect.sandbox PID`` asks, and ends with 3 to 5 for a sandbox: a process of its own, because whoever has a thread's
-registers in his hands must not die.
-
-A filter stays with the process when it becomes a deputy, which would be killed at its first call: so the filters are read, and asked.
+``python -m mig.inspect.sandbox PID`` runs the probe and exits with 3 to 5 for a sandbox. It is a separate process because a tracer must
+not die while it has changed a thread's registers.
 """
 
 from __future__ import annotations
@@ -33,27 +31,27 @@ BY = {LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArm
 _DEPUTY = ((0,), (3,), (7,), (13,), (14,), (38,), (39,), (44,), (61,), (62,), (127,), (128,), (157, 15), (157, 36), (160,), (231,), (289,))
 """The calls of mig/deputy/deputy.c: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill, rt_sigpending,
 rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""
-_STOP = 5
-"""Seconds for its thread to come to a stop."""
-_LOOK = 0.5
-"""Seconds between two looks whether the program has been frozen, and cannot answer."""
-_asking: list[spawn.Process] = []
-"""Those that we have started, until they have ended and were waited for."""
+_STOP_TIMEOUT_S = 5
+"""Timeout in seconds for the probed thread to stop."""
+_POLL_S = 0.5
+"""Seconds between checks whether the probed process has been frozen, which would stall the probe."""
+_probes: list[spawn.Process] = []
+"""The probe processes that have been started and not yet reaped."""
 
 
 def shut_in(pid: int, status: procfs.Status) -> str:
-    """By what, "" for not at all.  Blocking: some milliseconds for a program with a filter or without new privileges."""
+    """Return the name of the mechanism that sandboxes the process, or "" if none does. Blocks for some milliseconds if it has to probe."""
     if (status.fields.get("NoNewPrivs") != "1" and not status.seccomp) or status.tracer or _frozen(pid):
         return ""
     if status.seccomp == 1:  # read, write and exit
         return BY[FILTER]
     p = spawn.start("mig.inspect.sandbox", str(pid), own_group=True)
-    _asking[:] = [a for a in _asking if a.poll() is None] + [p]
+    _probes[:] = [a for a in _probes if a.poll() is None] + [p]
     until = time.monotonic() + timeouts.HELPER()
     while time.monotonic() < until and not _frozen(pid):
         with contextlib.suppress(subprocess.TimeoutExpired):
-            return BY.get(p.wait(_LOOK), "")
-    return ""  # it must not be ended in the middle, and goes on with the program; if that is shut in CRIU will say
+            return BY.get(p.wait(_POLL_S), "")
+    return ""  # the probe must not be killed midway; if there is a sandbox, CRIU will report it
 
 
 def is_enforced(label: str) -> bool:
@@ -75,8 +73,8 @@ def _frozen(pid: int) -> bool:
         return False  # the root's group cannot be
 
 
-def _ask(pid: int) -> int:
-    """The helper to be seen is our child; the exit status."""
+def _probe(pid: int) -> int:
+    """Probe ``pid`` against a forked, unprivileged child, and return the exit status for the result."""
     status = procfs.status(pid)
     ready, tell = os.pipe()
     child = os.fork()
@@ -97,7 +95,7 @@ def _ask(pid: int) -> int:
     try:
         if not os.read(ready, 1):
             return 1
-        signal.alarm(_STOP)  # it ends us, and the kernel lets go: nothing has been changed yet
+        signal.alarm(_STOP_TIMEOUT_S)  # the alarm kills us, which detaches the still unchanged tracee
         t = Tracee(pid)
         t.stop()
         signal.alarm(0)
@@ -121,12 +119,12 @@ def _ask(pid: int) -> int:
 
 
 def main() -> None:
-    """Ask one program."""
+    """Probe the process named on the command line."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     try:
-        code = _ask(int(sys.argv[1]))
+        code = _probe(int(sys.argv[1]))
     except OSError:
         code = 1  # it has ended, or is traced by somebody
     sys.exit(code)

@@ -10,7 +10,9 @@ from mig.paths import SHM
 
 
 def name_in_use(pid: int, uid: int, since: float) -> str:
-    """One that the tree below ``pid`` has open or mapped, or that its user has changed ``since`` then; "" for none.  Blocking."""
+    """Return a /dev/shm path that the tree under ``pid`` has open or mapped, or that ``uid`` has changed after ``since``, or "".
+    Blocking.
+    """
     pids = procfs.tree(pid)
     held = [name for its in procfs.targets(pids).values() for name in its.values()] + [m.path for p in pids for m in procfs.shared_maps(p)]
     if name := next((name for name in held if name.startswith(SHM) and not name.endswith(" (deleted)")), ""):

@@ -1,6 +1,6 @@
-"""What was seen of a tree of processes and of those around it, as plain data: gathered by ``look``, judged by ``reasons``.
+"""Plain data that describes a process tree and the outside processes it shares with. ``facts`` collects it, and ``reasons`` judges it.
 
-Pids here are the guest's own numbers, that is those at home: for a guest on its host they are read from NSpid.
+PIDs here are the guest's own, which are those at home. On a host they are read from NSpid.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from mig.kernel.tty_devices import DEV_PTMX
 from mig.records import record
 
 Place = tuple[tuple[int, int], int]
-"""A file as /proc/PID/maps tells it: (major, minor), inode."""
+"""A file's identity as /proc/PID/maps shows it: (major, minor), inode."""
 
 
 @record(frozen=True)
@@ -28,7 +28,7 @@ class Socket:
     bound: bool = False  # unix: has a name that others can connect or send to
     peer: int = 0
     protocol: int = 0  # as in socket(2)
-    device: str = ""  # IP: the network card that it is bound to
+    device: str = ""  # IP: the network interface that it is bound to
     extra: str = ""  # TCP, UDP: kernel state that no move carries
     stalled: bool = False  # TCP: it listens, and its program does not accept a connection that waits
     alias: str = ""  # unix, connected to ``where``: an abstract name of its own, as systemd's library gives one to its clients
@@ -56,19 +56,19 @@ class OpenFile:
     socket: Socket | None = None
     lease: bool = False  # it has a lease on the file (F_SETLEASE)
     locked: bool = False  # a directory of home's that it has locked (flock)
-    ring: bool = False  # an io_uring that can go along
+    ring: bool = False  # an io_uring that can be moved
     own_memory: bool = False  # /proc/PID/mem: it shows the memory that its holder has now
     filesystem: int = 0  # f_type as in statfs(2), looked up where the name tells no directory
 
     @property
     def place(self) -> Place:
-        """The file behind it."""
+        """The device and inode of the open file."""
         return (os.major(self.dev), os.minor(self.dev)), self.ino
 
 
 @record(frozen=True)
 class Mapping:
-    """A mapping that matters: shared, of a device or an anonymous inode, or of a deleted file."""
+    """A mapping that matters for a move: one that is shared, or of a device, an anonymous inode or a deleted file."""
 
     path: str
     shared: bool
@@ -98,7 +98,7 @@ class Member:
     namespaces: tuple[str, ...] = ()  # those (mnt, pid, …) in which it is elsewhere than we are
     bits: int = 64
     role: str = ""  # one of our own processes: omdiscd, agent, keeper, criu, moslab, deputy
-    shut_in: str = ""  # by "Landlock", or by "seccomp" so that no deputy could take its place
+    shut_in: str = ""  # its sandbox: "Landlock", or "seccomp" if the filter would kill a deputy
     shares_directory_with: str = ""  # "comm (pid)" of its parent, if what one does by chdir(2) moves both (CLONE_FS)
     borrows_memory_of: str = ""  # "comm (pid)" of the process whose address space it shares (vfork)
     exe: str = ""
@@ -122,11 +122,12 @@ class Holder:
 
 @record(frozen=True)
 class Scene:
-    """A tree (root first) and all that was found outside of it that concerns it.
+    """A snapshot of a tree (root first) and of the outside processes that share something with it.
 
-    ``held`` maps a descriptor's target (``pipe:[7]``, ``/a/fifo``, ``socket:[9]``) to its holders outside; ``same`` maps a member's
-    (pid, fd) to those outside that have the same open file description; ``mapped`` maps (device, inode) of shared mappings to those
-    that map it too, or have it open if it is unlinked; ``mounts`` are the mount ids of the tree's mount namespace, None when unknown.
+    * ``held`` maps a descriptor's target (``pipe:[7]``, ``/a/fifo``, ``socket:[9]``) to its outside holders.
+    * ``same`` maps a member's (pid, fd) to the outside holders of the same open file description.
+    * ``mapped`` maps the (device, inode) of a shared mapping to outside processes that map it too, or have it open if it is unlinked.
+    * ``mounts`` has the mount IDs of the tree's mount namespace, or None if they are unknown.
     """
 
     members: tuple[Member, ...]
@@ -150,7 +151,7 @@ class Scene:
 
     @cached_property
     def targets(self) -> frozenset[str]:
-        """What the tree's descriptors lead to."""
+        """The link targets of all descriptors in the tree."""
         return frozenset(f.target for m in self.members for f in m.files)
 
     @cached_property
@@ -160,7 +161,7 @@ class Scene:
 
     @cached_property
     def access(self) -> dict[str, set[int]]:
-        """How the tree has opened what each of its descriptors leads to: O_RDONLY, O_WRONLY, O_RDWR."""
+        """The access modes (O_RDONLY, O_WRONLY, O_RDWR) with which the tree has opened each link target."""
         found: dict[str, set[int]] = {}
         for m in self.members:
             for f in m.files:
@@ -174,5 +175,5 @@ class Scene:
 
     @cached_property
     def attached(self) -> frozenset[int]:
-        """System V shared memory that is mapped, by its number."""
+        """The IDs of the System V shared memory segments that the tree has attached."""
         return frozenset(v.ino for m in self.members for v in m.mappings if v.path.startswith("/SYSV"))

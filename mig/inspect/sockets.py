@@ -1,4 +1,4 @@
-"""What a socket is: its family and names from a duplicate of the descriptor, a unix socket's peer from the kernel's sock_diag."""
+"""Inspect a socket: its family and addresses through a duplicate of the descriptor, and a Unix socket's peer through sock_diag."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SO_PROTOCOL, SO_PROTOCOL_FAMILY = 38, 39  # the second: SO_DOMAIN
 
 
 class UnixDiag:
-    """Questions about unix sockets of one network namespace, that of process ``pid``; close it after use."""
+    """A sock_diag client for the Unix sockets in the network namespace of process ``pid``. Close it after use."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -35,20 +35,20 @@ class UnixDiag:
             self._sock.close()
 
     def ask(self, ino: int) -> tuple[int, int]:
-        """(state, inode of the peer or 0) of the unix socket with this inode; (0, 0) when the kernel knows none.
+        """Return the state and peer inode (or 0) of the Unix socket with this inode, or (0, 0) if there is no such socket.
 
-        A connection that has not been accepted yet, and one that the other end has closed, have no peer.
+        An unaccepted connection, and one that the other end has closed, have no peer.
         """
         _, state, attributes = self._one(ino, UDIAG_SHOW_PEER)
         return state, int.from_bytes(attributes.get(UNIX_DIAG_PEER, b""), "little")
 
     def unread(self, ino: int) -> int | None:
-        """About how many bytes this unix socket has sent that its peer has not read; None when the kernel knows no such socket."""
+        """Return roughly how many bytes this Unix socket has sent that its peer has not read, or None if there is no such socket."""
         found, _, attributes = self._one(ino, UDIAG_SHOW_RQLEN)
         return struct.unpack("=II", attributes[UNIX_DIAG_RQLEN])[1] if found else None
 
     def unaccepted(self) -> dict[int, list[int]]:
-        """By the inode of a listening unix socket: those of the sockets whose connection to it waits to be accepted, 0 for closed ones."""
+        """Return the inodes of the clients in each listener's accept queue, by the listener's inode. A closed client is 0."""
         out: dict[int, list[int]] = {}
         for message in self._all(1 << TCP_LISTEN, UDIAG_SHOW_ICONS):
             ino, _, attributes = _socket(message)
@@ -57,14 +57,14 @@ class UnixDiag:
         return out
 
     def listening(self, ino: int) -> int:
-        """The type of the socket that listens at the file with this inode: SOCK_STREAM or SOCK_SEQPACKET; 0 for none."""
+        """Return the type (SOCK_STREAM or SOCK_SEQPACKET) of the socket that listens at the file with this inode, or 0 if none does."""
         for message in self._all(1 << TCP_LISTEN, UDIAG_SHOW_VFS):
             if int.from_bytes(_socket(message)[2].get(UNIX_DIAG_VFS, b"")[:4], "little") == ino & 0xFFFFFFFF:
                 return message[17]
         return 0
 
     def _all(self, states: int, show: int) -> Iterator[bytes]:
-        """The messages about all sockets in these states."""
+        """Yield the sock_diag messages for all sockets in these states."""
         self._send(NLM_F_DUMP, states, 0, show, ANY)
         assert self._sock is not None
         while True:
@@ -89,7 +89,7 @@ class UnixDiag:
 
 
 def _socket(message: bytes) -> tuple[int, int, dict[int, bytes]]:
-    """(inode, state, attributes) that a message of sock_diag tells; (0, 0, {}) of an error."""
+    """Parse a sock_diag message into (inode, state, attributes). An error message gives (0, 0, {})."""
     if int.from_bytes(message[4:6], "little") == NLMSG_ERROR:
         return 0, 0, {}
     attributes, at = {}, 32  # nlmsghdr 16 + unix_diag_msg 16
@@ -110,7 +110,7 @@ def _address(name: object) -> str:
 
 
 def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
-    """The socket behind descriptor ``fd`` of ``pid``; raises ``OSError`` when it is gone or the process may not be looked into."""
+    """Inspect the socket behind descriptor ``fd`` of ``pid``. Raises ``OSError`` if it is closed or access is denied."""
     ino = int(target[len("socket:[") : -1])
     duplicate = libc.pidfd_getfd(pid, fd)
     try:
@@ -140,7 +140,7 @@ def look(pid: int, fd: int, target: str, diag: UnixDiag) -> Socket:
         protocol = s.getsockopt(socket.SOL_SOCKET, SO_PROTOCOL)
         if family not in (socket.AF_INET, socket.AF_INET6):
             return Socket(family, kind, ino, where, listening, protocol=protocol)
-        card = s.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0").decode(errors="replace")
+        interface = s.getsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, 16).rstrip(b"\0").decode(errors="replace")
         extra = inet.extra_state(s, protocol) if kind != socket.SOCK_RAW else ""
         stalled = listening and protocol == socket.IPPROTO_TCP and inet.is_stalled(s, pid)
-        return Socket(family, kind, ino, where, listening, protocol=protocol, device=card, extra=extra, stalled=stalled)
+        return Socket(family, kind, ino, where, listening, protocol=protocol, device=interface, extra=extra, stalled=stalled)

@@ -1,4 +1,4 @@
-"""Who uses System V objects (shared memory, semaphores, message queues): the kernel names those who made or used them last."""
+"""Find the users of System V objects (shared memory, semaphores, message queues) from the creator and last-user PIDs in the kernel."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ _CLOCK_S = 2
 
 
 def used(pids: Sequence[int]) -> dict[int, list[str]]:
-    """What the processes of a tree (root first) have made or used: by pid, such as ``semaphores 3``.
+    """Return the System V objects that each process of a tree (root first) has created or used, such as ``semaphores 3``, by PID.
 
-    Of semaphores and queues that nobody has used yet the kernel knows only the user who made them, and when: one that the root's user made
-    in its lifetime counts as the root's.  What was only looked up tells nothing (see :mod:`mig.cell.namespaces.ipc`).  In a namespace of
-    its own, as a
-    cell has one, everything is the tree's.
+    For unused semaphores and queues the kernel records only the creating user and time; one that the root's user created during the
+    root's lifetime counts as the root's. A mere lookup leaves no trace (see :mod:`mig.cell.namespaces.ipc`). In a private IPC namespace,
+    such as a cell's, all objects count.
     """
     try:
         if procfs.ns(pids[0], "ipc") != procfs.ns(os.getpid(), "ipc"):
@@ -37,13 +36,13 @@ def used(pids: Sequence[int]) -> dict[int, list[str]]:
 
 
 def _inside(pid: int) -> list[str]:
-    """All that there is in the ipc namespace of ``pid``."""
+    """Return all objects in the IPC namespace of ``pid``, except placeholders."""
     with ipc.namespace_of(pid):
         return sorted(what for what, row, _ in _objects() if not ipc.is_placeholder(row))
 
 
 def _objects() -> Iterator[tuple[str, dict[str, int], list[tuple[int, int]]]]:
-    """Each object with the processes that have made or used it last (0: nobody is known), and the seconds at which they did."""
+    """Yield each object's name, its /proc row, and the (PID, time) of its creator or last users. PID 0 means unknown."""
     for kind, name in ipc.KINDS.items():
         for row in ipc.rows(kind):
             if kind == "shm":
@@ -56,7 +55,7 @@ def _objects() -> Iterator[tuple[str, dict[str, int], list[tuple[int, int]]]]:
 
 
 def _may_have_made(pid: int, row: dict[str, int]) -> bool:
-    """Times of use are 0 until the first; pids are 0 also for processes of another pid namespace.  Root's are mostly services'."""
+    """Return whether ``pid`` may have created this still unused object. Objects of root are ignored, as they mostly belong to services."""
     if any(row.get(used_at) for used_at in ("otime", "stime", "rtime")) or "cpid" in row or not row["cuid"]:
         return False
     try:
@@ -66,7 +65,7 @@ def _may_have_made(pid: int, row: dict[str, int]) -> bool:
 
 
 def _lived(pid: int, when: int) -> bool:
-    """Whether the process that has this number now had it then."""
+    """Return whether the process that has this PID now already existed at time ``when``."""
     try:
         started = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + procfs.stat(pid).start / _TICKS
     except ProcessLookupError:

@@ -20,9 +20,9 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @contextlib.contextmanager
 def next_is(minor: int) -> Iterator[int]:
-    """Within the block the lowest free number is the one that is yielded: ``minor`` if that is free, else the next free one above it.
+    """Make ``minor``, or the next free number above it, the lowest free anonymous device number within the block, and yield that number.
 
-    Mounts and unmounts by others interfere, so the caller has to check what it got.  Needs ``minor`` descriptors; raises ``OSError``.
+    Concurrent mounts and unmounts interfere, so the caller must check what it got. Needs ``minor`` descriptors. Raises ``OSError``.
     """
     fillers: list[int] = []
     try:
@@ -50,7 +50,7 @@ def _superblock() -> int:
 
 
 def _minor(superblock: int) -> int:
-    """Works once for each."""
+    """Return the minor device number of a superblock from :func:`_superblock`. This works only once for each."""
     fd = int(_libc.syscall(_NR_FSMOUNT, superblock, _CLOEXEC, 0))
     if fd < 0:
         oserror("fsmount")

@@ -1,7 +1,7 @@
-"""The cgroup of a cell, with the groups that it has elsewhere.
+"""A cell's cgroup, together with the groups that belong to the cell elsewhere in the hierarchies.
 
-At home the guest's group lies in the unit of its deputy; on a host it may have groups in v1 hierarchies.  Their paths are kept in an
-extended attribute of the cell's group, so that whoever ends a cell after its keeper's death finds them.
+At home the guest's group is inside its deputy's unit; on a host it may have groups in v1 hierarchies. Their paths are stored in an
+extended attribute of the cell's group, so that they can be cleaned up after the keeper's death.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from mig.kernel.cgroup import Cgroup
 
 _ATTRIBUTE = "user.mig.groups"
 _GONE = (errno.ENOENT, errno.ENODEV)
-"""The owner of a unit removes all of its groups once it is empty."""
+"""The errnos for a removed cgroup. A unit's manager removes all its groups once it is empty."""
 
 
 class CellGroup(Cgroup):
-    """Killing and removing it include the groups that were attached."""
+    """A cell's cgroup. Killing or removing it also covers the groups that were attached to it."""
 
     def attach(self, path: Path) -> Cgroup:
         """Create a group elsewhere that belongs to this cell; idempotent.  Raises ``OSError``."""
@@ -31,14 +31,14 @@ class CellGroup(Cgroup):
         return Cgroup(path)
 
     def begin_to_kill(self) -> None:
-        """As :meth:`Cgroup.begin_to_kill`; pid 1 first, by which others tell that the whole cell is ending."""
+        """Send SIGKILL to all groups without waiting. PID 1 is killed first, because its exit signals that the whole cell is dying."""
         super().begin_to_kill()
         for group in self._attached():
             with _unless_gone():  # v1 has no such file, and its members are in a group of v2, too
                 group.begin_to_kill()
 
     def events(self) -> dict[str, str]:
-        """As :meth:`Cgroup.events`; it is populated while one of its groups is."""
+        """Return cgroup.events, with ``populated`` set if any attached group is populated."""
         events = super().events()
         for group in self._attached():
             with _unless_gone():
@@ -47,7 +47,7 @@ class CellGroup(Cgroup):
         return events
 
     def remove(self, timeout: float = 5.0) -> None:
-        """As :meth:`Cgroup.remove`."""
+        """Remove the attached groups, then this one."""
         for group in self._attached():
             group.remove(timeout)
         super().remove(timeout)

@@ -1,4 +1,4 @@
-"""cgroup v2 as we use it: a name for a group of processes, the freezer, and the kill switch.  No controller is needed."""
+"""cgroup v2 as this project uses it: process grouping, the freezer and cgroup.kill. No controller is needed."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from pathlib import Path
 from mig.kernel import mounts, procfs
 
 POLL = 0.0002
-"""Seconds between two looks at cgroup.events: a freeze takes 0.1-0.4 ms, and inotify would add as much."""
+"""Seconds between polls of cgroup.events. A freeze takes 0.1-0.4 ms, and inotify would add as much again."""
 
 
 def root() -> Path:
-    """Where the cgroup v2 hierarchy is mounted (/sys/fs/cgroup, or …/unified beside v1); raises ``FileNotFoundError``."""
+    """Return the mount point of cgroup v2 (/sys/fs/cgroup, or …/unified on a hybrid system). Raises ``FileNotFoundError``."""
     for m in mounts.mounted():
         if m.kind == "cgroup2":
             return Path(m.where)
@@ -25,7 +25,7 @@ def root() -> Path:
 
 
 def memberships(pid: int | str = "self") -> list[tuple[list[str], str]]:
-    """The v1 controllers (of the v2 hierarchy: none) and the group of each hierarchy that ``pid`` is in; raises ``ProcessLookupError``."""
+    """Return the v1 controllers (empty for v2) and the group of ``pid`` in each hierarchy. Raises ``ProcessLookupError``."""
     try:
         text = os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes())
     except (FileNotFoundError, ProcessLookupError) as e:
@@ -35,8 +35,10 @@ def memberships(pid: int | str = "self") -> list[tuple[list[str], str]]:
 
 
 def of(pid: int) -> Path:
-    """The directory of the v2 cgroup of ``pid``, in our cgroup namespace; raises ``ProcessLookupError``, or ``OSError`` (``EXDEV``)
-    when the process lies outside of our namespace's root."""
+    """Return the directory of the v2 cgroup of ``pid``.
+
+    Raises ``ProcessLookupError``, or ``OSError`` (``EXDEV``) if the group is outside our cgroup namespace.
+    """
     for controllers, group in memberships(pid):
         if not controllers:
             name = group.removesuffix(" (deleted)")
@@ -47,9 +49,9 @@ def of(pid: int) -> Path:
 
 
 def leave_unit(pid: int = 0) -> None:
-    """Where systemd runs omdiscd: take a helper (ourselves, or ``pid``) out of the unit's cgroup, so that stopping the unit spares it.
+    """Under systemd, move a helper (``pid``, or this process) out of omdiscd's cgroup, so that stopping the unit spares it.
 
-    Children born later are out as well.  A cgroup tree that may not be written is no error: the unit's KillMode= spares helpers, too.
+    Later children follow. A read-only cgroup tree is not an error, because the unit's KillMode= spares helpers too.
     """
     if os.environ.get("INVOCATION_ID"):
         with contextlib.suppress(OSError):
@@ -59,17 +61,20 @@ def leave_unit(pid: int = 0) -> None:
 
 
 WORK = "MIG_CPU_CGROUP"
-"""Environment: the v1 cpu group of this node's work where it is not our own: in a lab, whose nodes have a CPU quota that a node's omdiscd
-and helpers are not under (they come first on a real machine, by their nice value, and a quota stops everybody alike)."""
+"""The environment variable that names the v1 cpu group for this node's workload, if that is not our own group.
+
+Lab nodes use it to keep omdiscd and its helpers outside their CPU quota. On a real machine these have priority by their nice value,
+whereas a quota would throttle them too.
+"""
 
 
 def work_group() -> Path | None:
-    """See :data:`WORK`; None where it is our own."""
+    """Return the cpu group that :data:`WORK` names, or None if it is not set."""
     return Path(d) if (d := os.environ.get(WORK)) else None
 
 
 class Cgroup:
-    """One directory of the hierarchy; the object holds no state of its own, so any number may stand for the same group."""
+    """A handle on one cgroup directory. It is stateless, so several objects may refer to the same group."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
@@ -78,7 +83,7 @@ class Cgroup:
         return f"Cgroup({str(self.path)!r})"
 
     def create(self) -> None:
-        """Make it, with its parents; an existing one is kept."""
+        """Create the group and its parents, unless they exist."""
         self.path.mkdir(parents=True, exist_ok=True)
 
     def exists(self) -> bool:
@@ -86,19 +91,21 @@ class Cgroup:
         return self.path.is_dir()
 
     def add(self, pid: int) -> None:
-        """Move a process with all its threads in (5-15 ms on a busy machine: the kernel waits for an RCU grace period).
+        """Move a process with all its threads into the group. Raises ``ProcessLookupError`` if it has exited.
 
-        Raises ``ProcessLookupError`` when it is gone.
+        This takes 5-15 ms on a busy machine, because the kernel waits for an RCU grace period.
         """
         self._write("cgroup.procs", str(pid))
 
     def procs(self) -> list[int]:
-        """The members as we see them, sorted; zombies are not members.  Those outside of our pid namespace are 0, and left out."""
+        """Return the sorted PIDs of the members, without zombies and without processes outside our PID namespace."""
         return sorted({p for p in map(int, procfs.read(f"{self.path}/cgroup.procs").split()) if p})
 
     def capture(self, pids: Callable[[], Iterable[int]]) -> list[int]:
-        """Move in what ``pids()`` lists until a look finds nobody outside: a tree that forks is caught whole, as children are born into
-        their parent's group.  Returns the members.  Raises ``ProcessLookupError`` from ``pids`` itself, not for members that end."""
+        """Move the processes that ``pids()`` lists into the group, repeating until none is outside, and return the members.
+
+        This catches a forking tree completely. Only ``pids`` itself raises ``ProcessLookupError``; members that exit are skipped.
+        """
         tried = set[int]()
         while True:
             inside = set(self.procs())
@@ -113,9 +120,9 @@ class Cgroup:
             tried.update(outside)
 
     def freeze(self, timeout: float = 5.0) -> None:
-        """Stop all members where they are, unseen by parents and tracers; returns when all stand still.
+        """Freeze all members, invisibly to their parents and tracers, and wait until they are frozen.
 
-        Raises ``TimeoutError`` (and leaves the group thawed) when one does not: a task in an uninterruptible wait.
+        Raises ``TimeoutError``, and thaws the group, if a task stays in an uninterruptible wait.
         """
         self._write("cgroup.freeze", "1")
         try:
@@ -125,11 +132,11 @@ class Cgroup:
             raise
 
     def begin_to_freeze(self) -> None:
-        """Stop all members, without waiting: none gets back to its program, whatever it waits for in the kernel."""
+        """Start freezing the group without waiting. No member returns to user space afterwards."""
         self._write("cgroup.freeze", "1")
 
     def thaw(self, timeout: float = 5.0) -> None:
-        """Let the members go on; returns when the group says so, or at once while an ancestor holds them."""
+        """Thaw the group and wait until it reports so. Returns at once if a frozen ancestor keeps it frozen."""
         self._write("cgroup.freeze", "0")
         if self.is_frozen() and not self.told_to_freeze():
             self._wait("frozen", "0", timeout)
@@ -140,23 +147,23 @@ class Cgroup:
         return any(switch.read_text().strip() == "1" for switch in switches)
 
     def events(self) -> dict[str, str]:
-        """The lines of cgroup.events."""
+        """Return the contents of cgroup.events as a map."""
         return dict(line.split() for line in procfs.read(f"{self.path}/cgroup.events").decode().splitlines())
 
     def is_frozen(self) -> bool:
-        """Whether all members stand still by the freezer."""
+        """Return whether all members are frozen."""
         return self.events().get("frozen") == "1"
 
     def populated(self) -> bool:
-        """Whether a live process is in it or below it."""
+        """Return whether the group or a descendant contains a live process."""
         return self.events().get("populated") == "1"
 
     def begin_to_kill(self) -> None:
-        """SIGKILL all members, without waiting: none gets back to its program, whatever it waits for in the kernel."""
+        """Send SIGKILL to all members without waiting. No member returns to user space afterwards."""
         self._write("cgroup.kill", "1")
 
     def kill(self, timeout: float = 10.0) -> None:
-        """SIGKILL all members, frozen ones and new-born too; returns when none is left (zombies may wait for their parents)."""
+        """Kill all members, including frozen and newly forked ones, and wait until none is left. Zombies may remain."""
         self.begin_to_kill()
         self._wait("populated", "0", timeout)
 

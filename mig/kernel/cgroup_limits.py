@@ -1,4 +1,4 @@
-"""Hard limits of cgroups, v2 and v1: read where a process belongs, written to another group."""
+"""Read the hard cgroup limits (v1 or v2) that apply to a process, and write them to another group."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _PERIOD_US, _LEAST_QUOTA_US = 100_000, 1000
 
 @record(frozen=True)
 class Limits(Mapped):
-    """The strictest limits of a group and its ancestors; 0: none."""
+    """The strictest limits of a group and its ancestors. 0 means unlimited."""
 
     memory: int = 0
-    """Bytes."""
+    """The memory limit in bytes."""
     swap: int = 0
     """Bytes that may be swapped out on top of ``memory``; here 0 means no swap."""
     pids: int = 0
@@ -28,12 +28,12 @@ class Limits(Mapped):
 
     @property
     def controllers(self) -> list[str]:
-        """Those that are needed to enforce it."""
+        """The cgroup controllers that are needed to enforce these limits."""
         return [name for name, value in (("memory", self.memory), ("pids", self.pids), ("cpu", self.cpus)) if value]
 
 
 def read(groups: list[Membership]) -> Limits:
-    """The limits that hold in these groups, without those of the node as a whole."""
+    """Return the limits that apply in these groups, excluding those of the node as a whole."""
 
     def places(controller: str) -> list[Path]:
         found = hierarchies.find(groups, controller) or hierarchies.find(groups)

@@ -15,7 +15,7 @@ _OFFSETS = Path("/proc/self/timens_offsets")
 
 
 def now(ahead: Pair = (0, 0)) -> Pair:
-    """The clocks of this process, plus ``ahead``."""
+    """Return this process's monotonic and boot times, plus the offsets ``ahead``."""
     return time.monotonic_ns() + ahead[0], time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ahead[1]
 
 

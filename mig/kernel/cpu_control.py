@@ -1,7 +1,7 @@
-"""The cpu controller of cgroup v2, as a group's children have it or not.
+"""Enable the cgroup v2 cpu controller for a group's children.
 
-systemd gives it to the children of the root only while one of its units wants it: on a machine where nobody is logged in they may have
-none, and with the first login they have it, all with the same weight.
+systemd enables it below the root only while some unit wants it. So it may be off on a machine where nobody is logged in, and on, with
+equal weights, after the first login.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ _REAL_TIME = (os.SCHED_FIFO, os.SCHED_RR)
 
 
 def given(parent: Path) -> bool:
-    """Whether the groups in ``parent`` have weights."""
+    """Return whether the cpu controller is enabled for the children of ``parent``."""
     return "cpu" in (parent / "cgroup.subtree_control").read_text().split()
 
 
 def give(parent: Path) -> str:
-    """Have the groups in ``parent`` share the CPU by their weights; why they cannot, or "" when they do."""
+    """Enable the cpu controller for the children of ``parent``. Return "" on success, otherwise the reason."""
     try:
         if given(parent):
             return ""
@@ -36,7 +36,7 @@ def give(parent: Path) -> str:
 
 
 def refusal(parent: Path) -> str:
-    """What :func:`give` would say, found out by trying; all is as before then."""
+    """Return why :func:`give` would fail, or "", by trying it and undoing the change."""
     if given(parent):
         return ""
     why = give(parent)
@@ -46,7 +46,7 @@ def refusal(parent: Path) -> str:
 
 
 def real_time() -> list[str]:
-    """Programs with real-time threads outside of the root's group, in which alone some kernels let them be (CONFIG_RT_GROUP_SCHED)."""
+    """Return the programs with real-time threads outside the root group, which block the cpu controller under CONFIG_RT_GROUP_SCHED."""
     found = []
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -60,7 +60,7 @@ def real_time() -> list[str]:
 
 
 def hindered(programs: list[str]) -> str:
-    """Why such programs keep everybody from having weights."""
+    """Return the message that these real-time ``programs`` prevent enabling the cpu controller."""
     named = ", ".join(programs[:3]) + (" and others" if len(programs) > 3 else "")
     return f"the kernel gives no weights to groups while {named} {'has' if len(programs) == 1 else 'have'} real-time threads"
 

@@ -1,4 +1,4 @@
-"""What epoll descriptors watch, and who has that open."""
+"""Check whether the files that an epoll descriptor watches are open in a process tree."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ class _Slot(ctypes.Structure):
 
 
 def is_leftover(pid: int, fd: int, tree: Collection[int]) -> bool:
-    """Whether the epoll descriptor ``fd`` of ``pid`` watches files, of which none is open in ``tree``.
+    """Return whether the epoll descriptor ``fd`` of ``pid`` watches only files that are not open in ``tree``, which includes ``pid``.
 
-    Then it is an editor's, or a terminal's, which forgot to close it when it started a program: that program can learn nothing from it.
-    ``tree`` has ``pid`` in it.
+    Such a descriptor was leaked by an editor or terminal that started the program, and is of no use to it.
     """
     try:
         targets = _TARGET.findall(procfs.read(f"/proc/{pid}/fdinfo/{fd}"))

@@ -10,7 +10,10 @@ _TARGET = "anon_inode:[eventfd]"
 
 
 def first_semaphore(targets: procfs.Targets) -> tuple[int, int] | None:
-    """Process and descriptor of a semaphore among these descriptors.  The processes must be frozen; their counters stay as they are."""
+    """Return the PID and descriptor of an EFD_SEMAPHORE eventfd in ``targets``, or None.
+
+    The processes must be frozen. Their counters are preserved.
+    """
     return next(((pid, fd) for pid, its in targets.items() for fd, to in its.items() if to == _TARGET and _is_semaphore(pid, fd)), None)
 
 

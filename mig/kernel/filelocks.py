@@ -1,4 +1,4 @@
-"""File locks as /proc tells them."""
+"""Read file locks from /proc, and hand a record lock to a new owner without letting a waiter in between."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ F_RDLCK, F_WRLCK, F_UNLCK = 0, 1, 2
 LAST = (1 << 63) - 1
 """The last byte of a lock that reaches to the end of the file, wherever that is."""
 Lock = tuple[int, int, int]
-"""(F_RDLCK or F_WRLCK, first byte, last byte)"""
+"""A byte-range lock: (F_RDLCK or F_WRLCK, first byte, last byte)."""
 _LINE = re.compile(r"^lock:\s+\d+: (FLOCK|POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+\S+ \S+ (\d+) (\d+|EOF)$", re.M)
 _WAITER = re.compile(r"-> (?:POSIX|OFDLCK)\s+\S+\s+(READ|WRITE)\s+(\S+) (\S+) (\d+) (\d+|EOF)$", re.M)
 
 
 def held(pid: int | str, fd: int) -> dict[str, list[Lock]]:
-    """What this descriptor shows: by kind (FLOCK, OFDLCK: of its open file description; POSIX: record locks of the process on that file).
+    """Return the locks in a descriptor's fdinfo by kind. Raises ``FileNotFoundError`` if the process or descriptor is gone.
 
-    Raises ``FileNotFoundError`` when process or descriptor is gone.
+    FLOCK and OFDLCK locks belong to the open file description. POSIX locks are the process's record locks on that file.
     """
     text = procfs.read(f"/proc/{pid}/fdinfo/{fd}").decode(errors="replace")
     out: dict[str, list[Lock]] = {}
@@ -35,7 +35,7 @@ def held(pid: int | str, fd: int) -> dict[str, list[Lock]]:
 
 
 def descriptors(pid: int) -> list[int]:
-    """The numbers of its descriptors; none when it has ended."""
+    """Return the sorted descriptor numbers of ``pid``; empty if it has exited."""
     try:
         return sorted(int(fd) for fd in os.listdir(f"/proc/{pid}/fdinfo"))
     except FileNotFoundError:
@@ -43,7 +43,7 @@ def descriptors(pid: int) -> list[int]:
 
 
 def locked(pid: int) -> Iterator[tuple[int, dict[str, list[Lock]]]]:
-    """Its descriptors that show locks, with what :func:`held` tells of each."""
+    """Yield each descriptor of ``pid`` that has locks, with the result of :func:`held`."""
     for fd in descriptors(pid):
         with contextlib.suppress(FileNotFoundError):  # closed meanwhile
             if locks := held(pid, fd):
@@ -51,7 +51,7 @@ def locked(pid: int) -> Iterator[tuple[int, dict[str, list[Lock]]]]:
 
 
 def records(pid: int) -> dict[int, list[Lock]]:
-    """Record locks (fcntl) that the process itself has: one descriptor for each file, one that may read if there is any."""
+    """Return the process's POSIX record locks, keyed by one descriptor per file, a readable one if possible."""
     by_file: dict[tuple[int, int], int] = {}
     found = {fd: locks["POSIX"] for fd, locks in locked(pid) if "POSIX" in locks}
     for fd in sorted(found, key=lambda fd: may_read(pid, fd)):
@@ -61,18 +61,18 @@ def records(pid: int) -> dict[int, list[Lock]]:
 
 
 def may_read(pid: int | str, fd: int) -> bool:
-    """Whether the file was not opened for writing only: then it can have no lock for reading."""
+    """Return whether the descriptor is open for reading, which a read lock requires."""
     return bool(os.lstat(f"/proc/{pid}/fd/{fd}").st_mode & stat.S_IRUSR)
 
 
 def file_of(pid: int | str, fd: int) -> str:
-    """How :func:`waiting` names the file of a descriptor that shows locks, which is not always what stat(2) says; "" for others."""
+    """Return the ID that /proc/locks uses for a locked descriptor's file, which may differ from stat(2)'s, or "" if it has no lock."""
     found = re.search(r"^lock:.* (\S+) \d+ \S+$", Path(f"/proc/{pid}/fdinfo/{fd}").read_text(), re.M)
     return found[1] if found else ""
 
 
 def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
-    """Who has such a lock, or waits for it, by /proc/locks: pid (-1: an open file), file, whether it waits.  Of all files, or one."""
+    """Return (pid, file, is waiting) for each /proc/locks entry of this ``kind``, optionally for one file. The pid is -1 for OFD locks."""
     lines = (line.split() for line in Path("/proc/locks").read_text().splitlines())
     rows = [(w[1] == "->", w[2:] if w[1] == "->" else w[1:]) for w in lines]
     return [(int(w[3]), w[4], waits) for waits, w in rows if w[0] == kind and file in ("", w[4])]
@@ -94,13 +94,15 @@ def exposed_waiter(file: str, lock: Lock, *, reads: bool) -> int | None:
 
 
 def has_records(pids: Iterable[int]) -> bool:
-    """Whether one of them has locks of parts of files."""
+    """Return whether any of these processes holds a byte-range lock (POSIX or OFD)."""
     return any(locks.keys() - {"FLOCK"} for p in pids for _, locks in locked(p))
 
 
 def elsewhere(fds: Collection[int], but: Collection[int]) -> set[int]:
-    """Those of our descriptors whose open file descriptions other processes have too, leaving out ``but``: one pass over /proc, some
-    10 ms on a desktop.  Needs root's privileges."""
+    """Return those of our ``fds`` whose open file description another process, apart from ``but``, also has.
+
+    This is one pass over /proc, about 10 ms on a desktop, and needs root.
+    """
     me, out = os.getpid(), set[int]()
     by_target: dict[str, list[int]] = {}
     for fd in fds:
@@ -117,28 +119,28 @@ def elsewhere(fds: Collection[int], but: Collection[int]) -> set[int]:
 
 
 def in_turn(lock: Lock) -> list[Lock]:
-    """What the heir of a lock asks for, one after the other, while its holder follows :func:`hand_over`."""
+    """Return the sequence of locks that the new owner must request while the old one runs :func:`hand_over`."""
     return [(kind, start, end) for strongest, start, end in parts(lock) for kind in range(strongest + 1)]
 
 
 class Hand(Protocol):
-    """Whoever has a lock and gives it away.  ``reads``: he can have it for reading, see :func:`may_read`."""
+    """The current holder of a lock in :func:`hand_over`. ``reads`` says whether it can take read locks (:func:`may_read`)."""
 
     @property
     def reads(self) -> bool: ...
 
     def set(self, lock: Lock) -> None:
-        """Take, change, or (F_UNLCK) let go."""
+        """Take, change or release (F_UNLCK) a lock."""
 
     def free(self, lock: Lock) -> bool:
-        """Whether nobody else is in the way of such a lock."""
+        """Return whether no other owner holds a conflicting lock."""
 
 
 def hand_over(hand: Hand, lock: Lock) -> Iterator[None]:
-    """Give up a lock to who asks for it :func:`in_turn`; each pause is a wait for him.
+    """Release a lock step by step to a new owner that requests it :func:`in_turn`. Yields whenever it has to wait for that owner.
 
-    Nobody who waits for all of it gets in between, because it is never free as a whole: it goes in two parts, and each part is, where that
-    is possible, one for reading in between, which both sides can have.
+    A waiter for the whole range cannot get in, because the range is never entirely free: it passes in two parts, and each part is
+    downgraded to a read lock in between, if possible, which both sides can hold.
     """
     for kind, start, end in parts(lock):
         if kind == F_WRLCK and hand.reads:
@@ -151,7 +153,7 @@ def hand_over(hand: Hand, lock: Lock) -> Iterator[None]:
 
 
 def pass_on(lock: Lock, old: Callable[[Lock], None], new: Callable[[Lock], None], *, reads: bool) -> None:
-    """As :func:`hand_over`, where both the holder's and the heir's locks are ours to set."""
+    """Transfer a lock like :func:`hand_over`, when this process can set the locks of both the ``old`` and the ``new`` owner."""
     for kind, start, end in parts(lock):
         if reads:
             old((F_RDLCK, start, end))
@@ -161,6 +163,6 @@ def pass_on(lock: Lock, old: Callable[[Lock], None], new: Callable[[Lock], None]
 
 
 def parts(lock: Lock) -> list[Lock]:
-    """The first byte and the rest."""
+    """Split a lock into its first byte and the rest."""
     kind, start, end = lock
     return [lock] if start == end else [(kind, start, start), (kind, start + 1, end)]

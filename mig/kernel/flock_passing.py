@@ -1,7 +1,7 @@
-"""A flock(2) lock passes from one open file description to another.
+"""Transfer a flock(2) lock from one open file description to another.
 
-The kernel knows no such step: the one has to let go before the other can lock, and somebody may have waited for just that.  So whoever
-waits is held for that moment, as a tracer holds a thread: its call begins again afterwards, and neither it nor its parent can tell.
+The kernel has no atomic transfer: one description must unlock before the other can lock, and a waiter could get in between. So waiters
+are held in a ptrace stop for that moment. Their calls restart afterwards, and neither they nor their parents notice.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from mig.kernel.ptrace import Tracee, TraceeDied
 
 NR_flock = 73
 _libc = ctypes.PyDLL(None)
-"""Calls without giving up the interpreter lock."""
+"""A libc handle whose calls do not release the GIL."""
 
 
 def pass_flock(old: int, new: int, kind: int) -> bool:
-    """Have ``new`` hold the lock that ``old`` has; False when somebody has got in between: one who came just then, or is traced already.
+    """Move the lock of type ``kind`` (F_RDLCK or F_WRLCK) from ``old`` to ``new``, two descriptions of one file.
 
-    ``kind``: F_RDLCK or F_WRLCK.  The descriptions are of one file.
+    Return False if another process got the lock in between: one that arrived just then, or that already has a tracer.
     """
     operation = (fcntl.LOCK_EX if kind == F_WRLCK else fcntl.LOCK_SH) | fcntl.LOCK_NB
     with held_off(old), _undisturbed():
@@ -36,10 +36,10 @@ def pass_flock(old: int, new: int, kind: int) -> bool:
 
 @contextlib.contextmanager
 def held_off(fd: int) -> Iterator[None]:
-    """Nobody waits for a lock of this file."""
+    """Keep all threads that wait for a flock on the file of ``fd`` in a ptrace stop for the duration of the block."""
     held: list[Tracee] = []
     try:
-        for tid in list(_waiting(fd)):  # all of them first: who gives up wakes others
+        for tid in list(_waiting(fd)):  # list all first, because interrupting one waiter wakes others
             with contextlib.suppress(OSError, TraceeDied):  # it has ended, or has a tracer
                 t = Tracee(tid, 0, suspend_seccomp=False)
                 t.stop()
@@ -52,7 +52,7 @@ def held_off(fd: int) -> Iterator[None]:
 
 
 def _waiting(fd: int) -> Iterator[int]:
-    """Threads that sleep in flock(2) on the file of ``fd``, which has a lock."""
+    """Yield the threads that sleep in flock(2) on the locked file of ``fd``."""
     file, shown = os.fstat(fd), filelocks.shown("FLOCK", filelocks.file_of("self", fd))
     # in a container the kernel hides a lock that somebody took who has ended, and who waits for it
     pids = {pid for pid, _, waits in shown if waits} if any(not waits for _, _, waits in shown) else ["[0-9]*"]
@@ -67,7 +67,7 @@ def _waiting(fd: int) -> Iterator[int]:
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Not made to wait for a CPU, where the kernel lets us."""
+    """Run the block with real-time priority, if permitted, so that it is not preempted."""
     before, param = os.sched_getscheduler(0), os.sched_getparam(0)
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))

@@ -1,4 +1,4 @@
-"""Handles by which a file is found again wherever it is renamed to, after a restart of the machine too (name_to_handle_at(2))."""
+"""File handles (name_to_handle_at(2)), which identify a file across renames and reboots."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class _Handle(ctypes.Structure):
 
 
 def of(fd: int) -> bytes:
-    """That of a file, which may be open as O_PATH.  Raises ``OSError`` where its file system has none."""
+    """Return the handle of the file ``fd``, which may be an O_PATH descriptor. Raises ``OSError`` if its file system has no handles."""
     handle, mount = _Handle(size=_MOST), ctypes.c_int()
     if _libc.name_to_handle_at(fd, b"", ctypes.byref(handle), ctypes.byref(mount), _AT_EMPTY_PATH) < 0:
         oserror("name_to_handle_at")
@@ -25,8 +25,10 @@ def of(fd: int) -> bytes:
 
 
 def opened(handle: bytes, directory: int) -> int:
-    """An O_PATH descriptor of the file; ``directory``: any on its file system, open for reading.  Raises ``OSError`` (``ESTALE``) when the
-    file is gone.  Needs root."""
+    """Open a handle with O_PATH. ``directory`` is any readable directory on the same file system. Needs root.
+
+    Raises ``OSError`` (``ESTALE``) if the file no longer exists.
+    """
     whole = _Handle.from_buffer_copy(handle.ljust(ctypes.sizeof(_Handle), b"\0"))
     fd = int(_libc.open_by_handle_at(directory, ctypes.byref(whole), os.O_PATH | os.O_CLOEXEC))
     if fd < 0:

@@ -17,20 +17,20 @@ _OURS_V1 = re.compile(rf"{paths.AGE_GROUP}\d+")
 
 @record(frozen=True)
 class Membership:
-    """``path``: the directory of a group; ``mount``: the mount point of its hierarchy; ``controllers``: of v1, empty for v2."""
+    """A process's cgroup in one hierarchy: its directory ``path``, the hierarchy's ``mount`` point, and its v1 ``controllers``."""
 
     controllers: tuple[str, ...]
     mount: Path
     path: Path
 
     def upwards(self) -> list[Path]:
-        """The group and its ancestors below the mount point, whose own limits are those of the whole node."""
+        """Return the group and its ancestors, excluding the mount point, whose limits are those of the whole node."""
         return [p for p in (self.path, *self.path.parents) if p != self.mount and p.is_relative_to(self.mount)]
 
 
 @functools.cache
 def _mounted() -> list[tuple[frozenset[str] | None, str, Path]]:
-    """The superblock options (v2: None), the mounted group and the mount point of each cgroup mount."""
+    """Return the superblock options (None for v2), root group and mount point of each cgroup mount."""
     found = []
     for fields in (line.split(b" ") for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
         kind, _, options = fields[fields.index(b"-") + 1 :][:3]
@@ -41,9 +41,9 @@ def _mounted() -> list[tuple[frozenset[str] | None, str, Path]]:
 
 
 def of(pid: int | str = "self") -> list[Membership]:
-    """Where ``pid`` belongs: a child group that we made for a move or a CPU share counts as its parent.
+    """Return the cgroups of ``pid`` in all hierarchies. A child group that we created for a move or a CPU share counts as its parent.
 
-    A hierarchy is left out if it is not mounted, or if the group lies outside of what is mounted.  Raises ``ProcessLookupError``.
+    A hierarchy is omitted if it is not mounted, or if the group is outside the mounted part. Raises ``ProcessLookupError``.
     """
     found = []
     for controllers, name in cgroup.memberships(pid):
@@ -59,14 +59,14 @@ def of(pid: int | str = "self") -> list[Membership]:
 
 
 def find(groups: list[Membership], controller: str = "") -> Membership | None:
-    """The one in the v1 hierarchy of ``controller``; without a controller the one in v2."""
+    """Return the membership in the v1 hierarchy of ``controller``, or in v2 if no controller is given. None if there is none."""
     return next((g for g in groups if (controller in g.controllers if controller else not g.controllers)), None)
 
 
 def captured(pid: int) -> Path:
-    """The v2 group that holds the tree of ``pid`` during its first move.  Raises ``OSError``.
+    """Return the path of the v2 group that holds the tree of ``pid`` during its first move. Raises ``OSError``.
 
-    It is a child of the tree's own group, which so keeps its limits and never looks empty: systemd would end an empty scope.
+    It is a child of the tree's own group, which thus keeps its limits and never looks empty: systemd would stop an empty scope.
     """
     own = cgroup.of(pid)
     return (own.parent if _OURS_V2.fullmatch(own.name) else own) / f"{paths.CAPTURED_GROUP}{pid}"

@@ -1,4 +1,4 @@
-"""inotify(7): changes in directories, told in the order in which they were made, and queued before the call that made them returns."""
+"""Watch directories with inotify(7). Events are ordered, and are queued before the call that caused them returns."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @record(frozen=True)
 class Event:
-    """Something in a watched directory; ``watch`` -1 when events were lost, ``name`` empty for the directory itself."""
+    """A change in a watched directory. ``watch`` is -1 if events were lost, and ``name`` is empty for the directory itself."""
 
     watch: int
     mask: int
@@ -30,7 +30,7 @@ class Event:
 
 
 class Watcher:
-    """Watched directories.  Raises ``OSError`` (``EMFILE``) when root has too many such watchers."""
+    """An inotify instance for directories. Raises ``OSError`` (``EMFILE``) if root has too many instances."""
 
     def __init__(self) -> None:
         self.fd = int(_libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
@@ -38,18 +38,21 @@ class Watcher:
             oserror("inotify_init1")
 
     def add(self, path: str) -> int:
-        """Hear of names and attributes in this directory; raises ``OSError`` (``ENOSPC``: fs.inotify.max_user_watches; ``EACCES``)."""
+        """Watch a directory for changes of names, attributes and contents, and return the watch descriptor.
+
+        Raises ``OSError``: ``ENOSPC`` at fs.inotify.max_user_watches, or ``EACCES``.
+        """
         watch = int(_libc.inotify_add_watch(self.fd, path.encode(), NAMES | IN_ATTRIB | IN_MODIFY | IN_ONLYDIR | IN_EXCL_UNLINK))
         if watch < 0:
             oserror("inotify_add_watch", path)
         return watch
 
     def pending(self) -> bool:
-        """Whether :meth:`read` has something."""
+        """Return whether events are queued."""
         return fcntl.ioctl(self.fd, termios.FIONREAD, b"\0\0\0\0") != b"\0\0\0\0"
 
     def read(self) -> list[Event]:
-        """What has happened; empty when nothing."""
+        """Return the queued events without blocking."""
         try:
             data = os.read(self.fd, 65536)
         except BlockingIOError:
@@ -63,5 +66,5 @@ class Watcher:
         return out
 
     def close(self) -> None:
-        """All watches end."""
+        """Close the instance, which removes all watches."""
         os.close(self.fd)

@@ -13,7 +13,7 @@ from mig.kernel.fullio import write_all
 
 KINDS = {"shm": "shared memory", "sem": "semaphores", "msg": "message queue"}
 MOST = 4096
-"""Of each kind are listed by :func:`objects` and :func:`queues`."""
+"""Maximum number of objects of each kind that :func:`objects` and :func:`queues` list."""
 _IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
 _CREATE = 0o3000  # IPC_CREAT | IPC_EXCL
 _RMID, _GETPID = 0, 11
@@ -22,7 +22,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def rows(kind: str) -> Iterator[dict[str, int]]:
-    """/proc/sysvipc/``kind``, with each object's number as ``id``; empty where the kernel has no System V IPC."""
+    """Yield the rows of /proc/sysvipc/``kind``, with each object's ID as ``id``. Empty if the kernel has no System V IPC."""
     with contextlib.suppress(FileNotFoundError), open(f"/proc/sysvipc/{kind}") as f:
         names = ["id" if name == _IDS[kind] else name for name in f.readline().split()]
         for line in f:
@@ -30,22 +30,22 @@ def rows(kind: str) -> Iterator[dict[str, int]]:
 
 
 def objects() -> list[tuple[str, int, int]]:
-    """Kind, key and number of each System V object."""
+    """Return the kind, key and ID of each System V object."""
     return [(kind, row["key"], row["id"]) for kind in KINDS for row in list(rows(kind))[:MOST]]
 
 
 def is_placeholder(row: dict[str, int]) -> bool:
-    """Whether :func:`reserve` may have made it."""
+    """Return whether the object in this row looks like one that :func:`reserve` created: owned by root, with mode 0."""
     return not row["perms"] and not row["cuid"]
 
 
 def last_pid(number: int, semaphore: int) -> int:
-    """Who has changed a semaphore last; 0 for nobody, -1 if the set is gone."""
+    """Return the PID that last changed a semaphore: 0 if none has, -1 if the set no longer exists."""
     return int(_libc.semctl(number, semaphore, _GETPID))
 
 
 def queues() -> list[str]:
-    """The names of POSIX message queues, where their file system is mounted."""
+    """Return the names of the POSIX message queues, if /dev/mqueue is mounted."""
     with contextlib.suppress(OSError):
         return sorted(os.listdir("/dev/mqueue"))[:MOST]
     return []
@@ -53,7 +53,7 @@ def queues() -> list[str]:
 
 @contextlib.contextmanager
 def namespace_of(pid: int) -> Iterator[None]:
-    """This thread alone is in the IPC namespace of ``pid`` meanwhile."""
+    """Switch the calling thread to the IPC namespace of ``pid`` for the duration of the block."""
     with contextlib.ExitStack() as held:
         ours, theirs = (held.enter_context(open(f"/proc/{p}/ns/ipc", "rb", buffering=0)).fileno() for p in ("thread-self", pid))
         libc.setns(theirs, libc.CLONE_NEWIPC)
@@ -62,8 +62,10 @@ def namespace_of(pid: int) -> Iterator[None]:
 
 
 def open_settings(empty: str) -> int:
-    """A descriptor of /proc/sys/kernel in a new procfs, mounted for a moment on the directory ``empty``: in a container /proc/sys is
-    read-only, even for the settings of another IPC namespace."""
+    """Open /proc/sys/kernel through a new procfs, which is mounted briefly on the directory ``empty``.
+
+    In a container /proc/sys is read-only, even for the settings of another IPC namespace.
+    """
     libc.mount("proc", empty, "proc")
     try:
         return os.open(f"{empty}/sys/kernel", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -72,8 +74,10 @@ def open_settings(empty: str) -> int:
 
 
 def reserve(kind: str, key: int, number: int, settings: int) -> int:
-    """Create an object that only root may use, with this number if it is free; returns the one it has.  ``settings``: from
-    :func:`open_settings`.  Raises ``OSError``."""
+    """Create a root-only placeholder object, with ID ``number`` if that is free, and return its ID. Raises ``OSError``.
+
+    ``settings`` comes from :func:`open_settings`.
+    """
     if key and _get(kind, key, 0, 0) >= 0:  # first: the next number cannot be unset, and the guest's next object would get it
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
     _set_next(kind, number, settings)
@@ -110,5 +114,5 @@ def reserve_queue(name: str) -> None:
 
 
 def remove_queue(name: str) -> None:
-    """Remove one, if it is still there."""
+    """Remove a POSIX message queue if it exists."""
     _libc.syscall(ctypes.c_long(_NR_MQ_UNLINK), os.fsencode(name))

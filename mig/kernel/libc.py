@@ -91,7 +91,7 @@ NR_process_madvise = 440
 
 
 class sched_attr(ctypes.Structure):
-    """What sched_getattr(2) tells of a thread; ``sched_runtime`` of one without real time is its slice (Linux 6.12)."""
+    """The struct of sched_getattr(2). For a non-real-time thread, ``sched_runtime`` is its time slice (Linux 6.12)."""
 
     _fields_ = [
         ("size", ctypes.c_uint32), ("sched_policy", ctypes.c_uint32), ("sched_flags", ctypes.c_uint64), ("sched_nice", ctypes.c_int32),
@@ -179,18 +179,18 @@ def prctl(option: int, *args: int) -> int:
 
 
 def pdeathsig(sig: int = signal.SIGKILL) -> None:
-    """Have ``sig`` sent to us when the *thread* that forked us ends (0: never mind).  A set-id exec clears it."""
+    """Request ``sig`` (0: no signal) when the *thread* that forked this process exits. A set-ID exec clears the request."""
     prctl(PR_SET_PDEATHSIG, int(sig))
 
 
 def set_name(name: str) -> None:
-    """Our thread's name as in ``comm``; at most 15 bytes are kept."""
+    """Set the calling thread's ``comm`` name, truncated to 15 bytes."""
     b = ctypes.create_string_buffer(os.fsencode(name)[:15])
     prctl(PR_SET_NAME, ctypes.addressof(b))
 
 
 def pidfd_getfd(pid: int, fd: int) -> int:
-    """A duplicate, close-on-exec, of descriptor ``fd`` of process ``pid``: the same open file description."""
+    """Return a close-on-exec duplicate of descriptor ``fd`` of process ``pid``, which shares its open file description."""
     pidfd = os.pidfd_open(pid)
     try:
         return _syscall("pidfd_getfd", NR_pidfd_getfd, pidfd, fd, 0)
@@ -199,18 +199,18 @@ def pidfd_getfd(pid: int, fd: int) -> int:
 
 
 def process_madvise(pidfd: int, address: int, length: int, advice: int) -> int:
-    """process_madvise(2) for one range; bytes advised."""
+    """Call process_madvise(2) for one range, and return the number of bytes advised."""
     v = _Iovec(address, length)
     return _syscall("process_madvise", NR_process_madvise, pidfd, ctypes.addressof(v), 1, advice, 0)
 
 
 def io_uring_setup(entries: int, params: bytearray) -> int:
-    """io_uring_setup(2), the ring's descriptor; ``params``: struct io_uring_params, as the kernel leaves it."""
+    """Call io_uring_setup(2) and return the ring's descriptor. The kernel fills in ``params``, a struct io_uring_params."""
     return _syscall("io_uring_setup", NR_io_uring_setup, entries, ctypes.addressof(ctypes.c_char.from_buffer(params)))
 
 
 def io_uring_enter(fd: int, submit: int) -> int:
-    """io_uring_enter(2) that waits for nothing; how many requests the kernel has taken."""
+    """Call io_uring_enter(2) without waiting, and return the number of requests submitted."""
     return _syscall("io_uring_enter", NR_io_uring_enter, fd, submit)
 
 
@@ -220,7 +220,7 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
 
 
 def identity(path: str) -> tuple[int, int]:
-    """Device and inode, as ``os.stat`` tells them, from what the kernel knows: a server that does not answer is not asked."""
+    """Return a path's device and inode from the kernel's cached attributes, so that an unresponsive file server cannot block the call."""
     name, b = ctypes.create_string_buffer(os.fsencode(path)), ctypes.create_string_buffer(256)
     _syscall("statx", NR_statx, AT_FDCWD, ctypes.addressof(name), AT_STATX_DONT_SYNC, STATX_INO, ctypes.addressof(b))
     inode, major, minor = struct.unpack_from("=Q96xII", b, 32)
@@ -233,15 +233,15 @@ def kcmp(pid1: int, pid2: int, type: int, idx1: int = 0, idx2: int = 0) -> int:
 
 
 def drop_capabilities() -> None:
-    """Have none from now on."""
+    """Drop all capabilities of the calling thread permanently."""
     head, none = ctypes.create_string_buffer(struct.pack("=Ii", 0x20080522, 0)), ctypes.create_string_buffer(24)
     _syscall("capset", NR_capset, ctypes.addressof(head), ctypes.addressof(none))
 
 
 def new_session_keyring(user: int) -> None:
-    """From now on we and our children have none of the keys that who started us had (keyrings(7)), but those of ``user``, as after a login.
+    """Replace the inherited session keyring with a new one that links the keyring of ``user``, as a login does. Needs root.
 
-    For root.  A kernel or container without keys has none to hide.
+    Does nothing on a kernel or in a container without keyrings.
     """
     try:
         _syscall("keyctl", NR_keyctl, KEYCTL_JOIN_SESSION_KEYRING)
@@ -257,7 +257,7 @@ def new_session_keyring(user: int) -> None:
 
 
 def ioprio_get(tid: int) -> int:
-    """Class and level of a thread's input and output, as ioprio_get(2) puts them together."""
+    """Return a thread's I/O priority, with class and level encoded as by ioprio_get(2)."""
     return _syscall("ioprio_get", NR_ioprio_get, IOPRIO_WHO_PROCESS, tid)
 
 
@@ -279,7 +279,7 @@ def sched_setattr(tid: int, attributes: sched_attr) -> None:
 
 
 def userfaultfd(flags: int) -> int:
-    """userfaultfd(2): a descriptor; EPERM where neither CAP_SYS_PTRACE nor the sysctl allows faults of the kernel."""
+    """Create a userfaultfd. Fails with EPERM unless CAP_SYS_PTRACE or the sysctl allows handling kernel faults."""
     return _syscall("userfaultfd", NR_userfaultfd, flags)
 
 
@@ -292,7 +292,7 @@ def tee(fd_in: int, fd_out: int, n: int, flags: int = 0) -> int:
 
 
 def disconnect(fd: int) -> None:
-    """connect(2) to AF_UNSPEC: the socket is nobody's partner any more."""
+    """Dissolve a socket's association with its peer, by connect(2) to AF_UNSPEC."""
     if _libc.connect(fd, bytes(16), 16) < 0:
         oserror("connect")
 
@@ -304,7 +304,7 @@ def syncfs(fd: int) -> None:
 
 
 def process_vm_readv(pid: int, addr: int, n: int) -> bytes:
-    """``n`` bytes of another process's memory; raises ``OSError`` (``EFAULT``) unless all of them could be read."""
+    """Read ``n`` bytes of another process's memory. Raises ``OSError`` (``EFAULT``) unless all of them could be read."""
     b = ctypes.create_string_buffer(n)
     _vm("process_vm_readv", pid, addr, b, n)
     return b.raw

@@ -1,4 +1,4 @@
-"""What is mounted where, in our mount namespace: /proc/self/mounts, whose names are bytes."""
+"""Parse the mount tables in /proc, whose paths are escaped bytes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mig.records import record
 
 @record(frozen=True)
 class Mount:
-    """One line."""
+    """One entry of a mount table: the mount point, file system type and options."""
 
     where: str
     kind: str
@@ -19,26 +19,27 @@ class Mount:
 
 
 def unescape(name: bytes) -> str:
-    r"""A name as it is: the kernel writes blanks, tabs, line ends and backslashes as ``\040`` and so on."""
+    r"""Decode a path from a mount table, where the kernel writes spaces, tabs, newlines and backslashes as ``\040`` and so on."""
     return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), name))
 
 
 def parse(data: bytes) -> list[Mount]:
-    """The lines of /proc/PID/mounts, in their order: what was mounted last is on top."""
+    """Parse /proc/PID/mounts, keeping its order: a later mount covers an earlier one at the same place."""
     fields = (line.split(b" ") for line in data.split(b"\n"))
     return [Mount(unescape(f[1]), os.fsdecode(f[2]), frozenset(os.fsdecode(f[3]).split(","))) for f in fields if len(f) > 3]
 
 
 def parse_info(data: bytes) -> list[tuple[int, Mount]]:
-    """The lines of /proc/PID/mountinfo: the id of each mount, and the mount."""
+    """Parse /proc/PID/mountinfo into pairs of mount ID and mount."""
     fields = (line.split(b" ") for line in data.split(b"\n") if line)
     return [(int(f[0]), Mount(unescape(f[4]), os.fsdecode(f[f.index(b"-") + 1]), frozenset(os.fsdecode(f[5]).split(",")))) for f in fields]
 
 
 def device(pid: int, where: str) -> int:
-    """The device number of the file system that ``pid`` has at ``where``; 0 when nothing is mounted just there, or nobody may know.
+    """Return the device number of the file system that ``pid`` has mounted exactly at ``where``, or 0 if there is none or access is
+    denied.
 
-    No file system is asked, so that a silent file server holds nobody up.
+    Only mountinfo is read, so an unresponsive file server cannot block the call.
     """
     try:
         lines = Path(f"/proc/{pid}/mountinfo").read_bytes().split(b"\n")
@@ -49,10 +50,10 @@ def device(pid: int, where: str) -> int:
 
 
 def mounted() -> list[Mount]:
-    """Everything that is mounted now."""
+    """Return all mounts in our mount namespace."""
     return parse(Path("/proc/self/mounts").read_bytes())
 
 
 def v1_cpu() -> Mount | None:
-    """Where the cpu controller of cgroup v1 is mounted; None on a unified system."""
+    """Return the mount of the cgroup v1 cpu controller, or None on a unified system."""
     return next((m for m in mounted() if m.kind == "cgroup" and "cpu" in m.options), None)

@@ -1,4 +1,4 @@
-"""Netlink: how the kernel's tables of addresses, routes and packet rules are read and changed."""
+"""A minimal netlink client, for reading and changing the kernel's addresses, routes and packet rules."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from mig.kernel import libc
 
 ROUTE, SOCK_DIAG, NETFILTER = 0, 4, 12
-"""Protocols."""
+"""The netlink protocol numbers."""
 REQUEST, ACK, ROOT, EXCLUSIVE, CREATE, APPEND = 0x1, 0x4, 0x100, 0x200, 0x400, 0x800
 DUMP = 0x300
 ERROR, DONE = 2, 3
@@ -21,27 +21,27 @@ _MOST = 1 << 17
 _SO_SNDBUFFORCE, _SOL_NETLINK, _CAP_ACK = 32, 270, 10
 
 Message = tuple[int, int, bytes]
-"""Type, flags, and what follows the header."""
+"""A netlink message: its type, flags and payload."""
 
 
 def attribute(kind: int, *data: bytes) -> bytes:
-    """One attribute; of several parts, which are attributes themselves, with ``kind | NESTED``."""
+    """Encode one attribute with ``data`` as its value. For nested attributes, pass ``kind | NESTED``."""
     body = b"".join(data)
     return struct.pack("=HH", 4 + len(body), kind) + body + bytes(-len(body) % 4)
 
 
 def number(kind: int, value: int) -> bytes:
-    """An attribute of 32 bits as the netfilter tables want it, high byte first."""
+    """Encode a 32-bit big-endian attribute, as netfilter expects."""
     return attribute(kind, struct.pack(">I", value))
 
 
 def text(kind: int, value: str) -> bytes:
-    """A name as an attribute."""
+    """Encode a NUL-terminated string attribute."""
     return attribute(kind, value.encode() + b"\0")
 
 
 def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Type and value of each attribute."""
+    """Yield the type and value of each attribute in ``data``."""
     at = 0
     while at + 4 <= len(data):
         size, kind = struct.unpack_from("=HH", data, at)
@@ -50,7 +50,7 @@ def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def packed(messages: Iterable[Message], first: int = 1) -> bytes:
-    """Messages as they are sent, numbered from ``first`` on."""
+    """Serialize messages for sending, with sequence numbers starting at ``first``."""
     out = bytearray()
     for n, (kind, flags, body) in enumerate(messages, first):
         out += struct.pack("=IHHII", 16 + len(body), kind, flags, n, 0) + body + bytes(-len(body) % 4)
@@ -59,7 +59,7 @@ def packed(messages: Iterable[Message], first: int = 1) -> bytes:
 
 @contextlib.contextmanager
 def within(pid: int) -> Iterator[None]:
-    """In the network namespace of process ``pid`` (0: our own), which a socket keeps that is made there.  Only this thread is."""
+    """Switch the calling thread to the network namespace of ``pid`` (0: no switch) for the block. Sockets created there stay there."""
     if not pid or os.path.samestat(os.stat("/proc/thread-self/ns/net"), os.stat(f"/proc/{pid}/ns/net")):
         yield
         return
@@ -73,7 +73,7 @@ def within(pid: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def entered(there: int = -1) -> Iterator[None]:
-    """The same, by the descriptor of a network namespace; -1: a new one."""
+    """Switch the calling thread to the network namespace with descriptor ``there`` (-1: a new one) for the block."""
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
     try:
         if there < 0:
@@ -89,13 +89,13 @@ def entered(there: int = -1) -> Iterator[None]:
 
 
 def connection(protocol: int, pid: int = 0) -> socket.socket:
-    """To the kernel, about the network namespace of process ``pid``; 0: ours."""
+    """Open a netlink socket in the network namespace of process ``pid`` (0: ours)."""
     with within(pid):
         return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
 
 
 class Netlink:
-    """Questions and changes; ``pid`` as in :func:`connection`."""
+    """A netlink socket for queries and changes in the network namespace of process ``pid`` (0: ours)."""
 
     def __init__(self, protocol: int, pid: int = 0) -> None:
         self.sock = connection(protocol, pid)
@@ -104,17 +104,19 @@ class Netlink:
         self.sock.setsockopt(_SOL_NETLINK, _CAP_ACK, 1)  # an error does not quote the request, which may be larger than our buffer
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the socket. Idempotent."""
         self.sock.close()
 
     def _send(self, data: bytes) -> None:
-        """A transaction must be one datagram, and the kernel refuses one that is larger than the socket's buffer."""
+        """Send ``data`` as one datagram, as a transaction requires, enlarging the socket's buffer if necessary."""
         if len(data) > 1 << 16 and 2 * len(data) > self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF):
             self.sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(data))
         self.sock.sendall(data)
 
     def change(self, messages: Sequence[Message], what: str) -> None:
-        """Send all, the last of which must ask for an acknowledgement; raises ``OSError`` with ``what`` for the first that is refused."""
+        """Send the messages, the last of which must request an ACK. Raises ``OSError``, prefixed with ``what``, for the first that
+        fails.
+        """
         self._send(packed(messages))
         last = max(n for n, (_, flags, _) in enumerate(messages, 1) if flags & ACK)
         failed = 0
@@ -128,7 +130,7 @@ class Netlink:
                         return
 
     def ask(self, kind: int, body: bytes, *, ack: bool = False) -> bytes:
-        """The content of the one answer to a request; ``ack``: for a request that has no answer but success.  Raises ``OSError``."""
+        """Send a request and return the payload of its single reply. Set ``ack`` if it has no other reply. Raises ``OSError``."""
         self._send(packed([(kind, REQUEST | (ACK if ack else 0), body)]))
         answer, _, content = next(_each(self.sock.recv(_MOST)))
         if answer == ERROR:
@@ -136,7 +138,7 @@ class Netlink:
         return content
 
     def dump(self, kind: int, body: bytes) -> list[tuple[int, bytes]]:
-        """Everything of a table: type and content of each message.  Raises ``OSError``."""
+        """Dump a kernel table, and return the type and payload of each message. Raises ``OSError``."""
         self._send(packed([(kind, REQUEST | DUMP, body)]))
         out: list[tuple[int, bytes]] = []
         while True:
@@ -153,7 +155,7 @@ def _check(content: bytes) -> None:
 
 
 def _each(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Type, number and content of each message."""
+    """Yield the type, sequence number and payload of each message in ``data``."""
     at = 0
     while at + 16 <= len(data):
         size, kind, _, seq, _ = struct.unpack_from("=IHHII", data, at)

@@ -1,9 +1,8 @@
-"""How the kernel tells of whoever opens a file: read leases (fcntl(2), F_SETLEASE) and permission events (fanotify(7)).
+"""Get notified when another process opens a file, through read leases (fcntl(2), F_SETLEASE) and permission events (fanotify(7)).
 
-A read lease exists only while nobody has the file open for writing; who wants to, waits until the holder has let go of it.  Readers do not
-notice it.  A permission event holds up everybody who opens the file, readers too, until it is answered; it is the only way to hear of them
-for a file that one has open for writing oneself.  Write leases would do as well, but a program that opens with O_NONBLOCK (tar, grep -r)
-gets EWOULDBLOCK then instead of waiting.
+A read lease exists only while nobody has the file open for writing. A writer's open blocks until the lease is released; readers are
+unaffected. A permission event blocks every opener, readers too, until it is answered. It is the only option for a file that we have open
+for writing ourselves. Write leases would work too, but make an O_NONBLOCK open (tar, grep -r) fail with EWOULDBLOCK.
 """
 
 from __future__ import annotations
@@ -39,9 +38,9 @@ OWN = {
     0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "btrfs", 0xF2F52010: "F2FS", 0x2FC12FC1: "ZFS", 0x01021994: "tmpfs", 0x858458F6: "ramfs",
     0x794C7630: "overlay",
 }  # fmt: skip
-"""File systems that nobody but this kernel's own processes changes, and each change of a name is told (:func:`filesystem`)."""
+"""The local file systems, by :func:`filesystem` magic: only this kernel changes them, so it reports every change of a name."""
 BROKEN = signal.SIGRTMIN + 7
-"""Sent when somebody waits for a lease of ours.  To be blocked in every thread: :func:`signals` reads it."""
+"""The signal for a lease break. It must be blocked in every thread, because :func:`signals` reads it."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
@@ -49,12 +48,12 @@ _libc.signalfd.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_int]
 
 
 def block_signals() -> None:
-    """Once, in the main thread, before it starts others."""
+    """Block the lease-break signals. Call this once in the main thread, before it starts other threads."""
     signal.pthread_sigmask(signal.SIG_BLOCK, (BROKEN, signal.SIGIO))
 
 
 def signals() -> int:
-    """A descriptor that is readable when :func:`broken` has something to tell."""
+    """Return a signalfd for lease breaks, to be read with :func:`broken`."""
     mask = (ctypes.c_uint64 * 16)(1 << (BROKEN - 1) | 1 << (signal.SIGIO - 1))
     fd = int(_libc.signalfd(-1, mask, os.O_CLOEXEC | os.O_NONBLOCK))
     if fd < 0:
@@ -63,8 +62,10 @@ def signals() -> int:
 
 
 def broken(fd: int) -> tuple[list[int], bool]:
-    """Descriptors whose leases somebody waits for; and whether there may be more: those that were not to be named, or did not fit into the
-    kernel's queue of signals."""
+    """Read the signalfd ``fd``. Return the descriptors whose leases are being broken, and whether there may be more.
+
+    There may be more if a lease was taken without ``named``, or if the kernel's signal queue overflowed.
+    """
     out: list[int] = []
     lost = False
     try:
@@ -81,7 +82,7 @@ def broken(fd: int) -> tuple[list[int], bool]:
 
 
 def filesystem(fd: int) -> int:
-    """The magic number of the file system (statfs(2), f_type)."""
+    """Return the magic number (statfs(2), f_type) of the file system that ``fd`` is on."""
     buffer = (ctypes.c_uint64 * 32)()
     if _libc.fstatfs(fd, buffer) < 0:
         oserror("fstatfs")
@@ -89,10 +90,10 @@ def filesystem(fd: int) -> int:
 
 
 def take_lease(fd: int, *, named: bool = True) -> bool:
-    """A read lease on ``fd``, which is open for reading only; False while somebody has the file open for writing.  ``named``:
-    :func:`broken` will tell that it is this one.
+    """Take a read lease on the read-only ``fd``. Return False if the file is open for writing anywhere.
 
-    Raises ``OSError`` where there are none (``EINVAL``: NFS without delegations and others).
+    With ``named``, :func:`broken` identifies this descriptor. Raises ``OSError`` if leases are unsupported (``EINVAL``, as on NFS
+    without delegations).
     """
     try:
         if named:
@@ -104,18 +105,20 @@ def take_lease(fd: int, *, named: bool = True) -> bool:
 
 
 def has_lease(fd: int) -> bool:
-    """Whether the lease is there and nobody waits for it."""
+    """Return whether ``fd`` still has its read lease and no break is pending."""
     return fcntl.fcntl(fd, fcntl.F_GETLEASE) == fcntl.F_RDLCK
 
 
 def drop_lease(fd: int) -> None:
-    """Let go; whoever waits goes on."""
+    """Release the lease on ``fd``, which unblocks any waiting opener."""
     fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
 
 
 def is_only_one(fd: int) -> bool:
-    """Whether ``fd``, open for writing, is all that has this file open.  For a file that was just made: whoever opens it with O_NONBLOCK in
-    the same instant gets EWOULDBLOCK."""
+    """Return whether the writable ``fd`` is the only open description of its file.
+
+    Use it only on a newly created file: a concurrent O_NONBLOCK open would fail with EWOULDBLOCK.
+    """
     try:
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
     except OSError:
@@ -126,18 +129,22 @@ def is_only_one(fd: int) -> bool:
 
 @record(frozen=True)
 class Event:
-    """Somebody opens a file (``asks``: until :meth:`Openers.allow`), or has closed it.  ``fd`` is the file, ours to close; -1: events were
-    lost."""
+    """A fanotify event: a process opens a file (``asks``; it blocks until :meth:`Openers.allow`) or has closed it.
+
+    ``fd`` refers to the file and must be closed by the reader. It is -1 if events were lost.
+    """
 
     fd: int
     pid: int
     asks: bool
-    wrote: bool = False  # who has closed it could write
+    wrote: bool = False  # the closed description was writable
 
 
 class Openers:
-    """Events about files that were marked.  Raises ``OSError``: ``EMFILE`` when root has too many such listeners, ``ENOSYS``, ``EINVAL``
-    where the kernel was built without."""
+    """A fanotify group that reports opens and closes of the watched files.
+
+    Raises ``OSError``: ``EMFILE`` if root has too many groups, ``ENOSYS`` or ``EINVAL`` if the kernel lacks permission events.
+    """
 
     def __init__(self) -> None:
         flags = FAN_CLASS_CONTENT | FAN_CLOEXEC | FAN_NONBLOCK | FAN_UNLIMITED_QUEUE | FAN_UNLIMITED_MARKS
@@ -146,16 +153,16 @@ class Openers:
             oserror("fanotify_init")
 
     def watch(self, path: str) -> None:
-        """Hear of whoever opens or closes the file, ourselves included."""
+        """Report every open and close of this file, including our own."""
         if _libc.fanotify_mark(self.fd, FAN_MARK_ADD, FAN_OPEN_PERM | FAN_CLOSE, AT_FDCWD, path.encode()) < 0:
             oserror("fanotify_mark", path)
 
     def forget(self, path: str) -> None:
-        """Hear of it no more; events that were not read yet still come, and ask."""
+        """Stop watching this file. Events that are already queued are still delivered, and still need an answer."""
         _libc.fanotify_mark(self.fd, FAN_MARK_REMOVE, FAN_OPEN_PERM | FAN_CLOSE, AT_FDCWD, path.encode())
 
     def read(self) -> list[Event]:
-        """What has happened; empty when nothing."""
+        """Return the queued events without blocking."""
         try:
             data = os.read(self.fd, 4096)
         except BlockingIOError:
@@ -168,7 +175,7 @@ class Openers:
         return out
 
     def allow(self, fd: int) -> None:
-        """The file of an event that asks is opened; ``fd`` is closed."""
+        """Let the blocked open of a permission event proceed, and close the event's ``fd``."""
         try:
             os.write(self.fd, _RESPONSE.pack(fd, FAN_ALLOW))
         except OSError as e:
@@ -178,17 +185,17 @@ class Openers:
             os.close(fd)
 
     def close(self) -> None:
-        """Whoever waits goes on."""
+        """Close the fanotify group, which lets all blocked opens proceed."""
         os.close(self.fd)
 
 
 def others(
     files: Collection[tuple[int, int]], but: Collection[int] = (), only: Collection[int] = (), readers: Collection[tuple[int, int]] = ()
 ) -> dict[tuple[int, int], int]:
-    """For each of these files (device, inode) a process that has it open for writing, or mapped and shared, if there is one.
+    """Return, for each of these files (device, inode), one process that has it open for writing or mapped shared, if any does.
 
-    One pass over /proc: some 10 ms on a desktop.  ``but``: processes that do not count; ``only``: it is about these, if there are any;
-    ``readers``: those of the files for which a descriptor that only reads counts too.
+    This is one pass over /proc, about 10 ms on a desktop. ``but`` excludes processes, and ``only``, if given, limits the search. For the
+    files in ``readers``, read-only descriptors count too.
     """
     out: dict[tuple[int, int], int] = {}
     shared = re.compile(rb"^([0-9a-f]+-[0-9a-f]+) ...s \S+ \S+ (?:%s) " % b"|".join(b"%d" % inode for _, inode in files), re.M)
@@ -210,7 +217,7 @@ def others(
 
 
 def _mode(link: str) -> int:
-    """How a file with a name is open as this descriptor: S_IRUSR, S_IWUSR; 0 for O_PATH and anything else."""
+    """Return the access bits (S_IRUSR, S_IWUSR) of the descriptor at this /proc link, or 0 for O_PATH and for anything but a named file."""
     try:
         return os.lstat(link).st_mode & (stat.S_IRUSR | stat.S_IWUSR) if os.readlink(link)[0] == "/" else 0  # the link's own permissions
     except FileNotFoundError:
@@ -218,12 +225,12 @@ def _mode(link: str) -> int:
 
 
 _READS = {"x86_64": {2: 1, 257: 2, 304: 2, 59: -1, 322: -1}, "aarch64": {56: 2, 265: 2, 221: -1, 281: -1}}
-"""System calls that open a file: which of their arguments has the flags; -1: it is read, to be executed."""
+"""The system calls that open a file, each with the index of its flags argument (-1 for exec), by architecture."""
 _TRIES = 50
 
 
 def opens_to_write(pid: int) -> bool:
-    """Whether a process that waits for :meth:`Openers.allow` opens for writing; True as well where that cannot be told."""
+    """Return whether a process that is blocked on a permission event is opening for writing. True also if that cannot be determined."""
     known = _READS.get(os.uname().machine, {})
     for _ in range(_TRIES):
         reads = running = False

@@ -1,4 +1,4 @@
-"""Memory of a process that stands still goes to the swap space, if the machine has any: process_madvise(2) with MADV_PAGEOUT."""
+"""Swap out the memory of a frozen process, using process_madvise(2) with MADV_PAGEOUT."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ log = logging.getLogger(__name__)
 
 MADV_PAGEOUT = 21
 CHUNK = 64 << 20
-"""Bytes of one call, which cannot be interrupted."""
+"""Maximum number of bytes per call, because a call cannot be interrupted."""
 
 
 def page_out(pid: int) -> int:
-    """Ask the kernel to write out what is anonymous or shared memory of ``pid``; bytes that it was asked for.  Files stay as they are.
+    """Ask the kernel to swap out the anonymous and shared memory of ``pid``, and return the number of bytes advised.
 
-    What the kernel does not want to write out stays in memory: without swap space, all of it.  Raises ``ProcessLookupError``.
+    File mappings are left alone, and without swap space nothing is written. Raises ``ProcessLookupError``.
     """
     asked = 0
     pidfd = os.pidfd_open(pid)

@@ -1,7 +1,7 @@
-"""The page map of a process: which pages of a range are there.  By PAGEMAP_SCAN (Linux 6.7), else by reading the file.
+"""Find out which pages of a process are populated, by PAGEMAP_SCAN (Linux 6.7) or else by reading /proc/PID/pagemap.
 
-A guard page (MADV_GUARD_INSTALL, Linux 6.13) is a mark in the page table where a page would be: it shows as swapped, holds nothing, and
-whoever touches it gets SIGSEGV.  glibc 2.42 has one below the stack of every thread.
+A guard page (MADV_GUARD_INSTALL, Linux 6.13) is a marker in the page table: it shows as swapped, has no contents, and raises SIGSEGV
+when touched. glibc 2.42 puts one below every thread's stack.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ PM_SCAN_WP_MATCHING = 1
 PM_SCAN_CHECK_WPASYNC = 2
 
 IN_RAM, IN_SWAP = 1 << 63, 1 << 62
-"""Of an entry of the file.  Marks count as swapped: no page is there, and it is not empty."""
+"""The present and swapped bits of a pagemap entry. Page table markers count as swapped."""
 _MARK, _GUARD = 0x1F, 1 << 7
-"""Of an entry in swap: the type of what is a mark and no page, in whose offset (from bit 5 on) the third bit stands for a guard."""
+"""For a swapped entry: the swap type of page table markers, and the offset bit that denotes a guard page."""
 _REGIONS = 8192
 _ENTRIES = 1 << 16  # of the file, read at a time
 
@@ -54,9 +54,9 @@ _libc.ioctl.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p]
 def scan(
     fd: int, start: int, end: int, *, flags: int = 0, inverted: int = 0, mask: int = 0, anyof: int = 0, returned: int = 0
 ) -> Iterator[tuple[int, int, int]]:
-    """Regions ``(start, end, categories)`` of ``/proc/PID/pagemap`` (open as ``fd``) that match, in order.
+    """Yield the matching regions ``(start, end, categories)`` from PAGEMAP_SCAN on the open pagemap ``fd``, in address order.
 
-    Raises ``OSError``: ENOTTY where the kernel has no PAGEMAP_SCAN.
+    Raises ``OSError``, with ENOTTY if the kernel has no PAGEMAP_SCAN.
     """
     regions = min(_REGIONS, max(1, (end - start) // PAGE))
     vec = (ctypes.c_uint64 * (3 * regions))()
@@ -72,7 +72,7 @@ def scan(
 
 
 def scans(category: int = PAGE_IS_PRESENT) -> bool:
-    """Whether this kernel has PAGEMAP_SCAN, and tells this category."""
+    """Return whether this kernel has PAGEMAP_SCAN and supports this page category."""
     fd = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     try:
         list(scan(fd, 0, PAGE, anyof=category, returned=category))
@@ -85,18 +85,18 @@ def scans(category: int = PAGE_IS_PRESENT) -> bool:
 
 @functools.cache
 def guard() -> int:
-    """PAGE_IS_GUARD, or 0 where the kernel does not know it: for the masks of a scan that is to leave guard pages out."""
+    """Return PAGE_IS_GUARD for use in scan masks, or 0 if this kernel does not support it."""
     return PAGE_IS_GUARD if scans(PAGE_IS_GUARD) else 0
 
 
 def populated(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Ranges that have an entry: in memory (the zero page too) or in swap."""
+    """Yield the address ranges that have a page table entry: present (including the zero page) or swapped."""
     here = PAGE_IS_PRESENT | PAGE_IS_SWAPPED
     return _ranges(fd, start, end, inverted=0, mask=0, anyof=here)
 
 
 def contents(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Ranges of private anonymous memory that hold data: in memory or in swap, but neither the zero page nor a guard page."""
+    """Yield the ranges of private anonymous memory that hold data: present or swapped, but neither the zero page nor a guard page."""
     here = PAGE_IS_PRESENT | PAGE_IS_SWAPPED
     nothing = PAGE_IS_PFNZERO | guard()
     return _ranges(fd, start, end, inverted=nothing, mask=nothing, anyof=here)
@@ -113,7 +113,9 @@ def _ranges(fd: int, start: int, end: int, *, inverted: int, mask: int, anyof: i
 
 
 def _read(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """The file tells present and swapped; the zero page counts as data there, and so does a guard page to whoever is not root."""
+    """Yield the present or swapped ranges by reading the pagemap file. The zero page counts as data, as do guard pages unless we are
+    root.
+    """
     begin = -1
     for at in range(start, end, _ENTRIES * PAGE):
         n = min(_ENTRIES, (end - at) // PAGE)

@@ -1,4 +1,4 @@
-"""Which process a pid means: pid, start time and boot; a pidfd is what we hold while we act on it."""
+"""Identify a process safely despite PID reuse: by PID, start time and boot ID, and by a pidfd while acting on it."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from mig.model import ProcessId
 
 @functools.cache
 def boot_id() -> str:
-    """The kernel's id of this boot; containers of one machine share it."""
+    """Return the kernel's boot ID, which all containers of one machine share."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 def identity(pid: int) -> ProcessId:
-    """Who ``pid`` is now; raises ``ProcessLookupError`` when nobody."""
+    """Return the identity of the process that has ``pid`` now. Raises ``ProcessLookupError`` if there is none."""
     return ProcessId(pid, procfs.stat(pid).start, boot_id())
 
 
 def still(who: ProcessId) -> bool:
-    """Whether the pid still means this process (a zombie does count)."""
+    """Return whether this process still exists, possibly as a zombie."""
     try:
         return identity(who.pid) == who
     except ProcessLookupError:
@@ -30,7 +30,7 @@ def still(who: ProcessId) -> bool:
 
 
 def open_process(who: ProcessId) -> int:
-    """A pidfd, close-on-exec, of this very process; raises ``ProcessLookupError`` when the pid means another by now."""
+    """Return a close-on-exec pidfd of exactly this process. Raises ``ProcessLookupError`` if it has exited, even if its PID was reused."""
     fd = os.pidfd_open(who.pid)
     # looked up after the open: if the pid had changed hands before, the start time shows it; later the pidfd holds
     if not still(who):

@@ -1,8 +1,8 @@
-"""The priority of omdiscd and its helpers.
+"""Set the CPU priority of omdiscd and its helpers.
 
-A busy node is what processes leave, so what moves them must not wait for its work.  But while a move is prepared, the process that is to
-move still runs, and on a full node it would stand aside for its helpers, 40 ms at a time: helpers begin as ordinary processes, and are high
-from the moment that it stands still.
+Processes are moved off busy nodes, so the code that moves them must not wait behind that load. But the process still runs while its move
+is prepared, and high-priority helpers would preempt it for 40 ms at a time. So helpers start at normal priority, and are raised only for
+the pause.
 """
 
 from __future__ import annotations
@@ -12,23 +12,26 @@ import os
 from collections.abc import Iterable
 
 HIGH = -10
-"""Nice value.  With 46 busy processes on 0.4 CPUs a node was suspect half of the time, at 0; at -15 the process that was to move stood for
-80-96 ms while the helpers started, on a machine of two cores.  A guest keeps its own."""
+"""The nice value for high priority. A guest keeps its own.
+
+At 0, a node with 46 busy processes on 0.4 CPUs was suspected dead half of the time. At -15, starting the helpers stalled the moving
+process for 80-96 ms on a two-core machine.
+"""
 ORDINARY = 0
 
 
 def high() -> None:
-    """This process from now on, and what it starts; where that is not allowed, as in some containers, nothing changes."""
+    """Give this process and its future children high priority. Does nothing where that is not permitted, as in some containers."""
     _set(os.PRIO_PROCESS, 0, HIGH)
 
 
 def ordinary() -> None:
-    """This process from now on, and what it starts."""
+    """Give this process and its future children normal priority."""
     _set(os.PRIO_PROCESS, 0, ORDINARY)
 
 
 def group_high(more: Iterable[int] = ()) -> None:
-    """All processes of our process group, which are a helper's own helpers, and ``more``, processes of one thread, by pid."""
+    """Give high priority to our process group, which contains a helper's own helpers, and to the single-threaded processes ``more``."""
     _set(os.PRIO_PGRP, 0, HIGH)
     for pid in more:
         _set(os.PRIO_PROCESS, pid, HIGH)

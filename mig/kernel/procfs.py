@@ -1,8 +1,7 @@
-"""What /proc tells of a process, parsed once and typed.
+"""Typed parsers for a process's files in /proc.
 
-Names are bytes (:mod:`mig.escaping`): they are cut at the characters that the kernel means, never where Unicode has a blank or a line's
-end.
-A process that is gone is ``ProcessLookupError`` everywhere (reading /proc gives ``ENOENT`` or ``ESRCH``, by chance of timing).
+Names are arbitrary bytes (:mod:`mig.escaping`), so they are split only at the kernel's separators, never at Unicode spaces or line
+breaks. A process that has exited always raises ``ProcessLookupError``, whether /proc reports ``ENOENT`` or ``ESRCH``.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 O_CLOEXEC = 0o2000000
-_ROOM = 1 << 16
+_READ_SIZE = 1 << 16
 
 
 @contextlib.contextmanager
@@ -26,11 +25,11 @@ def _of(pid: int) -> Iterator[None]:
 
 
 def read(path: str | os.PathLike[str]) -> bytes:
-    """All of a file in a quarter of the time that ``open`` takes for a small one, which counts where many processes stand still."""
+    """Read a whole file, four times faster than ``open`` for a small one. That matters while many processes are frozen."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         parts = []
-        while part := os.read(fd, _ROOM):
+        while part := os.read(fd, _READ_SIZE):
             parts.append(part)
         return b"".join(parts)
     finally:
@@ -73,17 +72,17 @@ class Stat(NamedTuple):
 
     @property
     def is_kernel_thread(self) -> bool:
-        """PF_KTHREAD."""
+        """Whether the task is a kernel thread (PF_KTHREAD)."""
         return bool(self.flags & 0x00200000)
 
     @property
     def is_exiting(self) -> bool:
-        """PF_EXITING: it does nothing of its own any more, though others may still see it run."""
+        """Whether the task is exiting (PF_EXITING). It no longer runs its own code, although its state may still be R."""
         return bool(self.flags & 0x00000004)
 
 
 def parse_stat(line: bytes) -> Stat:
-    """As :func:`stat`, from the line: a comm may hold blanks, brackets and line ends, so the last ``)`` counts."""
+    """Parse a line of /proc/PID/stat. The comm may contain spaces, parentheses and newlines, so it ends at the last ``)``."""
     head, _, tail = line.rpartition(b")")
     pid, _, comm = head.partition(b"(")
     f = tail.split()
@@ -96,12 +95,12 @@ def parse_stat(line: bytes) -> Stat:
 
 
 def stat(pid: int, tid: int | None = None) -> Stat:
-    """/proc/PID/stat, or that of one of its threads."""
+    """Read /proc/PID/stat, or the stat file of thread ``tid``."""
     return parse_stat(_read(pid, "stat" if tid is None else f"task/{tid}/stat"))
 
 
 def state(pid: int) -> str | None:
-    """The state letter (R S D T t Z …), None when there is no such process."""
+    """Return the process's state letter (R S D T t Z …), or None if there is no such process."""
     try:
         return stat(pid).state
     except ProcessLookupError:
@@ -109,7 +108,7 @@ def state(pid: int) -> str | None:
 
 
 class Status(NamedTuple):
-    """What we use of /proc/PID/status.  Memory in bytes; signal sets are masks with bit ``sig - 1``; ``nspid`` ends with the innermost."""
+    """The fields of /proc/PID/status that we use. Sizes are bytes, signal masks have bit ``sig - 1``, and ``nspid`` ends innermost."""
 
     name: str
     tgid: int
@@ -133,7 +132,7 @@ class Status(NamedTuple):
 
 
 def status(pid: int, tid: int | None = None) -> Status:
-    """/proc/PID/status, or that of one of its threads; all of its lines are in ``fields``."""
+    """Read /proc/PID/status, or the status file of thread ``tid``. All its lines are in ``fields``."""
     text = os.fsdecode(_read(pid, "status" if tid is None else f"task/{tid}/status"))
     d = {k: v.strip() for k, _, v in (line.partition(":") for line in text.split("\n"))}
 
@@ -158,43 +157,43 @@ def status(pid: int, tid: int | None = None) -> Status:
 
 
 def inner(pid: int, tid: int | None = None) -> int:
-    """The number of a process or thread in its innermost pid namespace: in a tenth of the time of :func:`status`."""
+    """Return the ID of a process or thread in its innermost PID namespace. Ten times faster than :func:`status`."""
     text = _read(pid, "status" if tid is None else f"task/{tid}/status")
     at = text.index(b"\nNSpid:") + 7
     return int(text[at : text.index(b"\n", at)].split()[-1])
 
 
 def comm(pid: int) -> str:
-    """The name of the leader's thread, at most 15 bytes."""
+    """Return the name of the process's main thread, at most 15 bytes."""
     return os.fsdecode(_read(pid, "comm")[:-1])
 
 
 def cmdline(pid: int) -> list[bytes]:
-    """argv as it stands in memory; empty for kernel threads, zombies, and programs that erased it."""
+    """Return the process's current argv. Empty for kernel threads, zombies, and programs that erased it."""
     b = _read(pid, "cmdline")
     return b.removesuffix(b"\0").split(b"\0") if b else []
 
 
 def oom_score_adj(pid: int) -> int:
-    """-1000 (never killed when memory runs out) to 1000 (first)."""
+    """Return the process's oom_score_adj, from -1000 (never OOM-killed) to 1000 (killed first)."""
     return int(_read(pid, "oom_score_adj"))
 
 
 def may_have_all_addresses(pid: int) -> bool:
-    """Whether it has no RLIMIT_AS (``ulimit -v``).  prlimit(2) tells that only to its own user."""
+    """Return whether the process has no RLIMIT_AS (``ulimit -v``). This reads /proc, because prlimit(2) works only for the same user."""
     (line,) = (line for line in _read(pid, "limits").splitlines() if line.startswith(b"Max address space"))
     return line.split()[3] == b"unlimited"
 
 
 def threads(pid: int) -> list[int]:
-    """Thread ids, the leader first, as they are now."""
+    """Return the process's current thread IDs, the main thread first."""
     with _of(pid):
         tids = sorted(map(int, os.listdir(f"/proc/{pid}/task")))
     return sorted(tids, key=lambda t: t != pid)
 
 
 def children(pid: int) -> list[int]:
-    """The children of all threads of ``pid``; exact only while those stand still."""
+    """Return the children of all threads of ``pid``. The result is exact only while those threads are stopped."""
     out: list[int] = []
     for t in threads(pid):
         try:
@@ -205,7 +204,7 @@ def children(pid: int) -> list[int]:
 
 
 def tree(pid: int) -> list[int]:
-    """``pid`` and its descendants (zombies too), the root first and every parent before its children."""
+    """Return ``pid`` and its descendants, including zombies, with every parent before its children."""
     out, seen = [pid], {pid}
     for p in out:  # grows while we walk it
         try:
@@ -222,12 +221,12 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pid: int, but: Iterable[int] = ()) -> float:
-    """CPU seconds that ``pid``, all that lives below it and all that has ended below it have used; ``but``: without these processes."""
+    """Return the CPU seconds used by ``pid`` and its live and reaped descendants, excluding the processes in ``but``."""
     return cpu_s_of(set(tree(pid)).difference(but))
 
 
 def cpu_s_of(pids: Iterable[int]) -> float:
-    """The same of these processes, and of what they have seen end."""
+    """Return the CPU seconds used by these processes and the children that they have reaped."""
     total = 0
     for p in pids:
         with contextlib.suppress(ProcessLookupError):
@@ -237,7 +236,7 @@ def cpu_s_of(pids: Iterable[int]) -> float:
 
 
 class Descriptor(NamedTuple):
-    """One open descriptor: where it leads, and what fdinfo says of the open file description."""
+    """One open descriptor: its link target, and the fdinfo fields of its open file description."""
 
     fd: int
     target: str
@@ -250,7 +249,7 @@ class Descriptor(NamedTuple):
 
 
 def descriptor(pid: int, fd: int) -> Descriptor:
-    """Descriptor ``fd`` of ``pid``; raises ``ProcessLookupError`` when process or descriptor is gone."""
+    """Read descriptor ``fd`` of ``pid``. Raises ``ProcessLookupError`` if the process or the descriptor is gone."""
     with _of(pid):
         target, now = "", os.readlink(f"/proc/{pid}/fd/{fd}")
         while target != now:  # else the process has given the number to something else in the middle
@@ -270,7 +269,7 @@ def descriptor(pid: int, fd: int) -> Descriptor:
 
 
 def descriptors(pid: int) -> dict[int, Descriptor]:
-    """All descriptors of ``pid``; one that is closed while we look is left out."""
+    """Read all descriptors of ``pid``, skipping any that is closed meanwhile."""
     with _of(pid):
         fds = sorted(map(int, os.listdir(f"/proc/{pid}/fd")))
     out: dict[int, Descriptor] = {}
@@ -284,11 +283,11 @@ def descriptors(pid: int) -> dict[int, Descriptor]:
 
 
 Targets = dict[int, dict[int, str]]
-"""By process and descriptor."""
+"""The link targets of descriptors, by PID and descriptor number."""
 
 
 def targets(pids: Iterable[int]) -> Targets:
-    """Where the descriptors of these processes lead: one look for all who want to know.  What ends or is closed meanwhile is left out."""
+    """Return the link targets of all descriptors of these processes, skipping whatever exits or is closed meanwhile."""
     found: Targets = {}
     for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
@@ -318,25 +317,25 @@ class Mapping(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes."""
+        """The length of the mapping in bytes."""
         return self.end - self.start
 
 
 def parse_mapping(line: str) -> Mapping:
-    """A line of maps, or the head line of an entry of smaps."""
+    """Parse a line of maps, or the first line of an smaps entry."""
     f = line.rstrip("\n").split(" ", 5)
     a, _, b = f[0].partition("-")
     return Mapping(int(a, 16), int(b, 16), f[1], int(f[2], 16), f[3], int(f[4]), f[5].lstrip(" ") if len(f) > 5 else "")
 
 
 def maps(pid: int) -> list[Mapping]:
-    """/proc/PID/maps."""
+    """Read and parse /proc/PID/maps."""
     # line ends inside of paths are written as \012, so lines are lines
     return [parse_mapping(line) for line in os.fsdecode(_read(pid, "maps")).split("\n") if line]
 
 
 def shared_maps(pid: int) -> list[Mapping]:
-    """The shared ones of :func:`maps`, without the cost of parsing the others; empty for a process that has ended."""
+    """Return only the shared mappings of ``pid``, without parsing the others. Empty if it has exited."""
     try:
         lines = os.fsdecode(_read(pid, "maps")).split("\n")
     except ProcessLookupError:
@@ -345,7 +344,7 @@ def shared_maps(pid: int) -> list[Mapping]:
 
 
 class Syscall(NamedTuple):
-    """/proc/PID/task/TID/syscall of a thread that does not run: number -1 when it is not in a call."""
+    """The contents of /proc/PID/task/TID/syscall for a blocked thread. ``nr`` is -1 if it is not in a system call."""
 
     nr: int
     args: tuple[int, ...]
@@ -354,7 +353,7 @@ class Syscall(NamedTuple):
 
 
 def syscall(pid: int, tid: int) -> Syscall | None:
-    """The call in which a thread waits; None while it runs."""
+    """Return the system call in which a thread is blocked, or None if it is running."""
     f = _read(pid, f"task/{tid}/syscall").split()
     if f[0] == b"running":
         return None
@@ -364,15 +363,15 @@ def syscall(pid: int, tid: int) -> Syscall | None:
 
 
 def ns(pid: int, kind: str) -> int:
-    """The inode number of a namespace of ``pid``: equal numbers are the same namespace."""
+    """Return the inode number that identifies the namespace ``kind`` of ``pid``."""
     with _of(pid):
         return os.stat(f"/proc/{pid}/ns/{kind}").st_ino
 
 
 def host_pid(members: Iterable[int], pid_in_ns: int) -> int:
-    """The pid, as we see it, of that one of ``members`` (e.g. a cgroup's) which is ``pid_in_ns`` in its innermost pid namespace.
+    """Return the PID, among ``members``, of the process that is ``pid_in_ns`` in its innermost PID namespace.
 
-    Raises ``ProcessLookupError`` when none is.
+    Raises ``ProcessLookupError`` if there is none.
     """
     for p in members:
         try:
@@ -384,5 +383,5 @@ def host_pid(members: Iterable[int], pid_in_ns: int) -> int:
 
 
 def age_s(pid: int) -> float:
-    """Seconds since a process was started."""
+    """Return the number of seconds since the process started."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) - stat(pid).start / _TICKS

@@ -1,7 +1,7 @@
-"""ptrace by SEIZE: catch a thread without a signal, have it make system calls, and put it back exactly as it was.
+"""ptrace with PTRACE_SEIZE: stop a thread without a signal, inject system calls, and restore it exactly as it was.
 
-A call is injected by pointing the thread at a ``syscall`` instruction of its own vdso, so no byte of its memory changes.  x86-64 only.
-All requests for a thread must come from the thread that seized it (kernel rule); when that one ends, the kernel lets the tracee go on.
+A call is injected by pointing the thread at a ``syscall`` instruction in its own vDSO, so its memory is not changed. x86-64 only. All
+requests for a tracee must come from the thread that seized it; if that thread exits, the kernel resumes the tracee.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ REGISTERS = (
 )  # fmt: skip
 
 RSEQ_CS = 8
-"""Where a thread's struct rseq has the address of the critical section that it is in, a struct rseq_cs."""
+"""The offset, in struct rseq, of the pointer to the thread's current critical section (struct rseq_cs)."""
 RSEQ_CS_FLAG_NO_RESTART_ON_SIGNAL = 1 << 1
 
 libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p]
@@ -86,12 +86,12 @@ class user_regs_struct(ctypes.Structure):
     r10: int
 
     def copy(self) -> user_regs_struct:
-        """Another set of the same values."""
+        """Return a copy of these registers."""
         return user_regs_struct.from_buffer_copy(self)
 
 
 class rseq_configuration(ctypes.Structure):
-    """What PTRACE_GET_RSEQ_CONFIGURATION tells (Linux 5.13)."""
+    """The result of PTRACE_GET_RSEQ_CONFIGURATION (Linux 5.13)."""
 
     _fields_ = [
         ("rseq_abi_pointer", ctypes.c_uint64), ("rseq_abi_size", ctypes.c_uint32), ("signature", ctypes.c_uint32),
@@ -101,7 +101,7 @@ class rseq_configuration(ctypes.Structure):
 
 
 class TraceeDied(ChildProcessError):
-    """The thread ended in the tracer's hands; ``status`` is its wait status."""
+    """A thread exited while it was being traced. ``status`` is its wait status."""
 
     def __init__(self, tid: int, status: int) -> None:
         super().__init__(errno.ESRCH, f"thread {tid} ended while it was traced (wait status {status:#x})")
@@ -119,16 +119,15 @@ def ptrace(request: int, tid: int, addr: int = 0, data: int = 0) -> None:
 
 
 class Tracee:
-    """One seized thread.  After :meth:`stop` it stands in a PTRACE_EVENT_STOP: inside the kernel, before any return to user mode."""
+    """One seized thread. After :meth:`stop` it is in a PTRACE_EVENT_STOP, inside the kernel and before any return to user mode."""
 
     OPTIONS = PTRACE_O_TRACESYSGOOD | PTRACE_O_TRACEEXEC
 
     def __init__(self, tid: int, options: int = OPTIONS, *, seize: bool = True, suspend_seccomp: bool = True) -> None:
-        """Seize ``tid``: no signal, no stop, nothing for its parent to see.
+        """Seize ``tid`` without a signal or a stop, invisibly to its parent. ``seize=False`` adopts a PTRACE_O_TRACECLONE child instead.
 
-        ``suspend_seccomp``: from its stop until we let go of it its filter is off, where the kernel lets us (CAP_SYS_ADMIN, and no filter
-        on ourselves), as it must not judge our calls.  Not before: what it calls on its way to the stop is its own.
-        ``seize=False``: it is ours already, by PTRACE_O_TRACECLONE.
+        ``suspend_seccomp`` disables the thread's filter from its first stop until the detach, so that it does not block injected calls.
+        That needs CAP_SYS_ADMIN and no filter on the tracer. The thread's own calls before the stop are still filtered.
         """
         self.tid = tid
         self.saved = user_regs_struct()
@@ -143,16 +142,16 @@ class Tracee:
     # -- stops ------------------------------------------------------------------------------------------------------------------
 
     def wait(self) -> int:
-        """The status of the next stop, blocking; raises :class:`TraceeDied`."""
+        """Block until the thread's next stop and return its wait status. Raises :class:`TraceeDied`."""
         _, status = os.waitpid(self.tid, WALL)
         if not os.WIFSTOPPED(status):
             raise TraceeDied(self.tid, status)
         return status
 
     def wait_stop(self) -> None:
-        """Let it run until it stands in a PTRACE_EVENT_STOP; signals that arrive before are handed on.
+        """Wait until the thread reaches a PTRACE_EVENT_STOP, delivering any signals that arrive before.
 
-        Any other stop takes the place of one that was asked for (``ptrace_stop()`` in the kernel), so that is asked for again.
+        Any other stop consumes a pending interrupt (``ptrace_stop()`` in the kernel), so the interrupt is repeated.
         """
         while (status := self.wait()) >> 16 != PTRACE_EVENT_STOP:
             ptrace(PTRACE_INTERRUPT, self.tid)
@@ -164,52 +163,52 @@ class Tracee:
                 self.options |= PTRACE_O_SUSPEND_SECCOMP
 
     def interrupt(self) -> None:
-        """Have it stop as soon as it can; a frozen one does so without being thawed (the trap comes before the freezer's)."""
+        """Ask the thread to stop as soon as it can. A frozen thread enters the stop without being thawed."""
         if procfs.state(self.tid) not in ("T", "t"):  # a group-stopped one enters its trap by the seizing itself
             ptrace(PTRACE_INTERRUPT, self.tid)
 
     def stop(self) -> None:
-        """Bring it to a PTRACE_EVENT_STOP, from running, frozen, or stopped by a signal."""
+        """Bring the thread to a PTRACE_EVENT_STOP, whether it is running, frozen, or stopped by a signal."""
         self.interrupt()
         self.wait_stop()
 
     def cont(self, sig: int = 0) -> None:
-        """PTRACE_CONT."""
+        """Resume the thread with PTRACE_CONT, delivering ``sig`` unless it is 0."""
         ptrace(PTRACE_CONT, self.tid, 0, sig)
 
     def detach(self, sig: int = 0) -> None:
-        """Let go of it: it goes on, into the freezer or its group stop where there is one."""
+        """Detach from the thread. It resumes, or returns to the freezer or its group stop if one applies."""
         ptrace(PTRACE_DETACH, self.tid, 0, sig)
 
     def add_options(self, options: int) -> None:
-        """PTRACE_SETOPTIONS, keeping those that it has; the thread must be in a stop."""
+        """Add ptrace options to those already set. The thread must be stopped."""
         self.options |= options
         ptrace(PTRACE_SETOPTIONS, self.tid, 0, self.options)
 
     # -- registers --------------------------------------------------------------------------------------------------------------
 
     def getregs(self) -> user_regs_struct:
-        """PTRACE_GETREGS."""
+        """Return the thread's general registers."""
         r = user_regs_struct()
         ptrace(PTRACE_GETREGS, self.tid, 0, ctypes.addressof(r))
         return r
 
     def setregs(self, regs: user_regs_struct) -> None:
-        """PTRACE_SETREGS."""
+        """Set the thread's general registers."""
         ptrace(PTRACE_SETREGS, self.tid, 0, ctypes.addressof(regs))
 
     def getsigmask(self) -> int:
-        """The blocked signals, bit ``sig - 1``."""
+        """Return the mask (bit ``sig - 1``) of the thread's blocked signals."""
         m = ctypes.c_ulong()
         ptrace(PTRACE_GETSIGMASK, self.tid, 8, ctypes.addressof(m))
         return m.value
 
     def setsigmask(self, mask: int) -> None:
-        """PTRACE_SETSIGMASK."""
+        """Set the mask of the thread's blocked signals."""
         ptrace(PTRACE_SETSIGMASK, self.tid, 8, ctypes.addressof(ctypes.c_ulong(mask)))
 
     def geteventmsg(self) -> int:
-        """PTRACE_GETEVENTMSG: e.g. the new thread's id at PTRACE_EVENT_CLONE."""
+        """Return the message of the last ptrace event, such as the new thread's ID after PTRACE_EVENT_CLONE."""
         m = ctypes.c_ulong()
         ptrace(PTRACE_GETEVENTMSG, self.tid, 0, ctypes.addressof(m))
         return m.value
@@ -231,10 +230,11 @@ class Tracee:
             self.setsigmask(ALL_SIGNALS)
 
     def _aborted(self, ip: int) -> int:
-        """Where the kernel would have the thread go on from ``ip``: out of a restartable sequence (rseq(2)), to its abort handler.
+        """Return the address at which the thread must resume: the abort handler if ``ip`` is in a restartable sequence (rseq(2)), else
+        ``ip``.
 
-        It looks at the way back to user mode, so our first call would make it forget the sequence, and the thread would then go on in the
-        middle of it unprotected: two threads could take the same block from an allocator's list.
+        The kernel checks for this on the return to user mode, so the first injected call would clear the sequence. The thread would then
+        resume in the middle of it unprotected, and two threads could take the same block from an allocator's list.
         """
         try:
             size = ctypes.sizeof(rseq_configuration)
@@ -251,7 +251,7 @@ class Tracee:
         return abort if start <= ip < start + length and not flags & RSEQ_CS_FLAG_NO_RESTART_ON_SIGNAL else ip
 
     def park(self) -> None:
-        """Point it at ``pause`` with all signals blocked: should the tracer die now, the thread sleeps for ever instead of running on."""
+        """Point the thread at ``pause`` with all signals blocked, so that it sleeps forever instead of resuming if the tracer dies."""
         self.setsigmask(ALL_SIGNALS)
         r = self.saved.copy()
         r.rax, r.orig_rax, r.rip = NR["pause"], NO_SYSCALL, self.insn
@@ -268,10 +268,10 @@ class Tracee:
         self.setregs(r)
 
     def syscall(self, name: str, *args: int, event: int = 0, reap: Sequence[int] = ()) -> int:
-        """Have the thread make one call; returns its result, or at ``event`` (which then must happen) that event's message.
+        """Inject one system call and return its result or, if ``event`` is given, the message of that ptrace event, which must occur.
 
-        At PTRACE_EVENT_EXEC it returns at once, the old program being gone.  ``reap``: sibling threads that we trace: exec kills them
-        and then waits until their tracer has reaped each.  Raises :class:`InjectedError` with the call's errno, :class:`TraceeDied`.
+        At PTRACE_EVENT_EXEC this returns at once. ``reap`` lists traced sibling threads, which an exec kills and waits for until their
+        tracer has reaped them. Raises :class:`InjectedError` with the call's errno, or :class:`TraceeDied`.
         """
         self.start_call(name, *args)
         stops = message = sig = 0
@@ -307,15 +307,15 @@ class Tracee:
             time.sleep(0.00005)
 
     def undo(self) -> None:
-        """Put back registers and mask, so that an interrupted call restarts as if nothing had been."""
+        """Restore the registers and signal mask after injected calls, so that an interrupted system call restarts as usual."""
         self.leave_call()
         self.restore()
 
     def leave_call(self) -> None:
-        """From the end of a call to where :meth:`restore` may follow.
+        """Move the thread from the exit of an injected call to a stop at which :meth:`restore` is safe.
 
-        At a syscall-exit stop the kernel would not do the restart fix-up any more (the thread would see -ERESTARTSYS).  So it is led to
-        a fresh EVENT_STOP, which lies in the signal path before that fix-up, and only there gets its registers back.
+        After a syscall-exit stop the kernel skips the restart fix-up, and the thread would see -ERESTARTSYS. So it is brought to a new
+        EVENT_STOP, which is in the signal path before that fix-up.
         """
         ptrace(PTRACE_INTERRUPT, self.tid)
         r = self.saved.copy()
@@ -340,13 +340,15 @@ def reaped(tid: int) -> bool:
 
 
 def passed_on(status: int) -> int:
-    """The signal of a signal-delivery stop; 0 at every other stop."""
+    """Return the signal to deliver for this wait status: that of a signal-delivery stop, and 0 for any other stop."""
     sig = os.WSTOPSIG(status)
     return sig if status >> 16 == 0 and sig != SYSCALL_STOP else 0
 
 
 def find_syscall(pid: int) -> int:
-    """The address of a ``syscall`` instruction in the vdso, or else in any other code of its own; raises ``OSError`` (``ENOEXEC``)."""
+    """Return the address of a ``syscall`` instruction in the process's vDSO, or else in its other code. Raises ``OSError``
+    (``ENOEXEC``).
+    """
     code = [m for m in procfs.maps(pid) if m.perms[2:4] == "xp" and m.path != "[vsyscall]"]
     fd = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
     try:

@@ -1,4 +1,4 @@
-"""Waiting for descriptors without a loop.  select(2) takes none above 1023, and a helper of a server has one for each connection."""
+"""Wait for descriptors outside an event loop. This uses poll(2), because select(2) fails for descriptors above 1023."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ F = TypeVar("F", bound=int | socket.socket)
 
 
 def readable(*files: F, seconds: float | None = None) -> list[F]:
-    """Those that can be read or have ended, as soon as there is one; none after so many seconds."""
+    """Wait until some of ``files`` are readable or at EOF, and return those. Return an empty list after ``seconds``."""
     poll = select.poll()
     for f in files:
         poll.register(f, select.POLLIN)

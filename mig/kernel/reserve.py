@@ -1,7 +1,7 @@
-"""Descriptors that a move may not use as long as it can be given up.
+"""Keep descriptor headroom for the parts of a move that must not fail.
 
-A helper has one or two for each connection and pipe of its guest, so that a move may take the last.  What comes then cannot be given up:
-the roll-back, or all that follows the commit.
+A helper has one or two descriptors for each connection and pipe of its guest, so a move can exhaust them. The rollback, and everything
+after the commit, cannot be aborted and must still find some.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 import resource
 
 _PART = 16
-"""One of so many is held back."""
+"""The headroom is the hard RLIMIT_NOFILE divided by this number."""
 
 
 def hold_back() -> None:
-    """A move begins."""
+    """Lower the soft RLIMIT_NOFILE at the start of a move, to set the headroom aside."""
     now, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(now, most - most // _PART), most))
 
 
 def release() -> None:
-    """It is decided; idempotent."""
+    """Raise the soft RLIMIT_NOFILE to the hard limit, once the move is committed or aborted. Idempotent."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

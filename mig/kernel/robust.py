@@ -17,7 +17,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def in_use(pid: int) -> list[int]:
-    """Addresses of the lists that are not empty, of a frozen process that has shared mappings; none for any other."""
+    """Return the addresses of a frozen process's non-empty robust lists. Empty if the process has no shared mappings."""
     if not procfs.shared_maps(pid):
         return []
     heads = []
@@ -31,7 +31,7 @@ def in_use(pid: int) -> list[int]:
 
 
 def empty(pid: int, heads: list[int]) -> None:
-    """The end of this frozen process is to leave these lists' mutexes locked.  Raises ``OSError``."""
+    """Empty these robust lists of a frozen process, so that its exit leaves their mutexes locked. Raises ``OSError``."""
     if heads:
         fd = os.open(f"/proc/{pid}/mem", os.O_WRONLY | os.O_CLOEXEC)
         try:

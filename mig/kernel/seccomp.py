@@ -1,4 +1,4 @@
-"""What a thread's seccomp filters say to a system call: the programs are read by ptrace, and run here."""
+"""Evaluate a thread's seccomp filters for a system call, by reading the BPF programs with ptrace and interpreting them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _MOST = 4096  # instructions
 _DATA = 64  # bytes of struct seccomp_data
 
 Program = list[tuple[int, int, int, int]]
-"""Instructions: code, jt, jf, k."""
+"""A classic BPF program, as (code, jt, jf, k) instructions."""
 
 
 def filters(tid: int) -> list[Program]:
-    """The filters of a thread that we trace and that stands in a stop.  Raises ``OSError``: for root without a filter of its own only."""
+    """Return the seccomp filters of a stopped tracee. Raises ``OSError`` unless the caller is root and has no filter itself."""
     found: list[Program] = []
     buffer = ctypes.create_string_buffer(8 * _MOST)
     while (n := _libc.ptrace(PTRACE_SECCOMP_GET_FILTER, tid, len(found), ctypes.addressof(buffer))) >= 0:
@@ -33,13 +33,13 @@ def filters(tid: int) -> list[Program]:
 
 
 def allows(programs: Sequence[Program], number: int, *arguments: int) -> bool:
-    """Whether all of them let this call pass as it is."""
+    """Return whether all these filters allow the system call ``number`` with these arguments."""
     data = struct.pack("=iIQ6Q", number, _X86_64, 0, *[*arguments, 0, 0, 0, 0, 0, 0][:6])
     return all(run(p, data) & 0xFFFF0000 in (ALLOW, LOG) for p in programs)
 
 
 def run(program: Program, data: bytes) -> int:
-    """The answer of a classic BPF program, of the instructions that the kernel admits in a filter (seccomp_check_filter)."""
+    """Interpret a classic BPF program on ``data`` and return its result. Supports the instructions that seccomp_check_filter admits."""
     a = x = at = 0
     memory = [0] * 16
     while True:

@@ -16,11 +16,11 @@ from typing import NoReturn
 NR_getdents64, NR_setgroups, NR_setfsuid, NR_setfsgid, NR_capset = 217, 116, 122, 123, 126
 NR_tgkill, NR_faccessat2, NR_openat2 = 234, 439, 437
 CAPS_OF_FILES = 1 << 0 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4
-"""CHOWN, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER, FSETID: they come and go with setfsuid."""
+"""The capabilities that setfsuid drops and restores: CHOWN, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER and FSETID."""
 CAPS_OF_IDS = 1 << 6 | 1 << 7
-"""SETGID, SETUID"""
+"""The capabilities for changing IDs: SETGID and SETUID."""
 CAPS_OF_LEASES = 1 << 28
-"""LEASE: on files of others."""
+"""The capability for taking leases on other users' files: LEASE."""
 _CAPABILITY_VERSION_3 = 0x20080522
 AT_FDCWD, AT_EACCESS = -100, 0x200
 RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS, RESOLVE_IN_ROOT = 0x01, 0x02, 0x04, 0x10
@@ -56,14 +56,16 @@ def _fail() -> NoReturn:
 
 
 def setfsuid(uid: int) -> int:
-    """The calling thread's; the FS capabilities go with uid 0 and come back with it.  The call itself never reports an error, but returns
-    the one before; -1 is none, and only asks."""
+    """Set the calling thread's file system UID, and return the previous one. -1 only queries it. The call never reports an error.
+
+    Leaving UID 0 drops the file system capabilities, and returning to it restores them.
+    """
     return int(_held.syscall(NR_setfsuid, uid, None))
 
 
 @contextlib.contextmanager
 def as_root() -> Iterator[None]:
-    """The calling thread has root's rights to files, whoever it acts as."""
+    """Give the calling thread root's file system UID for the duration of the block."""
     was = setfsuid(0)
     try:
         yield
@@ -73,24 +75,24 @@ def as_root() -> Iterator[None]:
 
 
 def setfsgid(gid: int) -> int:
-    """The calling thread's; as :func:`setfsuid`."""
+    """Set the calling thread's file system GID, and return the previous one, like :func:`setfsuid`."""
     return int(_held.syscall(NR_setfsgid, gid, None))
 
 
 def setgroups(gids: ctypes.Array[c_uint]) -> None:
-    """The calling thread's only, unlike glibc's and Python's."""
+    """Set the supplementary groups of the calling thread only, unlike glibc's and Python's setgroups."""
     if _held.syscall(NR_setgroups, len(gids), ctypes.addressof(gids)) < 0:
         _fail()
 
 
 def access(path: str, mode: int) -> None:
-    """Raises ``OSError`` unless the calling thread, as it acts now, may do this (``R_OK`` …) with the file."""
+    """Raise ``OSError`` unless the calling thread's current file system credentials allow ``mode`` (``R_OK`` …) on the file."""
     if _libc.syscall(c_long(NR_faccessat2), c_long(AT_FDCWD), c_char_p(os.fsencode(path)), c_long(mode), c_long(AT_EACCESS)) < 0:
         _fail()
 
 
 def keep_capabilities(mask: int) -> None:
-    """The calling thread keeps only these, for ever."""
+    """Permanently drop all capabilities of the calling thread except those in ``mask``."""
     header = (c_uint * 2)(_CAPABILITY_VERSION_3, 0)
     data = (c_uint * 6)(mask, mask, 0, 0, 0, 0)
     if _libc.syscall(c_long(NR_capset), ctypes.byref(header), ctypes.byref(data)) < 0:
@@ -109,7 +111,7 @@ def renameat2(src_dir: int, src: bytes, dst_dir: int, dst: bytes, flags: int) ->
 
 
 def getdents(fd: int, buffer: ctypes.Array[ctypes.c_char]) -> int:
-    """The next entries of a directory, as ``struct linux_dirent64``; returns bytes, 0 at the end."""
+    """Fill ``buffer`` with the directory's next ``struct linux_dirent64`` entries. Return the number of bytes, 0 at the end."""
     n = int(_libc.syscall(c_long(NR_getdents64), c_long(fd), buffer, c_long(len(buffer))))
     if n < 0:
         _fail()
@@ -122,19 +124,19 @@ def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
 
 
 def syncfs(fd: int) -> None:
-    """Returns when all of its file system is on the disk."""
+    """Flush the file system that contains ``fd`` to disk, and wait for it."""
     if _libc.syncfs(fd) < 0:
         _fail()
 
 
 def utimensat(path: bytes, atime: tuple[int, int], mtime: tuple[int, int]) -> None:
-    """Times as (seconds, nanoseconds or UTIME_NOW or UTIME_OMIT); follows links, as a path below /proc/self/fd needs it."""
+    """Set a file's times, each as (seconds, nanoseconds or UTIME_NOW or UTIME_OMIT). Follows symlinks, as /proc/self/fd paths require."""
     if _libc.utimensat(AT_FDCWD, path, ctypes.byref((timespec * 2)(timespec(*atime), timespec(*mtime))), 0) < 0:
         _fail()
 
 
 def flock(fd: int, operation: int) -> None:
-    """As ``fcntl.flock``, but a signal ends it with EINTR, where Python would begin again."""
+    """Call flock(2) like ``fcntl.flock``, but fail with EINTR on a signal instead of retrying."""
     if _libc.flock(fd, operation) < 0:
         _fail()
 
@@ -158,7 +160,7 @@ def open_directly(path: bytes, flags: int) -> int:
 
 
 def open_in_mount(path: str, flags: int) -> int:
-    """As :func:`open_directly`, and nothing in the path is a mount point."""
+    """Open an existing file like :func:`open_directly`, but also fail if the path crosses a mount point."""
     return _openat2(AT_FDCWD, os.fsencode(path), flags, RESOLVE_NO_SYMLINKS | RESOLVE_NO_XDEV)
 
 

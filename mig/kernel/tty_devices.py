@@ -11,12 +11,14 @@ TIOCGDEV = 0x80045432
 
 
 def pts_index(device: int) -> int:
-    """N of the /dev/pts/N with this device number, or -1 when it is no pseudo terminal."""
+    """Return N for the device number of /dev/pts/N, or -1 if the device is not a pty slave."""
     major = os.major(device)
     return (major - 136) * 256 + os.minor(device) if 136 <= major <= 143 else -1
 
 
 def device_of(fd: int) -> int:
-    """The terminal that ``fd`` leads to, also where it was opened as ``/dev/tty``; raises ``OSError`` with ``EIO`` when it was hung up."""
+    """Return the device number of the terminal behind ``fd``, even if opened as ``/dev/tty``. Raises ``OSError`` (``EIO``) after a
+    hangup.
+    """
     (device,) = struct.unpack("I", fcntl.ioctl(fd, TIOCGDEV, bytes(4)))
     return int(device)

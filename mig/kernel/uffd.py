@@ -61,7 +61,7 @@ class Event:
 
 
 def copy(fd: int, dst: int, src: int, length: int) -> tuple[int, int]:
-    """UFFDIO_COPY from our memory at ``src``, once: bytes placed, and the errno of what stopped it (0: nothing did)."""
+    """Issue one UFFDIO_COPY from our memory at ``src``. Return the number of bytes copied and the errno that stopped it (0: none)."""
     c = _Copy(dst, src, length, 0, 0)
     if _libc.ioctl(fd, UFFDIO_COPY, ctypes.byref(c)) == 0:
         return length, 0
@@ -69,7 +69,7 @@ def copy(fd: int, dst: int, src: int, length: int) -> tuple[int, int]:
 
 
 def zeropage(fd: int, start: int, length: int) -> tuple[int, int]:
-    """UFFDIO_ZEROPAGE, once: bytes placed, and the errno of what stopped it."""
+    """Issue one UFFDIO_ZEROPAGE. Return the number of bytes zeroed and the errno that stopped it (0: none)."""
     z = _ZeroPage(start, length, 0, 0)
     if _libc.ioctl(fd, UFFDIO_ZEROPAGE, ctypes.byref(z)) == 0:
         return length, 0
@@ -77,7 +77,7 @@ def zeropage(fd: int, start: int, length: int) -> tuple[int, int]:
 
 
 def poison(fd: int, start: int, length: int) -> tuple[int, int]:
-    """UFFDIO_POISON (Linux 6.6), once: bytes that give SIGBUS to whoever touches them from now on, and the errno of what stopped it."""
+    """Issue one UFFDIO_POISON (Linux 6.6), so that the range raises SIGBUS. Return the bytes poisoned and the errno that stopped it."""
     z = _ZeroPage(start, length, 0, 0)
     if _libc.ioctl(fd, UFFDIO_POISON, ctypes.byref(z)) == 0:
         return length, 0
@@ -98,12 +98,12 @@ def poisons() -> bool:
 
 
 def wake(fd: int, start: int, length: int) -> None:
-    """UFFDIO_WAKE: who waits there faults again; a range that is not registered any more has nobody who waits."""
+    """Wake the threads that wait for a fault in this range, so that they fault again. Errors are ignored."""
     _libc.ioctl(fd, UFFDIO_WAKE, ctypes.byref(_Pair(start, length)))
 
 
 def unregister(fd: int, start: int, length: int) -> bool:
-    """UFFDIO_UNREGISTER; False when the range is not mapped like that any more."""
+    """Unregister a range from the userfaultfd. Return False if it is no longer mapped as it was."""
     return bool(_libc.ioctl(fd, UFFDIO_UNREGISTER, ctypes.byref(_Pair(start, length))) == 0)
 
 
@@ -115,21 +115,20 @@ def _probe(fd: int, addr: int) -> int:
 
 
 def changing(fd: int) -> bool:
-    """Whether a call of the process that changes its address space has not told of itself yet: no page can be placed now."""
+    """Return whether a change of the process's address space has an unread event pending, during which no page can be installed."""
     return _probe(fd, PAGE) == errno.EAGAIN
 
 
 def registered(fd: int, addr: int) -> bool:
-    """Whether private memory that is registered lies at this address.
+    """Return whether private memory that is registered with this userfaultfd is mapped at ``addr``. True also during a pending change.
 
-    UFFDIO_CONTINUE is for shared memory: for private memory it does nothing and says EINVAL, ENOENT where nothing is registered.  True
-    as well while that cannot be asked, because a call is under way.
+    The probe is UFFDIO_CONTINUE, which fails harmlessly with EINVAL on registered private memory, and with ENOENT elsewhere.
     """
     return _probe(fd, addr) in (errno.EINVAL, errno.EAGAIN)
 
 
 def parse(messages: bytes | bytearray | memoryview) -> list[Event]:
-    """The events in what a read gave."""
+    """Parse the ``uffd_msg`` structures read from a userfaultfd."""
     out = []
     for at in range(0, len(messages) - MESSAGE + 1, MESSAGE):
         kind = messages[at]
@@ -146,14 +145,14 @@ def parse(messages: bytes | bytearray | memoryview) -> list[Event]:
 
 
 def message(e: Event) -> bytes:
-    """An event (no fault) as the kernel would write it."""
+    """Serialize an event other than a page fault in the kernel's ``uffd_msg`` format."""
     if e.kind == EVENT_FORK:
         return struct.pack("<B7xI", e.kind, e.a).ljust(MESSAGE, b"\0")
     return struct.pack("<B7xQQQ", e.kind, e.a, e.b, e.n)
 
 
 def read(fd: int, limit: int = 16) -> list[Event]:
-    """What there is now, without waiting.  Raises ``OSError``; one of these descriptors that nobody serves any more gives nothing."""
+    """Return up to ``limit`` pending events without blocking. Raises ``OSError``."""
     try:
         return parse(os.read(fd, limit * MESSAGE))
     except OSError as e:

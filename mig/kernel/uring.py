@@ -1,4 +1,4 @@
-"""The rings of io_uring that a process has, as /proc tells of them; :mod:`mig.criu.io_uring` takes them along."""
+"""Inspect a process's io_uring instances through /proc. :mod:`mig.criu.io_uring` moves them."""
 
 from __future__ import annotations
 
@@ -10,59 +10,59 @@ import time
 from mig.kernel import procfs
 
 RING = "anon_inode:[io_uring]"
-"""Where its descriptor leads, and the name of its mappings."""
+"""The link target of an io_uring descriptor, and the path of its mappings."""
 SQES = 0x10000000
-"""The place in the file of the requests themselves; the ring begins at 0."""
+"""The mmap offset of the submission queue entries. The ring itself is at offset 0."""
 MOST = 1 << 24
-"""Requests that a ring may have had: as many are made again, 20 million a second."""
+"""Maximum number of past requests in a movable ring. The restore replays as many no-ops, at 20 million per second."""
 COUNTERS = ("SqHead", "SqTail", "CachedSqHead", "CqHead", "CqTail", "CachedCqTail")
 _PLAIN = {"SqThread": "-1", "UserFiles": "0", "UserBufs": "0"}
-_LOOKS, _SOON = 50, 0.002
-"""So often, and after so many seconds, it is looked again at a process that may just be making or closing one."""
+_MAX_POLLS, _POLL_S = 50, 0.002
+"""The number of polls, and the seconds between them, for a ring that the process may be creating or closing."""
 _WORKERS = "iou-"
-"""How the kernel calls threads that it adds to a process for its requests."""
+"""The name prefix of the io_uring worker threads that the kernel adds to a process."""
 
 
 def goes_along(pid: int, d: procfs.Descriptor) -> bool:
-    """Whether nothing belongs to this ring of a running process that could not be made again."""
-    its, d = d.ino, _told(pid, d)
+    """Return whether this ring of a running process could be recreated on another node."""
+    its, d = d.ino, _full_fdinfo(pid, d)
     if d.ino != its or not _is_plain(d):
         return all(other.ino != its for other in held(pid))  # it was closed meanwhile
-    for _ in range(_LOOKS):
+    for _ in range(_MAX_POLLS):
         if _places(pid, d.ino) == [0, SQES]:
             return _is_free(pid, d.fd)
         if all(other.ino != d.ino for other in held(pid)):
             return True  # it was closed meanwhile
-        time.sleep(_SOON)
+        time.sleep(_POLL_S)
     return False
 
 
 def _is_plain(d: procfs.Descriptor) -> bool:
-    """Whether nothing is registered with it, and the kernel tells how far it is."""
+    """Return whether the ring has no registered files, buffers or SQPOLL thread, and its fdinfo shows all counters."""
     return all(d.extra.get(key) == [value] for key, value in _PLAIN.items()) and all(key in d.extra for key in COUNTERS)
 
 
 def _is_free(pid: int, fd: int) -> bool:
-    """Whether no epoll watches it, and its process may take all addresses for a moment, as making it again needs."""
+    """Return whether no epoll watches the ring, and the process has no address space limit that would prevent recreating it."""
     watched = (line.split()[0] for other in procfs.descriptors(pid).values() for line in other.extra.get("tfd", ()))
     return str(fd) not in watched and procfs.may_have_all_addresses(pid)
 
 
 def is_left_over(pid: int, ino: int) -> bool:
     """Whether a running process has this ring mapped, and no descriptor of it any more."""
-    for _ in range(_LOOKS):
+    for _ in range(_MAX_POLLS):
         if not _places(pid, ino) or any(d.ino == ino for d in held(pid)):
             return False
-        time.sleep(_SOON)
+        time.sleep(_POLL_S)
     return True
 
 
-def _told(pid: int, d: procfs.Descriptor) -> procfs.Descriptor:
-    """With all that the kernel tells of it, which is little while somebody uses it."""
-    for _ in range(_LOOKS):
+def _full_fdinfo(pid: int, d: procfs.Descriptor) -> procfs.Descriptor:
+    """Reread a ring's fdinfo until it is complete. The kernel omits most fields while the ring is in use."""
+    for _ in range(_MAX_POLLS):
         if "SqMask" in d.extra or d.target != RING:
             break
-        time.sleep(_SOON)
+        time.sleep(_POLL_S)
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             d = procfs.descriptor(pid, d.fd)
     return d
@@ -73,20 +73,20 @@ def _places(pid: int, ino: int) -> list[int]:
 
 
 def held(pid: int) -> list[procfs.Descriptor]:
-    """The descriptors of rings that a process has."""
+    """Return the process's io_uring descriptors."""
     found = []
     with contextlib.suppress(FileNotFoundError, ProcessLookupError), os.scandir(f"/proc/{pid}/fd") as entries:
         for entry in entries:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it closes one just now, or has ended
                 if os.readlink(entry.path) == RING:
-                    found.append(_told(pid, procfs.descriptor(pid, int(entry.name))))
+                    found.append(_full_fdinfo(pid, procfs.descriptor(pid, int(entry.name))))
     return found
 
 
 def busy(rings: dict[int, list[procfs.Descriptor]]) -> int:
-    """The first of these processes whose rings could not be made again as they are now; 0 for none.  They stand still.
+    """Return the PID of the first frozen process whose rings cannot be recreated in their current state, or 0 if there is none.
 
-    A request may be under way, or its result not taken; and what :func:`goes_along` found may have changed since.
+    A request may be in flight or its completion unread, and what :func:`goes_along` checked may have changed.
     """
     holders = collections.Counter(d.ino for its in rings.values() for d in its)
     for pid, its in rings.items():

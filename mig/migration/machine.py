@@ -1,10 +1,10 @@
 """The source's side of a migration as a state machine without I/O: events in, instructions out.
 
-A move is a plan of steps, each with an undo.  Before the commit every doubt is an abort: what was begun is undone in reverse order and
-the process goes on where it was.  The commit is one instruction (:class:`WriteCommit`).  After it the process is never thawed here by our
-own decision: an answer that does not come makes us ask the destination's node until it knows (docs/internals/states.md).
+A move is a plan of steps, each with an undo. Before the commit any doubt aborts the move: the steps begun are undone in reverse order
+and the process resumes where it was. The commit is one instruction (:class:`WriteCommit`). After it the source never thaws the process
+on its own: if the reply is lost, it polls the destination's node until that knows the outcome (docs/internals/states.md).
 
-The runner (:mod:`mig.migration.runner`) executes instructions and feeds back what happened.  Nothing here reads a clock.
+The runner (:mod:`mig.migration.runner`) executes the instructions and feeds the results back. Nothing here reads a clock.
 """
 
 from __future__ import annotations
@@ -21,34 +21,34 @@ class Step(Enum):
     ASK = "ask"
     """The destination agrees and prepares a cell; undo: tell it to drop the cell."""
     CAPTURE = "capture"
-    """The tree into a cgroup of its own, the dump worker started; undo: back to the old cgroup."""
+    """Move the tree into its own cgroup and start the dump worker; undo: return it to the old cgroup."""
     PRECOPY = "pre-copy"
-    """Memory sent while the process runs; undo: forget it."""
+    """Send memory while the process runs; undo: discard it."""
     HOLD = "hold"
-    """Input from home stops at a mark; undo: input flows again."""
+    """Pause input from home at a known position; undo: resume the input."""
     FREEZE = "freeze"
-    """The process stands still; undo: thaw."""
+    """Freeze the process; undo: thaw it."""
     DUMP = "dump"
     """CRIU writes the images, the process stays frozen; undo: nothing, the images are dropped with the work directory."""
     DRAIN = "drain"
-    """What the process wrote is on its way home, what it has not read is taken out to travel with it; undo: give it back."""
+    """Flush the process's output to home, and take its unread input out to send along; undo: put the input back."""
     LOCKS = "locks"
     """File locks are handed over; undo: taken again (before the thaw)."""
     SHIP = "ship"
-    """Images to the destination, where the restore begins; undo: it drops its copy, and names of sockets lead to the old ones again."""
+    """Send the images to the destination, which starts the restore; undo: it drops its copy, and socket names are restored."""
     RESTORE = "restore"
-    """The destination restores up to its barrier and says ready; undo: as SHIP's."""
+    """Wait until the destination has restored the copy up to its barrier; undo: as for SHIP."""
     FILL = "fill"
-    """What the images lack is fetched by the destination, if nothing may stay behind; undo: nothing."""
+    """Have the destination fetch all remaining memory, if none may stay on this node; undo: nothing."""
     VERIFY = "verify"
-    """A last look whether the destination is still there."""
+    """Check one last time that the process and the destination are still alive."""
 
 
 PLAN: tuple[Step, ...] = tuple(Step)
 
 
 class State(Enum):
-    """Where the machine is."""
+    """The phase of a move, as the source sees it."""
 
     IDLE = auto()
     WORKING = auto()  # a step before the commit is being done
@@ -74,12 +74,12 @@ class Outcome(Enum):
 
 @record(frozen=True)
 class Begin:
-    """Start the move."""
+    """Event: start the move."""
 
 
 @record(frozen=True)
 class Done:
-    """A step, or the undo of one, has been done."""
+    """Event: a step, or its undo, has completed."""
 
     step: Step
     undo: bool = False
@@ -87,7 +87,7 @@ class Done:
 
 @record(frozen=True)
 class Failed:
-    """The step under way failed, or its time ran out."""
+    """Event: the current step failed or timed out."""
 
     step: Step
     error: str
@@ -114,19 +114,19 @@ class MarkSet:
 
 @record(frozen=True)
 class Running:
-    """The destination's answer to GO, or to the question: its copy runs."""
+    """Event: the destination reports that its copy runs, in reply to GO or to a later query."""
 
 
 @record(frozen=True)
 class AnswerLost:
-    """GO was sent, or may have been; the connection ended before an answer."""
+    """Event: GO was or may have been sent, but the connection closed before the reply."""
 
     error: str
 
 
 @record(frozen=True)
 class Answer:
-    """What the destination's node says when asked: ``running``, ``aborted``, or ``""`` when it could not be asked or does not know yet."""
+    """Event: the result of querying the destination's node: ``running``, ``aborted``, or ``""`` if it is unreachable or undecided."""
 
     state: str
 
@@ -153,7 +153,7 @@ class Undo:
 
 @record(frozen=True)
 class WriteCommit:
-    """THE COMMIT: write it to the journal, durably."""
+    """Write the commit record to the journal, durably. This is the commit point of the move."""
 
 
 @record(frozen=True)
@@ -185,15 +185,14 @@ Instruction = Do | Undo | WriteCommit | SetMark | SendGo | AskDestination | Fini
 
 
 class InvalidTransition(Exception):
-    """An event that cannot happen in this state: a bug of the runner; the message carries the whole story."""
+    """An event arrived in a state that does not allow it, which is a bug in the runner. The message lists all events so far."""
 
 
 class Source:
-    """The machine.  ``handle(event)`` returns the instructions to execute, in order.
+    """The state machine of one move. ``handle(event)`` returns the instructions to execute, in order.
 
-    ``plan`` may leave out steps that this move does not need (a first move has no input to hold).
-    ``ask_every`` is the pause between two questions in doubt, in seconds: short enough that a mended link resolves it at once, long
-    enough not to be a load.
+    ``plan`` may omit steps that this move does not need (a first move has no input to hold). ``ask_every`` is the number of seconds
+    between queries while the outcome is in doubt.
     """
 
     def __init__(self, plan: Iterable[Step] = PLAN, *, ask_every: float = 0.5, commits: bool = True) -> None:
@@ -209,11 +208,11 @@ class Source:
 
     @property
     def committed(self) -> bool:
-        """Whether the commit may have been written: from here on the process may run elsewhere."""
+        """Whether the commit has been written and the outcome is still open, so that the process may be running elsewhere."""
         return self.state in (State.COMMITTED, State.IN_DOUBT)
 
     def handle(self, event: Event) -> list[Instruction]:
-        """Take one event; raises :class:`InvalidTransition` for one that has no place here."""
+        """Process one event and return the resulting instructions. Raises :class:`InvalidTransition` if the state does not allow it."""
         self.story.append(event)
         match self.state, event:
             case State.IDLE, Begin():
@@ -242,7 +241,7 @@ class Source:
                 self.error = error
                 return [AskDestination(0.0)]
             case State.IN_DOUBT, Answer(state="aborted"):
-                # the destination's own word that its copy never ran and never will: the only way back after a commit
+                # The destination confirms that its copy never ran and never will: the only way back after a commit.
                 return self._roll_back(self.error or "the destination aborted")
             case State.IN_DOUBT, Answer():
                 return [AskDestination(self.ask_every)]

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class Actions(Protocol):
-    """What a source does.  ``do`` and ``undo`` raise on failure; ``undo`` must cope with a step that was cut short."""
+    """The operations that a move's source implements. ``do`` and ``undo`` raise on failure; ``undo`` must cope with an unfinished step."""
 
     async def do(self, step: m.Step) -> None: ...
     async def undo(self, step: m.Step) -> None: ...
@@ -35,15 +35,15 @@ class Actions(Protocol):
         """Send GO and wait for RUNNING; raises when the answer is lost."""
 
     async def ask_destination(self) -> str:
-        """``running``, ``aborted`` or ``""``."""
+        """Query the destination for the outcome: ``running``, ``aborted`` or ``""``."""
 
     def ahead(self) -> float:
-        """A number that grows as long as pre-copy gets on."""
+        """Return a progress counter that increases as long as the pre-copy advances."""
 
 
 @record()
 class Result:
-    """What a move came to.  Times in seconds on the monotonic clock; ``spent`` per step."""
+    """The outcome of a move. Times are monotonic seconds, and ``spent`` is the duration of each step."""
 
     outcome: m.Outcome
     error: str = ""
@@ -53,7 +53,7 @@ class Result:
     spent: dict[str, float] = field(default_factory=dict)
 
     def times(self) -> MoveResult:
-        """What is reported of them, in milliseconds."""
+        """Return the pause and the step durations in milliseconds, for the report of the move."""
         steps = {step: round(s * 1e3, 1) for step, s in self.spent.items()}
         return {"pause_ms": round((self.ended_at - self.frozen_at) * 1e3, 1), "steps": steps}
 
@@ -63,12 +63,12 @@ _AFTER = {m.Step.FREEZE: Fault.AFTER_FREEZE, m.Step.DUMP: Fault.AFTER_DUMP, m.St
 
 
 def describe(e: BaseException) -> str:
-    """One line of an exception, for a sentence that says what it has prevented."""
+    """Return a one-line description of an exception, for use inside an error message."""
     return e.strerror if isinstance(e, OSError) and e.strerror else explain_exception(e).message
 
 
 class Runner:
-    """One move.  ``progress`` hears the name of each step; ``doubt`` is called once if the outcome becomes unknown."""
+    """The driver of one move. ``progress`` is called with each step's name, and ``doubt`` once if the outcome becomes unknown."""
 
     def __init__(
         self,
@@ -92,19 +92,19 @@ class Runner:
         self._stretch = False
 
     def cancel(self, why: str) -> None:
-        """Give the move up if it is not committed yet; it is then rolled back as for any failure."""
+        """Abort the move unless it is committed. It is then rolled back as after any failure."""
         self._cancel = why
         if self._step and not self.machine.committed:
             self._step.cancel()
 
     async def run(self, timeout: float = 0, *, stretch: bool = False) -> Result:
-        """Do the whole move; returns when it has arrived or is rolled back, however long it is in doubt.  Never raises for a failing step.
+        """Run the move until it has arrived or is rolled back, however long it stays in doubt. A failing step never raises.
 
-        ``timeout`` seconds (0: none) bound what comes before the commit.  ``stretch``: pre-copy, in which the process runs, does not count,
-        and the process stands still for no longer than on an ordinary machine.
+        ``timeout`` (seconds; 0: none) limits the time before the commit. With ``stretch`` the pre-copy does not count, and the remaining
+        time is not scaled for slow machines, because the process is frozen then.
         """
         self._stretch = stretch and timeout > 0
-        self._allow(timeout, f"it took longer than {timeout:g} s")
+        self._set_deadline(timeout, f"it took longer than {timeout:g} s")
         reserve.hold_back()
         try:
             todo = list(self.machine.handle(m.Begin()))
@@ -112,10 +112,10 @@ class Runner:
                 todo.extend(await self._execute(todo.pop(0)))
             return self.result
         finally:
-            self._allow(0)
+            self._set_deadline(0)
 
-    def _allow(self, seconds: float, why: str = "") -> None:
-        """Give the move up after so many seconds from now, instead of those that it had; 0: not at all."""
+    def _set_deadline(self, seconds: float, why: str = "") -> None:
+        """Replace the move's deadline with one ``seconds`` from now, or remove it if 0."""
         if self._limit is not None:
             self._limit.cancel()
         self._limit = asyncio.get_running_loop().call_later(seconds, self.cancel, why) if seconds > 0 else None
@@ -130,7 +130,7 @@ class Runner:
                 try:
                     await self.actions.undo(step)
                 except Exception:
-                    log.exception("undo of %s failed; going on with the roll-back", step.value)
+                    log.exception("undo of %s failed; continuing the rollback", step.value)
                 return self.machine.handle(m.Done(step, undo=True))
             case m.WriteCommit():
                 if self._cancel:
@@ -157,7 +157,7 @@ class Runner:
                 try:
                     await asyncio.wait_for(self.actions.send_go(), timeouts.GO())
                     self.result.spent["go"] = time.monotonic() - began
-                except Exception as e:  # whatever it is: GO may have been heard, so only the destination knows
+                except Exception as e:  # GO may have arrived, so only the destination knows the outcome
                     if not isinstance(e, (OSError, EOFError, MigError)):
                         log.exception("GO could not be sent")
                     self.doubt(describe(e))
@@ -187,7 +187,7 @@ class Runner:
         self._step = asyncio.ensure_future(self._with_faults(step))
         try:
             if step is m.Step.PRECOPY:
-                await self._ahead(self._step, limit)
+                await self._await_precopy(self._step, limit)
             else:
                 await asyncio.wait_for(self._step, limit)
         except asyncio.CancelledError:
@@ -206,16 +206,16 @@ class Runner:
             self._step = None
         return m.Done(step)
 
-    async def _ahead(self, work: asyncio.Task[None], limit: float) -> None:
-        """Pre-copy: it ends by itself, and until then it is given up only if it does not get on."""
+    async def _await_precopy(self, work: asyncio.Task[None], limit: float) -> None:
+        """Wait for the pre-copy, which has no fixed timeout and is aborted only if it makes no progress for ``limit`` seconds."""
         timer = self._limit
         left = timer.when() - asyncio.get_running_loop().time() if timer is not None else 0.0
         if self._stretch:
-            self._allow(0)
+            self._set_deadline(0)
         await progress.of(work, self.actions.ahead, limit, most=math.inf, tell=lambda: self.progress(m.Step.PRECOPY.value))
         if self._stretch:
             left /= timeouts.factor()
-            self._allow(left, f"it took longer than {left:.0f} s after its memory had gone ahead")
+            self._set_deadline(left, f"it took longer than {left:.0f} s after its memory had gone ahead")
 
     async def _with_faults(self, step: m.Step) -> None:
         if step in _BEFORE:
@@ -226,8 +226,8 @@ class Runner:
 
 
 def as_error(result: Result, what: str, where: str, *, left: str = "running") -> MigError:
-    """The error of a move that was rolled back: the refusal itself if it was one, else a :class:`MoveFailed` naming the state left."""
+    """Return the error for a rolled-back move: the original refusal, or a :class:`MoveFailed` that says where the process was left."""
     if isinstance(result.cause, MigError) and result.cause.exit_code in (2, 3, 6):
         return result.cause
-    said = explain_exception(result.cause) if result.cause else MigError(result.error)
-    return MoveFailed(f"{what}: {result.error}; still {left} on {where}", reasons=said.reasons, hint=said.hint)
+    cause = explain_exception(result.cause) if result.cause else MigError(result.error)
+    return MoveFailed(f"{what}: {result.error}; still {left} on {where}", reasons=cause.reasons, hint=cause.hint)

@@ -1,1 +1,5 @@
-"""What speaks against a move, a file for each subject: the obstacles that it knows, what a user reads of them, and how they are seen."""
+"""The rules for what prevents a move, one module per subject.
+
+Each module has a ``KINDS`` table with the messages for the user, and functions that yield the obstacles found in a snapshot. Read
+``obstacle.py`` first for the two types; :mod:`mig.inspect.reasons` calls the rules.
+"""

@@ -1,4 +1,4 @@
-"""Open files that a guest cannot have elsewhere."""
+"""Obstacles to a move among open files: those that a guest could not reopen on another node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, Scene
 
 GHOST_LIMIT = 64 << 20
-"""Bytes of a deleted file that travel inside the image."""
+"""Maximum size in bytes of a deleted file that is copied in the images."""
 SHM_GHOST_LIMIT = 4000 << 20
-"""The same for a file of /dev/shm, which is memory; just below the highest --ghost-limit of CRIU's RPC."""
+"""Maximum size in bytes of a deleted /dev/shm file in the images, just below the highest --ghost-limit of CRIU's RPC."""
 SAFE_DEVICES = {os.makedev(1, n) for n in (3, 5, 7, 8, 9)}
-"""null, zero, full, random, urandom: the same on every machine."""
+"""The devices that are the same on every machine: null, zero, full, random and urandom."""
 GPU_PATHS = ("/dev/nvidia", "/dev/dri/", "/dev/kfd", "/dev/accel/", "/dev/mali")
 OF_A_PROCESS = re.compile(r"/proc/(\d+)(/| \(deleted\)$|$)")
 SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -78,14 +78,14 @@ KINDS = {
 
 
 def ghost_limit(path: str) -> int:
-    """Bytes up to which the deleted file that had this path travels along."""
+    """Return the maximum size in bytes at which a deleted file with this path can be copied in the images."""
     return SHM_GHOST_LIMIT if path.startswith((paths.SHM, paths.CELL_SHM)) else GHOST_LIMIT
 
 
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A file of the file system."""
+    """Yield the obstacle, if any, that an open regular file or directory presents."""
     of_process = OF_A_PROCESS.match(f.target)
-    gone = f.target.endswith(" (deleted)")
+    is_deleted = f.target.endswith(" (deleted)")
     if scene.mounts is not None and f.mode and f.mnt_id not in scene.mounts:
         yield Obstacle("other-mount", m, f.target, fd=f.fd)
     elif of_process and int(of_process[1]) not in scene.pids:
@@ -94,14 +94,14 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         return
     elif not f.target.startswith("/") or _is_this_machines(scene, f.target, f.flags):
         yield Obstacle("kernel-file", m, f.target, fd=f.fd)
-    elif gone and stat.S_ISREG(f.mode) and f.disk > ghost_limit(f.target):
+    elif is_deleted and stat.S_ISREG(f.mode) and f.disk > ghost_limit(f.target):
         yield Obstacle("ghost", m, f.target.removesuffix(" (deleted)"), str(f.disk >> 20), f.fd)
-    elif gone and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target) or scene.mapped.get(f.place)):
+    elif is_deleted and stat.S_ISREG(f.mode) and (others := scene.held.get(f.target) or scene.mapped.get(f.place)):
         yield Obstacle("shared-deleted", m, f.target.removesuffix(" (deleted)"), named(others), f.fd)
 
 
 def deleted(m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A file without a name that the destination would not create (:mod:`mig.criu.validate`)."""
+    """Yield an obstacle for a deleted file that the destination would refuse to recreate (:mod:`mig.criu.validate`)."""
     name = f.target.removesuffix(" (deleted)")
     if name == f.target or name.startswith(("/proc/", "/dev/pts/")):
         return
@@ -112,7 +112,7 @@ def deleted(m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def of_process(scene: Scene, m: Member) -> Iterator[Obstacle]:
-    """Its executable, its working directory, and the deleted files that it maps."""
+    """Yield the obstacles among a process's executable, working directory and mapped deleted files."""
     cwd = m.cwd.removesuffix(" (deleted)")
     if _is_this_machines(scene, m.cwd, 0):
         yield Obstacle("working-directory", m, cwd)
@@ -130,6 +130,6 @@ def _is_this_machines(scene: Scene, path: str, flags: int) -> bool:
 
 
 def device(m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A device that is no terminal."""
+    """Yield an obstacle for an open non-terminal device, unless it is the same on every machine."""
     if not stat.S_ISCHR(f.mode) or f.rdev not in SAFE_DEVICES:
         yield Obstacle("gpu" if f.target.startswith(GPU_PATHS) else "device", m, f.target, fd=f.fd)

@@ -1,4 +1,4 @@
-"""Objects of System V and POSIX that the machine knows by a number or name."""
+"""Obstacles to a move among System V and POSIX IPC objects, whose IDs and names are local to one machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mig.inspect.against.obstacle import Kind, Obstacle
 from mig.inspect.snapshot import Member, OpenFile, Scene
 
 MQUEUE = 0x19800202
-"""The file system that message queues lie in (statfs(2), f_type)."""
+"""The statfs(2) f_type of the message queue file system."""
 
 KINDS = {
     "sysv-object": Kind(
@@ -25,12 +25,12 @@ KINDS = {
 
 
 def objects(scene: Scene, m: Member) -> Iterator[Obstacle]:
-    """What has no descriptor."""
+    """Yield an obstacle for each System V object that the process has created or used."""
     for what in scene.sysv.get(m.pid, ()):
         if what not in {f"shared memory {number}" for number in scene.attached}:  # that has a sentence of its own
             yield Obstacle("sysv-object", m, what)
 
 
 def queue(m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A message queue with a descriptor."""
+    """Yield the obstacle for an open POSIX message queue."""
     yield Obstacle("message-queue", m, f.target.removesuffix(" (deleted)"), fd=f.fd)

@@ -1,4 +1,4 @@
-"""Locks that cannot be kept elsewhere."""
+"""Obstacles to a move among file locks: leases and locked directories."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KINDS = {
 
 
 def opened(m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A regular file with a lease, or a directory with a lock."""
+    """Yield an obstacle for a file with a lease or a directory with a lock."""
     if f.locked:
         yield Obstacle("locked-directory", m, f.target, fd=f.fd)
     if f.lease:

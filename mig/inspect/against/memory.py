@@ -1,4 +1,4 @@
-"""Memory that cannot be carried, or not be shared by two machines."""
+"""Obstacles to a move in memory: mappings that cannot be copied, or that are shared with processes outside the tree."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Mapping, Member, OpenFile, Scene
 
 SECRETMEM = 0x5345434D
-"""The file system that secret memory lies in (statfs(2), f_type)."""
+"""The statfs(2) f_type of memfd_secret(2) files."""
 _SECRET = "/secretmem (deleted)"
 
 KINDS = {
@@ -42,7 +42,7 @@ KINDS = {
 
 
 def memfd(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """Memory with a descriptor."""
+    """Yield an obstacle for a memfd that is secret or shared with a process outside the tree."""
     if f.target == _SECRET:
         yield Obstacle("secret-memory", m, fd=f.fd)
     elif others := scene.held.get(f.target) or scene.mapped.get(f.place):
@@ -50,7 +50,7 @@ def memfd(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def mapped(scene: Scene, m: Member, v: Mapping) -> Iterator[Obstacle]:
-    """A mapping."""
+    """Yield the obstacle, if any, that the mapping ``v`` presents."""
     path = v.path.removesuffix(" (deleted)")
     for test, kind in _BY_PATH:
         if test(scene, v):

@@ -1,4 +1,4 @@
-"""Objects of the kernel behind a descriptor (anonymous inodes)."""
+"""Obstacles to a move among anonymous inodes: eventfd, epoll, inotify, io_uring and other kernel objects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, Scene
 
 CARRIED = {"[eventpoll]", "[eventfd]", "[signalfd]", "[timerfd]", "[pidfd]"}
-"""Those that CRIU dumps and restores."""
+"""The kinds of anonymous inode that CRIU can dump and restore."""
 WATCHES = {"inotify": "inotify", "[inotify]": "inotify", "[fanotify]": "fanotify"}
 
 KINDS = {
@@ -47,7 +47,7 @@ KINDS = {
 
 
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """An anonymous inode."""
+    """Yield the obstacle, if any, that a descriptor of an anonymous inode presents."""
     name = f.target.removeprefix("anon_inode:")
     if name == "[io_uring]":
         holders = sum(1 for other in scene.members for g in other.files if g.target == f.target and g.ino == f.ino)

@@ -1,4 +1,4 @@
-"""An obstacle to a move, and what a user reads of its kind."""
+"""The types for an obstacle to a move and for its user-facing text."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mig.records import record
 
 @record(frozen=True)
 class Kind:
-    """One kind of obstacle: ``says`` is the sentence with places for names, ``remedy`` what to do about it, ``why`` for the manual."""
+    """The text for one kind of obstacle: ``says`` is the message template, ``remedy`` what to do, and ``why`` the manual's explanation."""
 
     says: str
     remedy: str
@@ -17,7 +17,7 @@ class Kind:
 
 @record(frozen=True)
 class Obstacle:
-    """A reason before it becomes a sentence; equal obstacles of one process are told once, with all their descriptors."""
+    """One finding that prevents a move. Equal findings of one process are reported once, with all their descriptors."""
 
     kind: str
     member: Member
@@ -27,11 +27,11 @@ class Obstacle:
 
 
 def who(m: Member) -> str:
-    """How a process is named in a sentence."""
+    """Format a process as ``comm (pid)`` for a message."""
     return f"{m.comm} ({m.pid})"
 
 
 def named(holders: list[Holder]) -> str:
-    """How several processes are named in a sentence."""
+    """Format up to three processes as a list for a message."""
     names = [f"{h.comm} ({h.pid})" for h in {h.pid: h for h in holders}.values()]
     return names[0] if len(names) == 1 else f"{', '.join(names[:3])}{' and others' if len(names) > 3 else ''}"

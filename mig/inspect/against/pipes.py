@@ -1,4 +1,4 @@
-"""Pipes that cannot be carried."""
+"""Obstacles to a move among pipes and FIFOs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KINDS = {
 
 
 def pipe(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A pipe without a name."""
+    """Yield an obstacle for an anonymous pipe that is in packet mode, or is used in both directions and shared outside the tree."""
     yield from _in_packets(m, f)
     others = scene.held.get(f.target)
     if others and f.target not in scene.known_pipes and pipe_direction(scene, f.target) == "rw":
@@ -36,7 +36,7 @@ def pipe(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def fifo(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A pipe with a name."""
+    """Yield an obstacle for a named pipe that is in packet mode, or is open in a process outside the tree."""
     yield from _in_packets(m, f)
     # a file server has an O_PATH descriptor of each name that a host knows, which can neither read nor write
     if others := [h for h in scene.held.get(f.target, ()) if h.access]:
@@ -49,7 +49,7 @@ def _in_packets(m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def pipe_direction(scene: Scene, target: str) -> str:
-    """How the whole tree uses a pipe: r, w or rw."""
+    """Return how the tree as a whole uses a pipe: ``r``, ``w`` or ``rw``."""
     access = scene.access.get(target, set())
     if access == {os.O_RDONLY}:
         return "r"

@@ -1,4 +1,4 @@
-"""Processes that cannot move, whatever they have open."""
+"""Obstacles to a move in the processes themselves, regardless of what they have open."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ KINDS = {
 
 
 def process(scene: Scene, m: Member) -> Iterator[Obstacle]:
-    """What the process is."""
+    """Yield the obstacles in a process's own state, such as being traced, sandboxed, 32-bit or in a foreign session."""
     if m.kernel_thread:
         yield Obstacle("kernel-thread", m)
         return

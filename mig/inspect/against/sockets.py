@@ -1,4 +1,4 @@
-"""Sockets that cannot be carried."""
+"""Obstacles to a move among sockets."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ KINDS = {
 
 
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A socket of any family."""
+    """Yield the obstacle, if any, that an open socket of any family presents."""
     s = f.socket
     assert s is not None
     if s.family in (socket.AF_INET, socket.AF_INET6):
@@ -91,7 +91,7 @@ def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 
 
 def is_in_network(f: OpenFile) -> bool:
-    """Whether this is a socket of TCP or UDP."""
+    """Return whether the descriptor is a TCP or UDP socket."""
     s = f.socket
     return s is not None and s.family in (socket.AF_INET, socket.AF_INET6) and (s.type, s.protocol) in _CARRIED
 
@@ -123,7 +123,7 @@ def _family(number: int) -> str:
 
 
 def is_carried(scene: Scene, f: OpenFile) -> bool:
-    """Whether the other end of this unix socket stays at home and is reached from elsewhere: a service's, by its name."""
+    """Return whether this Unix socket is a connection to a named service at home, which can be proxied from another node."""
     s = f.socket
     assert s is not None
     if s.family != socket.AF_UNIX or not s.peer or f"socket:[{s.peer}]" in scene.targets:

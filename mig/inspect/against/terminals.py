@@ -1,4 +1,4 @@
-"""Terminals that cannot follow a guest."""
+"""Obstacles to a move among terminals."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def is_terminal(rdev: int) -> bool:
 
 
 def controlling(scene: Scene, m: Member) -> Iterator[Obstacle]:
-    """The terminal of the process."""
+    """Yield an obstacle if the process's controlling terminal is not a pty, or if the process leads its session."""
     if not m.tty_nr or served_inside(scene, pts_index(m.tty_nr)):
         return
     if pts_index(m.tty_nr) < 0:
@@ -49,7 +49,7 @@ def controlling(scene: Scene, m: Member) -> Iterator[Obstacle]:
 
 
 def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
-    """A terminal that the process has open, or serves."""
+    """Yield an obstacle for an open terminal that is not a pty, or for a pty master that serves processes outside the tree."""
     if f.rdev == DEV_PTMX:
         outside = scene.same.get((m.pid, f.fd), []) + scene.held.get(f"/dev/pts/{f.tty_index}", [])
         if outside:
