@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from mig.memory.modes import MODES
-from tests.cluster.test_moves import Start, Told, start
 from tests.support.lab.helpers import GUESTS, migrate
+from tests.support.lab.moving_programs import Start, Told, start
 
 __all__ = ["start"]
 

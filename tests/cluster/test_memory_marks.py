@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mig import paths
-from tests.cluster.test_memory import arrived, move, programs
+from tests.support.lab.memory import arrived, move, programs
 from tests.support.waiting import some
 
 __all__ = ["programs"]

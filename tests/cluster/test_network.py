@@ -10,35 +10,11 @@ import pytest
 
 from mig.errors import MigError
 from tests.support.lab.helpers import GUESTS, Servant, migrate, servant
+from tests.support.lab.network import TRY
 from tests.support.lab.outsider import Clients, Outsider
 from tests.support.waiting import first, some
 
 _ports = itertools.count(7300)
-TRY = """
-import os, socket
-def trying(work):
-    try:
-        return work()
-    except OSError as e:
-        return type(e).__name__
-def hear(address, port):
-    with socket.create_connection((address, port), timeout=60) as s:
-        return s.recv(100).decode()
-def ping(address):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP) as s:
-        s.settimeout(60)
-        s.sendto(b'\\x08' + bytes(7), (address, 0))
-        return s.recv(99)[:1] == b'\\0'
-def say_back(port, address=''):
-    import threading
-    s = socket.create_server((address, port), family=socket.AF_INET6 if ':' in address else socket.AF_INET)
-    def serve():
-        while True:
-            c, who = s.accept()
-            c.sendall(who[0].encode())
-            c.close()
-    threading.Thread(target=serve, daemon=True).start()
-"""
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_network import TRY
 from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.network import TRY
 from tests.support.waiting import some
 
 _ports = itertools.count(7520)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from mig.errors import MigError
-from tests.cluster.test_network import TRY
 from tests.support.lab.helpers import Servant, migrate, servant
+from tests.support.lab.network import TRY
 from tests.support.lab.outsider import Outsider
 from tests.support.waiting import some
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import LabUnderTest, make_name
-from tests.cluster.test_systemd import Pair
 from tests.support.lab.systemd_node import Booted
+from tests.support.lab.systemd_pair import Pair
 
 ROOT = Path(__file__).parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -4,26 +4,18 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import LabUnderTest, make_name
 from tests.support.lab.helpers import COUNT
 from tests.support.lab.systemd_node import USER, Booted
+from tests.support.lab.systemd_pair import machine
+
+__all__ = ["machine"]
 
 AS_USER = f"setpriv --reuid {USER} --regid {USER} --init-groups"
 _numbers = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def machine() -> Iterator[Booted]:
-    lab = LabUnderTest(make_name(), "--no-wait", nodes=2)
-    try:
-        yield Booted(lab)
-    finally:
-        lab.down()
 
 
 class Job:

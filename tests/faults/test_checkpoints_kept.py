@@ -8,8 +8,8 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Job, events, nothing_left
-from tests.faults.test_killed_helpers import kill
 from tests.support.faults.checkpointed_job import checkpoints
+from tests.support.faults.helpers import kill
 from tests.support.faults.shortages import read_only
 from tests.support.waiting import PATIENCE
 

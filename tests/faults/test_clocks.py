@@ -11,8 +11,8 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job
-from tests.faults.test_shortages import runs_again
 from tests.guests.build import Guests
+from tests.support.faults.restarted import runs_again
 from tests.support.waiting import PATIENCE
 
 DAY = 86400

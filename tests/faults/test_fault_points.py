@@ -15,7 +15,8 @@ import pytest
 
 from mig.migration.journal import Journal
 from tests.cluster.conftest import LabUnderTest
-from tests.faults.conftest import HOME, Background, Faults, Job, Watch, events, left, nothing_left
+from tests.faults.conftest import HOME, Background, Faults, Job, Watch, left, nothing_left
+from tests.support.faults.lost_job import is_lost
 from tests.support.faults.shortages import no_pids
 from tests.support.lab.helpers import own_server, servant
 from tests.support.waiting import first, some
@@ -191,14 +192,6 @@ def test_death_of_the_keeper_that_sends(lab: LabUnderTest, job: Job, faults: Fau
     assert faults.hit("n2", point)
     assert r.returncode == 4 and "lost" in r.stderr and "still running" not in r.stderr, (r.returncode, r.stderr)
     is_lost(lab, job)
-
-
-def is_lost(lab: LabUnderTest, job: Job) -> None:
-    """The end of a guest whose host is gone."""
-    job.until(job.gone, "home's process ends")
-    assert len(events(lab, job, "lost")) == 1
-    job.check_lines()
-    nothing_left(lab)
 
 
 @pytest.mark.parametrize(("leg", "ends"), spread(["after_commit fail", "before_running fail", "before_running die"]))

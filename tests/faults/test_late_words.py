@@ -11,8 +11,8 @@ import pytest
 from mig.migration.journal import Journal
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job
-from tests.faults.test_fault_points import is_lost
 from tests.support.faults.helpers import helpers
+from tests.support.faults.lost_job import is_lost
 from tests.support.waiting import some
 
 

@@ -26,7 +26,7 @@ def test_a_short_one(own_lab: Callable[..., LabUnderTest], programs: Guests) -> 
 
 
 @pytest.mark.timeout(1200)
-def test_a_long_one(own_lab: Callable[..., LabUnderTest], programs: Guests) -> None:
+def test_a_guest_outlasts_a_long_outage_within_its_grace(own_lab: Callable[..., LabUnderTest], programs: Guests) -> None:
     lab = own_lab("--set", "orphan_grace=3600", nodes=2)
     job = Job(lab, programs.verify)
     job.move("n2")

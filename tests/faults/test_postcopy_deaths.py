@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.test_memory import Block, arrived, events, move
 from tests.faults.conftest import Faults
 from tests.support.lab.helpers import file_text
+from tests.support.lab.memory import Block, arrived, events, move
 from tests.support.waiting import some
 
 HELPERS = {

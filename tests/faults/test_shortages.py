@@ -14,11 +14,12 @@ from omtools.moslab import ready
 
 from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.test_memory_short import memory_limit
 from tests.faults.conftest import HOME, Job, events
-from tests.faults.test_killed_helpers import kill
 from tests.guests.build import Guests
+from tests.support.faults.helpers import kill
+from tests.support.faults.restarted import runs_again
 from tests.support.faults.shortages import Illness, full_run, no_descriptors, no_pids, own_disk, read_only, stalled
+from tests.support.lab.memory_limits import memory_limit
 from tests.support.waiting import PATIENCE, some
 
 WORDS: dict[Illness, str] = {full_run: "full", no_descriptors: "too many files", no_pids: "too many processes", read_only: "read-only"}
@@ -67,12 +68,6 @@ def test_a_checkpoint(lab: LabUnderTest, job: Job, ill: Illness, node: str) -> N
     lab.ask(HOME, "save", wait=PATIENCE, pid=job.pid)
     job.end()
     assert WORDS[ill] in said and "foresee" not in said
-
-
-def runs_again(lab: LabUnderTest, job: Job) -> None:
-    job.until(lambda: any(e.get("was") == "stored" and e["outcome"] == "arrived" for e in events(lab, job, "move")), "it has a host")
-    job.goes_on()
-    job.check_lines()
 
 
 @pytest.mark.parametrize("ill", [pytest.param(ill, marks=pytest.mark.thorough if ill is no_pids else pytest.mark.long) for ill in WORDS])

@@ -22,8 +22,8 @@ from omtools.tables import cells
 from mig import escaping, logs, wire
 from mig.kernel import mounts, procfs
 from mig.migration.journal import Journal
-from tests.unit.daemon.test_control import with_control
-from tests.unit.tools.test_mosmon_model import guest, node
+from tests.support.models.control_socket import with_control
+from tests.support.models.mosmon_rows import guest, node
 
 CUT = "вычисления".encode()[:15]
 NAMES = [

@@ -14,8 +14,8 @@ from mig.channels.base import reopen
 from mig.channels.cell_pipe import CellPipe, cell_pipe
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.tty_modes import unread
-from tests.kernel.channels.test_terminal import Stage
 from tests.support.kernel.channels_lab import connection, in_loop, until
+from tests.support.kernel.terminal_lab import Stage
 
 POLLER = """
 import os, select, time

@@ -26,8 +26,8 @@ from mig.config_file import commented
 from mig.kernel import cgroup
 from mig.trust import keys
 from tests.support.kernel.daemon_lab import OMDISCD, Node, free_port
+from tests.support.models.mutate import mutated
 from tests.support.waiting import PATIENCE, until
-from tests.unit.messages.test_hostile_input import mutated
 
 PORT = free_port()
 

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from typing import Any
 
 from mig.kernel import cgroup
 from tests.support.kernel.homefs_host import Home, Host, home, host, stop
-from tests.support.waiting import until
+from tests.support.kernel.homefs_locks import HOLD_FLOCK, TRY_FLOCK, eventually
 
 __all__ = ["home", "host"]
 
-HOLD_FLOCK = """
-    fd = os.open("file", os.O_RDWR | os.O_CREAT); fcntl.flock(fd, fcntl.LOCK_EX)
-    say("held"); sys.stdin.readline()
-"""
 HOLD_POSIX = """
     f = open("file", "r+b"); fcntl.lockf(f, fcntl.LOCK_EX, 10, 100); fcntl.lockf(f, fcntl.LOCK_SH, 5, 500)
     fcntl.lockf(f, fcntl.LOCK_UN, 2, 104)
@@ -26,10 +20,6 @@ AS_RESTORED = """
     for kind, n, start in ((fcntl.LOCK_EX, 4, 100), (fcntl.LOCK_EX, 4, 106), (fcntl.LOCK_SH, 5, 500)): fcntl.lockf(f, kind, n, start)
     say("held"); sys.stdin.readline()
 """
-TRY_FLOCK = """
-    try: fcntl.flock(os.open("file", os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB); say("free")
-    except BlockingIOError: say("taken")
-"""
 TRY_POSIX = """
     f = open("file", "r+b")
     def free(start, n, kind=fcntl.LOCK_EX):
@@ -37,21 +27,6 @@ TRY_POSIX = """
         except BlockingIOError: return "taken"
     say(" ".join([free(0, 100), free(100, 4), free(104, 2), free(106, 4), free(500, 5), free(500, 5, fcntl.LOCK_SH)]))
 """
-
-
-def eventually(ask: Callable[[], Any], wanted: Any) -> None:
-    """What is told asynchronously (a RELEASE, the end of a connection) arrives."""
-    got: list[Any] = []
-
-    def asked() -> bool:
-        got[:] = [ask()]
-        return bool(got[0] == wanted)
-
-    try:
-        until(asked)
-    except AssertionError:
-        assert got == [wanted]
-        raise
 
 
 def test_flock_holds_at_both_ends(home: Home, host: Host) -> None:

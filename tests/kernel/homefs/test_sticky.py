@@ -8,8 +8,8 @@ import pytest
 
 from mig.homefs import protocol as p
 from mig.homefs.guest import Guest
-from tests.kernel.homefs.test_guest import Doctored
 from tests.support.kernel.homefs_host import Home, home
+from tests.support.kernel.raw_host import Doctored
 
 __all__ = ["home"]
 

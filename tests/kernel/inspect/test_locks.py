@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernel.inspect.test_inspect import reasons_of
+from tests.support.kernel.inspection import reasons_of
 
 
 @pytest.mark.parametrize(("kind", "mode"), [("F_WRLCK", "O_RDWR"), ("F_RDLCK", "O_RDONLY")])

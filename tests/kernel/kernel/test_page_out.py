@@ -30,8 +30,7 @@ def swap(tmp_path: Path) -> Iterator[None]:
     f.chmod(0o600)
     subprocess.run(["mkswap", f], check=True, capture_output=True)
     made = subprocess.run(["swapon", f], capture_output=True, text=True)
-    if made.returncode:
-        pytest.skip(f"this machine allows no swap file here: {made.stderr.strip()}")
+    assert made.returncode == 0, f"this machine allows no swap file here: {made.stderr.strip()}"
     yield
     subprocess.run(["swapoff", f], check=True)
 
@@ -42,6 +41,7 @@ def field(pid: int, name: str) -> int:
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith(f"{name}:"))
 
 
+@pytest.mark.long  # swapon changes the whole machine
 def test_memory_goes_out_and_comes_back_whole(swap: None) -> None:
     with subprocess.Popen([sys.executable, "-S", "-c", HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as p:
         assert p.stdout is not None and p.stdin is not None

@@ -11,7 +11,7 @@ from mig.deputy.convert import DeputyError, convert
 from mig.kernel.ptrace import Tracee
 from mig.memory import inject
 from tests.guests.build import Guests
-from tests.kernel.memory.test_tracker import Run, guests, run
+from tests.support.kernel.tracked_memory import Run, guests, run
 from tests.support.waiting import some, until
 
 __all__ = ["guests", "run"]

@@ -28,7 +28,7 @@ from mig.memory.pager.pager import Pager
 from mig.memory.ranges import subtract
 from mig.memory.source import dirty_pages
 from tests.guests.build import Guests, build
-from tests.kernel.memory.test_tracker import Run, run
+from tests.support.kernel.tracked_memory import Run, run
 
 __all__ = ["run"]
 

@@ -19,7 +19,7 @@ from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.pusher import Memory, MemoryLost, Pusher
 from mig.memory.source.sender import Sender
 from tests.guests.build import Guests, build
-from tests.kernel.memory.test_tracker import Store
+from tests.support.kernel.tracked_memory import Store
 
 EVERY = 16
 MIB = 8

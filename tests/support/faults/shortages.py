@@ -12,8 +12,8 @@ from pathlib import Path
 
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
-from tests.cluster.test_memory_short import outside
 from tests.support.faults.helpers import helpers
+from tests.support.lab.memory_limits import outside
 
 STATE = "/var/lib/mig"
 Illness = Callable[[LabUnderTest, str], contextlib.AbstractContextManager[None]]

@@ -183,7 +183,7 @@ def test_a_little(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", TARGETS)
-def test_much(name: str) -> None:
+def test_a_long_run_from_a_random_seed_finds_no_crash(name: str) -> None:
     make, watched, own = TARGETS[name]
     f = Fuzzer(make(), watched, corpus(name), random.randrange(1 << 32))
     known = len(f.seen)

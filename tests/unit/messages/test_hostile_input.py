@@ -23,7 +23,7 @@ from mig.errors import BadInput
 from mig.messages import control
 from mig.messages.message import Message, fields
 from mig.trust import keys
-from tests.support.models.fuzzing import change
+from tests.support.models.mutate import mutated
 
 KEY = bytes(range(32))
 REQUESTS = [k for k in vars(control).values() if isinstance(k, type) and issubclass(k, Message) and k.op]
@@ -33,14 +33,6 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=4) | st.integers(0, 9), inner, max_size=4),
     max_leaves=12,
 )
-
-
-def mutated(chance: random.Random, data: bytes) -> bytes:
-    """One to four changes."""
-    b = bytearray(data)
-    for _ in range(chance.randint(1, 4)):
-        change(chance, b)
-    return bytes(b)
 
 
 # -- datagrams --------------------------------------------------------------------------------------------------------------------

@@ -61,3 +61,10 @@ def test_what_is_installed_does_without_what_only_a_clone_has() -> None:
     for package in ("mig", "omdiscd", "omtools"):
         for name, file in _modules(package).items():
             assert not _imported(file, clones), name
+
+
+def test_tests_share_code_only_through_support() -> None:
+    for file in (ROOT / "tests").rglob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.ImportFrom):
+                assert ".test_" not in f".{node.module}", f"{file}:{node.lineno} imports a test module: move that to tests/support"

@@ -21,8 +21,8 @@ import pyte
 import pytest
 import zmq
 
+from tests.support.models.mosmon_rows import guest, node
 from tests.support.waiting import PATIENCE
-from tests.unit.tools.test_mosmon_model import guest, node
 
 
 class Daemon:

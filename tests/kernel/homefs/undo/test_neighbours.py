@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from tests.kernel.homefs.undo.test_undo import log_directory
 from tests.support.kernel.homefs_host import Home, Host, home, host
+from tests.support.kernel.undo_log import log_directory
 
 __all__ = ["home", "host", "log_directory"]
 

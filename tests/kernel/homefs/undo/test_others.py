@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernel.homefs.undo.test_undo import BEFORE, log_directory
 from tests.support.kernel.homefs_host import REPO, Home, Host, home, host
+from tests.support.kernel.undo_log import BEFORE, log_directory
 from tests.support.kernel.undo_picture import picture
 from tests.support.waiting import some
 

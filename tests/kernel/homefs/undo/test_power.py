@@ -15,8 +15,8 @@ from mig.homefs.undo import records as r
 from mig.homefs.undo.rollback.crash_repair import mend
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.writer import durable
-from tests.kernel.homefs.undo.test_undo import BEFORE, log_directory
 from tests.support.kernel.homefs_host import REPO, Home, Host, home, host
+from tests.support.kernel.undo_log import BEFORE, log_directory
 from tests.support.kernel.undo_picture import picture
 from tests.support.waiting import some, until
 

@@ -12,9 +12,9 @@ import pytest
 from mig.homefs.guest import Guest
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.kernel import syscalls
-from tests.kernel.homefs.undo.test_undo import log_directory
 from tests.support.kernel.homefs_host import Home, Host, home
 from tests.support.kernel.squashed import private_mounts, squashed
+from tests.support.kernel.undo_log import log_directory
 from tests.support.kernel.undo_picture import picture
 
 __all__ = ["home", "log_directory"]

@@ -3,41 +3,21 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from mig.homefs.client.mount import MountError, connect
-from tests.kernel.homefs.test_locks import HOLD_FLOCK, TRY_FLOCK, eventually
 from tests.support.kernel.homefs_host import Home, Host, home, host, stop
+from tests.support.kernel.homefs_locks import HOLD_FLOCK, TRY_FLOCK, eventually
+from tests.support.kernel.undo_log import BEFORE, log_directory
 from tests.support.kernel.undo_picture import picture
 from tests.support.waiting import some, until
 
-__all__ = ["home", "host"]
+__all__ = ["home", "host", "log_directory"]
 
 
-@pytest.fixture
-def log_directory() -> Iterator[str]:
-    d = tempfile.mkdtemp(prefix="mig-undo-")
-    try:
-        yield d
-    finally:
-        os.rename(d, f"{d}-over")  # the file server may be about to add something
-        shutil.rmtree(f"{d}-over")
-
-
-BEFORE = """
-    os.makedirs("tree/sub/deep"); os.chdir("tree")
-    for name in ("old", "sub/other", "sub/deep/third"):
-        with open(name, "wb") as f: f.write(name.encode() * 30000)
-    os.link("old", "sub/hard"); os.symlink("old", "soft"); os.mkfifo("fifo", 0o600); os.mkdir("empty", 0o750)
-    os.chown("sub/other", 1000, 1000); os.setxattr("old", "user.colour", b"blue"); os.chmod("old", 0o4755)
-    os.truncate("sub/deep/third", 5 << 20)
-"""
 CHANGES = {
     "contents": 'f = open("old", "r+b"); f.seek(20000); f.write(b"x" * 9000); f.seek(0); f.write(b"y")',
     "grown": 'open("old", "ab").write(b"more" * 50000)',

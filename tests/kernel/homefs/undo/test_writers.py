@@ -19,9 +19,9 @@ from mig.homefs.undo.rollback.crash_repair import mend
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.rollback.steps import Undoing
 from mig.kernel import libc
-from tests.kernel.homefs.undo.test_undo import log_directory
 from tests.support.kernel.homefs_host import Home, home
 from tests.support.kernel.squashed import private_mounts
+from tests.support.kernel.undo_log import log_directory
 from tests.support.waiting import until
 
 __all__ = ["home", "log_directory"]
