@@ -338,7 +338,7 @@ class HostSource(SourceBase):
         :mod:`mig.homefs.special.unlinked`.
         """
         if originals and (self.store or self.request.get("saves") or self.dest.node.id != self.keeper.home.id):
-            remedy = "bring it home, or wait until the other has let go of it"
+            remedy = "bring it home, or wait until the other has closed it"
             reasons = [f"it shares the deleted file {o.path} with {o.holder} at home: {remedy}" for o in originals]
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=reasons)
 
@@ -350,7 +350,7 @@ class HostSource(SourceBase):
         if self.keeper.positions is not None and self.facts.shared_files:
             await asyncio.to_thread(self.keeper.positions.mark, self.img, self.targets)
         self.keeper.withheld.give_back(self.img)
-        images.mend_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
+        images.restart_interrupted(self.img, [dataclasses.replace(c, tid=procfs.inner(c.pid, c.tid)) for c in self.calls])
 
     def _look_up(self, misnamed: Iterable[str]) -> None:
         """Revalidate the dentries of open files that were renamed or replaced at home, before CRIU reads their paths."""

@@ -25,13 +25,13 @@ def against(uses: Abilities, node: NodeInfo, me: NodeInfo, who: str = "", home: 
     cpu, here = of(node, me), of(me, me)
     if cpu and here and (_XSAVE in cpu.features) != (_XSAVE in here.features):
         old, new = (me, node) if _XSAVE in cpu.features else (node, me)
-        return f"{old.name}'s CPU is from before 2011 (no XSAVE) and could not go on with what has run on {new.name}'s"
+        return f"{old.name}'s CPU is from before 2011 (no XSAVE) and cannot resume what has run on {new.name}'s"
     if uses == NOTHING:
         return ""
     if cpu is None:
         if not node.cpu or node.cpu == me.cpu:
             return ""
-        return f"{node.name} has another CPU than {me.name} and does not tell what that can do: an older version runs there, update it"
+        return f"{node.name} has another CPU than {me.name} and does not report its features: an older version runs there, update it"
     at_home = of(home, me) if home is not None else None
     since = f"it was started on {home.name}" if home and at_home and uses.features <= at_home.features else "it has run on another node"
     if lacks := sorted(uses.features - cpu.features):
@@ -62,7 +62,7 @@ def refusal(facts: ProcessFacts, home: NodeInfo, me: NodeInfo, nodes: Iterable[N
         at_home = of(home, me)
         if at_home is None:
             unknown = home.cpu and home.cpu != me.cpu
-            return [f"{home.name} has another CPU than {me.name} and does not tell what it can do: update it"] if unknown else []
+            return [f"{home.name} has another CPU than {me.name} and does not report its features: update it"] if unknown else []
         uses = at_home.started
     why = against(uses, me, me, f"{facts.comm} ({facts.pid})", home)
     return [f"{why}; {remedy(would_do(uses, nodes, me))}"] if why else []

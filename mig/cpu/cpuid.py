@@ -17,7 +17,7 @@ Registers = tuple[int, int, int, int]
 """The result of CPUID: eax, ebx, ecx, edx."""
 
 
-class Asker:
+class CpuidReader:
     """Executes CPUID and XGETBV from a page of machine code. Raises ``OSError`` if executable memory is not allowed."""
 
     def __init__(self) -> None:

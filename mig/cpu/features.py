@@ -76,8 +76,8 @@ glibc sizes the save area at program start, so a CPU with more registers would o
 SETS = {"SSE": 1 << 1, "AVX": YMM, "MPX": 1 << 3, "AVX-512": ZMM, "APX": APX}
 
 
-class Asked(Protocol):
-    """The interface of :class:`mig.cpu.cpuid.Asker`, through which :func:`read` queries a CPU."""
+class CpuidSource(Protocol):
+    """The interface of :class:`mig.cpu.cpuid.CpuidReader`, through which :func:`read` queries a CPU."""
 
     def cpuid(self, leaf: int, subleaf: int = 0) -> cpuid.Registers: ...
 
@@ -156,7 +156,7 @@ def in_common(cpus: Iterable[Abilities]) -> Abilities:
     return Abilities(features, functools.reduce(int.__and__, (c.states for c in found), -1) if found else SAVED)
 
 
-def read(asked: Asked) -> Abilities:
+def read(asked: CpuidSource) -> Abilities:
     """Return the features that the CPU reports and whose registers the kernel has enabled."""
     states = asked.states()
     features, rest = set(), []
@@ -177,7 +177,7 @@ def read(asked: Asked) -> Abilities:
 def here() -> Abilities | None:
     """Return this machine's CPU features, minus those in :data:`LACKS`, or None if CPUID cannot be executed."""
     try:
-        found = read(cpuid.Asker())
+        found = read(cpuid.CpuidReader())
     except OSError:
         return None
     lacks = [name for name in os.environ.get(LACKS, "").split(",") if name]

@@ -152,7 +152,7 @@ def pending_signals(img_dir: str | os.PathLike[str], pid: int) -> int:
     return mask
 
 
-def mend_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[InterruptedCall]) -> list[int]:
+def restart_interrupted(img_dir: str | os.PathLike[str], calls: Iterable[InterruptedCall]) -> list[int]:
     """Patch the images to restart the system calls that CRIU turned into EINTR. Return the TIDs of the patched threads.
 
     CRIU cannot save the kernel's restart_block, so nanosleep, clock_nanosleep, poll and timed futex waits would see EINTR without a

@@ -97,7 +97,7 @@ class Worker:
                 self._sock.send(rpc.criu_req(type=rpc.NOTIFY, notify_success=ok is not False).SerializeToString())
         except (BrokenPipeError, ConnectionResetError) as e:
             if (status := self._process.wait()) < 0 and req.type == rpc.DUMP:
-                why = f"CRIU died ({_how(status)}) while it worked in the process, which may crash by that"
+                why = f"CRIU died ({_how(status)}) while dumping the process, which may crash as a result"
                 raise log.CriuKilled(why, hint="if it still runs, try again; dmesg on its node tells whether memory ran out") from e
             raise self._failure(rpc, req, f"died ({_how(status)})") from e
         if not resp.success:

@@ -56,7 +56,7 @@ def _hand_over_process(pid: int, table: Callable[[], list[HeldLock]]) -> None:
     """Hand over all fcntl locks of one frozen process. Raises ``OSError``."""
     with injecting(pid) as (thread, scratch):
         for fd, locks in records(pid).items():
-            hand = _Hand(OwnLocks(thread, scratch, fd), table)
+            hand = _TracedHolder(OwnLocks(thread, scratch, fd), table)
             for lock in locks:
                 _wait(hand_over(hand, lock))
 
@@ -85,8 +85,8 @@ class OwnLocks:
         return int(FLOCK.unpack(process_vm_readv(self._thread.tid, self._at, FLOCK.size))[0])
 
 
-class _Hand:
-    """The :class:`mig.kernel.filelocks.Hand` through which a traced process hands its locks to the file server."""
+class _TracedHolder:
+    """The :class:`mig.kernel.filelocks.LockHolder` through which a traced process hands its locks to the file server."""
 
     def __init__(self, locks: OwnLocks, table: Callable[[], list[HeldLock]]) -> None:
         self.reads, self.set, self._locks, self._table = locks.reads, locks.set, locks, table

@@ -83,7 +83,7 @@ def again(call: Call, ax: int, ip: int) -> dict[str, int] | None:
     return regs
 
 
-def mend_running(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
+def restart_and_thaw(calls: Iterable[Call], thaw: Callable[[], None]) -> None:
     """Thaw dumped processes that stay on this node, after rewinding their threads to restart these interrupted calls.
 
     ``thaw`` is always called, after the registers are set. Threads that have exited are skipped.

@@ -17,9 +17,9 @@ from mig.inspect import device_users, own_sockets, process, rights, sockets, sys
 from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
-from mig.inspect.outside_holders import Around, used_in_turns
+from mig.inspect.outside_holders import Around, offset_matters
 from mig.inspect.reasons import cannot_move
-from mig.inspect.snapshot import Scene, Socket
+from mig.inspect.snapshot import Socket, TreeSnapshot
 from mig.kernel import mounts, pidfd, procfs
 from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile
 
@@ -117,7 +117,7 @@ def _inspect(
 
 def _scene(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool
-) -> tuple[Scene, dict[int, procfs.Status]]:
+) -> tuple[TreeSnapshot, dict[int, procfs.Status]]:
     """Return the snapshot of the tree, and each member's status by its PID in our namespace."""
     members = []
     outer: dict[int, procfs.Status] = {}
@@ -143,23 +143,23 @@ def _scene(
     if guest:
         around = Around(tree if at_home else (), inside, guest=True)
         # nobody else can reach a socket in a cell
-        return Scene(
+        return TreeSnapshot(
             tree, around.held, mapped=around.mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True,
             sysv=objects, homes_network=homes_network,
         ), outer  # fmt: skip
     around = Around(tree, inside)
-    return Scene(
+    return TreeSnapshot(
         tree, around.held, around.same, around.mapped, ids, huge, own_sockets=own_sockets.declared(pid), asker=asker, sysv=objects
     ), outer  # fmt: skip
 
 
-def _has_unowned_peer(scene: Scene) -> bool:
+def _has_unowned_peer(scene: TreeSnapshot) -> bool:
     """Return whether a Unix socket's peer has no known holder, which suggests that it was opened or closed during the inspection."""
     ends = {f"socket:[{f.socket.peer}]" for m in scene.members for f in m.files if f.socket and f.socket.peer}
     return any(e not in scene.held for e in ends - scene.targets)
 
 
-def _holder_exited(scene: Scene) -> bool:
+def _holder_exited(scene: TreeSnapshot) -> bool:
     """Return whether an outside holder has exited since it was found, as a short-lived child of the tree does."""
     found = {h.pid for kind in (scene.held, scene.same, scene.mapped) for holders in kind.values() for h in holders}
     return any(not os.path.exists(f"/proc/{p}") for p in found)
@@ -217,7 +217,7 @@ def _cpu(pids: list[int]) -> float:
     return total / TICKS
 
 
-def _pipes(scene: Scene, known: dict[str, int]) -> list[External]:
+def _pipes(scene: TreeSnapshot, known: dict[str, int]) -> list[External]:
     """Return the pipes whose other end is outside the tree (for a guest: those that its keeper proxies). CRIU dumps all others.
 
     A pipe whose other end is not found counts too: its holder may be in an outer PID namespace, and if there is none, the proxy passes
@@ -241,7 +241,7 @@ def _pipes(scene: Scene, known: dict[str, int]) -> list[External]:
     return out
 
 
-def _services(scene: Scene, known: dict[str, int], free_id: int) -> list[External]:
+def _services(scene: TreeSnapshot, known: dict[str, int], free_id: int) -> list[External]:
     """Return the tree's Unix socket connections to services that stay at home."""
     holders: dict[str, list[list[int]]] = {}
     ends: dict[str, Socket] = {}
@@ -256,10 +256,10 @@ def _services(scene: Scene, known: dict[str, int], free_id: int) -> list[Externa
     ]
 
 
-def _shared_files(scene: Scene) -> list[SharedFile]:
+def _shared_files(scene: TreeSnapshot) -> list[SharedFile]:
     return [
         SharedFile(m.pid, f.fd, f.dev, f.ino, f.flags, f.pos)
         for m in scene.members
         for f in m.files
-        if used_in_turns(f) and (m.pid, f.fd) in scene.same
+        if offset_matters(f) and (m.pid, f.fd) in scene.same
     ]

@@ -8,7 +8,7 @@ import termios
 from collections.abc import Iterator, Sequence
 
 from mig.inspect.against.terminals import served_inside
-from mig.inspect.snapshot import Scene
+from mig.inspect.snapshot import TreeSnapshot
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 from mig.model import External
 
@@ -21,12 +21,12 @@ def key(index: int, tty_nr: int) -> str:
     return CONTROLLING if index == pts_index(tty_nr) else f"{CONTROLLING}:{index}"
 
 
-def count(scene: Scene) -> int:
+def count(scene: TreeSnapshot) -> int:
     """Return an upper bound on the tree's open descriptions of pty slaves and masters, including hung-up ones."""
     return sum(f.rdev == DEV_PTMX or pts_index(f.rdev) >= 0 for m in scene.members for f in m.files)
 
 
-def outer_terminals(scene: Scene, outer: Sequence[int], known: dict[str, int], free_id: int) -> Iterator[External]:
+def outer_terminals(scene: TreeSnapshot, outer: Sequence[int], known: dict[str, int], free_id: int) -> Iterator[External]:
     """Yield an external for each terminal whose master is outside the tree, starting with the root's controlling terminal.
 
     ``outer`` has the members' PIDs in our namespace. ``known`` has existing IDs by key; new ones are numbered from ``free_id``.

@@ -6,26 +6,26 @@ import os
 import stat
 from collections.abc import Collection, Iterator
 
-from mig.inspect.snapshot import Holder, Member, OpenFile, Place
+from mig.inspect.snapshot import FileKey, Holder, Member, OpenFile
 from mig.kernel import epolls, libc, mounts, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
 
 class Around:
-    """The outside processes that share something with a tree. See :class:`~mig.inspect.snapshot.Scene` for the three maps."""
+    """The outside processes that share something with a tree. See :class:`~mig.inspect.snapshot.TreeSnapshot` for the three maps."""
 
     def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:
         """Scan /proc, skipping the PIDs in ``inside``. For a ``guest`` only shared memory and named pipes are considered."""
         self.held: dict[str, list[Holder]] = {}
         self.same: dict[tuple[int, int], list[Holder]] = {}
-        self.mapped: dict[Place, list[Holder]] = {}
+        self.mapped: dict[FileKey, list[Holder]] = {}
         self._inside = set(inside)
         self._tree = [m.pid for m in members]
         self._by_name: dict[str, OpenFile | None] = {}  # targets of which any holder counts
         self._by_file: dict[str, list[tuple[int, OpenFile]]] = {}  # targets of which holders of the same description count
         self._ptys: dict[str, int] = {}  # slaves of the tree's masters: name -> their file system
-        self._memory: set[Place] = set()  # files of which any mapping counts
-        self._unlinked: dict[str, set[Place]] = {}  # by target: files that would be copied, of which any descriptor counts too
+        self._memory: set[FileKey] = set()  # files of which any mapping counts
+        self._unlinked: dict[str, set[FileKey]] = {}  # by target: files that would be copied, of which any descriptor counts too
         for m in members:
             self._want_memory(m)
             if guest:
@@ -47,7 +47,7 @@ class Around:
                     self._by_name[f"socket:[{f.socket.peer}]"] = None
             elif f.target == epolls.EVENTPOLL and epolls.is_leftover(m.pid, f.fd, self._tree):
                 continue
-            elif f.target.startswith("anon_inode:") or used_in_turns(f):
+            elif f.target.startswith("anon_inode:") or offset_matters(f):
                 self._by_file.setdefault(f.target, []).append((m.pid, f))
             elif f.rdev == DEV_PTMX and stat.S_ISCHR(f.mode):
                 self._by_file.setdefault(f.target, []).append((m.pid, f))
@@ -144,6 +144,6 @@ def deleted(f: OpenFile) -> bool:
     return stat.S_ISREG(f.mode) and f.target.endswith(" (deleted)") and not f.target.startswith("/memfd:")
 
 
-def used_in_turns(f: OpenFile) -> bool:
+def offset_matters(f: OpenFile) -> bool:
     """Return whether the descriptor is a regular file whose offset matters to others that share it, so not one opened with O_APPEND."""
     return stat.S_ISREG(f.mode) and not f.flags & (os.O_APPEND | os.O_PATH) and not f.target.startswith("/memfd:")

@@ -99,7 +99,7 @@ def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: 
         if d.target.startswith("socket:["):
             return OpenFile(**{**vars(f), "socket": sockets.look(pid, d.fd, d.target, diag)})
         if d.target == uring.RING:
-            return OpenFile(**{**vars(f), "ino": d.ino, "ring": uring.goes_along(pid, d)})
+            return OpenFile(**{**vars(f), "ino": d.ino, "ring": uring.is_movable(pid, d)})
         if d.target.startswith("anon_inode:"):
             watched = d.extra.get("NSpid" if guest else "Pid", ["0"])[0].split()
             semaphore = d.extra.get("eventfd-semaphore") == ["1"]  # since Linux 6.5

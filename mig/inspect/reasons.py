@@ -1,4 +1,4 @@
-"""Decide from a :class:`~mig.inspect.snapshot.Scene` alone why a tree cannot move, and phrase each reason with its remedy.
+"""Decide from a :class:`~mig.inspect.snapshot.TreeSnapshot` alone why a tree cannot move, and phrase each reason with its remedy.
 
 The rules for each subject are in :mod:`mig.inspect.against`. ``python -m omdev.manual`` generates the manual's list from their kinds,
 and a test compares the two.
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sockets, terminals
 from mig.inspect.against.obstacle import Kind, Obstacle, who
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 SUBJECTS: dict[str, dict[str, Kind]] = {
     "Processes": processes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS, "Device numbers": devices.KINDS,
@@ -21,7 +21,7 @@ SUBJECTS: dict[str, dict[str, Kind]] = {
 KINDS: dict[str, Kind] = {key: kind for kinds in SUBJECTS.values() for key, kind in kinds.items()}
 
 
-def cannot_move(scene: Scene) -> list[str]:
+def cannot_move(scene: TreeSnapshot) -> list[str]:
     """Return a message for every reason why the tree cannot move; empty if it can."""
     grouped: dict[Obstacle, list[int]] = {}
     for o in obstacles(scene):
@@ -46,7 +46,7 @@ def sentence(o: Obstacle, fds: list[int]) -> str:
     return f"{message}: {kind.remedy.format(pid=o.member.pid)}"
 
 
-def obstacles(scene: Scene) -> Iterator[Obstacle]:
+def obstacles(scene: TreeSnapshot) -> Iterator[Obstacle]:
     """Yield every obstacle in the tree, one per process and descriptor."""
     for m in scene.members:
         if m.pid == scene.asker:
@@ -68,7 +68,7 @@ def obstacles(scene: Scene) -> Iterator[Obstacle]:
             yield from memory.mapped(scene, m, v)
 
 
-def _descriptor(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def _descriptor(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     if f.socket is not None:
         yield from sockets.opened(scene, m, f)
     elif f.target.startswith("pipe:"):

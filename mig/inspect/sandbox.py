@@ -27,7 +27,7 @@ from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
 
 LANDLOCK, FILTER, PROFILE = 3, 4, 5
-BY = {LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArmor or SELinux profile hides whether it has"}
+BY = {LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArmor or SELinux profile hides whether it is"}
 _DEPUTY = ((0,), (3,), (7,), (13,), (14,), (38,), (39,), (44,), (61,), (62,), (127,), (128,), (157, 15), (157, 36), (160,), (231,), (289,))
 """The calls of mig/deputy/deputy.c: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill, rt_sigpending,
 rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""

@@ -12,7 +12,7 @@ from functools import cached_property
 from mig.kernel.tty_devices import DEV_PTMX
 from mig.records import record
 
-Place = tuple[tuple[int, int], int]
+FileKey = tuple[tuple[int, int], int]
 """A file's identity as /proc/PID/maps shows it: (major, minor), inode."""
 
 
@@ -61,7 +61,7 @@ class OpenFile:
     filesystem: int = 0  # f_type as in statfs(2), looked up where the name tells no directory
 
     @property
-    def place(self) -> Place:
+    def place(self) -> FileKey:
         """The device and inode of the open file."""
         return (os.major(self.dev), os.minor(self.dev)), self.ino
 
@@ -121,7 +121,7 @@ class Holder:
 
 
 @record(frozen=True)
-class Scene:
+class TreeSnapshot:
     """A snapshot of a tree (root first) and of the outside processes that share something with it.
 
     * ``held`` maps a descriptor's target (``pipe:[7]``, ``/a/fifo``, ``socket:[9]``) to its outside holders.
@@ -133,7 +133,7 @@ class Scene:
     members: tuple[Member, ...]
     held: dict[str, list[Holder]] = field(default_factory=dict)
     same: dict[tuple[int, int], list[Holder]] = field(default_factory=dict)
-    mapped: dict[Place, list[Holder]] = field(default_factory=dict)
+    mapped: dict[FileKey, list[Holder]] = field(default_factory=dict)
     mounts: frozenset[int] | None = None
     hugetlbfs: tuple[str, ...] = ()  # mount points
     guest: bool = False

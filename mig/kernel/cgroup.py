@@ -138,10 +138,10 @@ class Cgroup:
     def thaw(self, timeout: float = 5.0) -> None:
         """Thaw the group and wait until it reports so. Returns at once if a frozen ancestor keeps it frozen."""
         self._write("cgroup.freeze", "0")
-        if self.is_frozen() and not self.told_to_freeze():
+        if self.is_frozen() and not self.is_freeze_requested():
             self._wait("frozen", "0", timeout)
 
-    def told_to_freeze(self) -> bool:
+    def is_freeze_requested(self) -> bool:
         """Whether the freezer is switched on in this group or an ancestor."""
         switches = takewhile(Path.exists, (p / "cgroup.freeze" for p in (self.path, *self.path.parents)))
         return any(switch.read_text().strip() == "1" for switch in switches)

@@ -81,8 +81,8 @@ def shown(kind: str, file: str = "") -> list[tuple[int, str, bool]]:
 def exposed_waiter(file: str, lock: Lock, *, reads: bool) -> int | None:
     """Return the PID (-1: unknown) of a waiter that could get a part of ``lock`` during :func:`hand_over`, or None.
 
-    ``file`` is as :func:`file_of` returns it, ``reads`` as in :class:`Hand`. One of the two :func:`parts` is always write-locked, so a
-    waiter that needs both is safe. So is a writer, if the other part is read-locked meanwhile.
+    ``file`` is as :func:`file_of` returns it, ``reads`` as in :class:`LockHolder`. One of the two :func:`parts` is always write-locked, so
+    a waiter that needs both is safe. So is a writer, if the other part is read-locked meanwhile.
     """
     kind, start, end = lock
     for mode, pid, name, first, last in _WAITER.findall(Path("/proc/locks").read_text()) if kind == F_WRLCK else ():
@@ -123,7 +123,7 @@ def in_turn(lock: Lock) -> list[Lock]:
     return [(kind, start, end) for strongest, start, end in parts(lock) for kind in range(strongest + 1)]
 
 
-class Hand(Protocol):
+class LockHolder(Protocol):
     """The current holder of a lock in :func:`hand_over`. ``reads`` says whether it can take read locks (:func:`may_read`)."""
 
     @property
@@ -136,7 +136,7 @@ class Hand(Protocol):
         """Return whether no other owner holds a conflicting lock."""
 
 
-def hand_over(hand: Hand, lock: Lock) -> Iterator[None]:
+def hand_over(hand: LockHolder, lock: Lock) -> Iterator[None]:
     """Release a lock step by step to a new owner that requests it :func:`in_turn`. Yields whenever it has to wait for that owner.
 
     A waiter for the whole range cannot get in, because the range is never entirely free: it passes in two parts, and each part is

@@ -76,4 +76,4 @@ def frozen(groups: list[Membership]) -> bool:
     """Whether somebody has frozen one of these groups or an ancestor, as ``systemctl freeze`` does.  Raises ``OSError``."""
     if (v1 := find(groups, "freezer")) is not None and v1.upwards() and (v1.path / "freezer.state").read_text().strip() != "THAWED":
         return True
-    return (v2 := find(groups)) is not None and cgroup.Cgroup(v2.path).told_to_freeze()
+    return (v2 := find(groups)) is not None and cgroup.Cgroup(v2.path).is_freeze_requested()

@@ -23,7 +23,7 @@ _WORKERS = "iou-"
 """The name prefix of the io_uring worker threads that the kernel adds to a process."""
 
 
-def goes_along(pid: int, d: procfs.Descriptor) -> bool:
+def is_movable(pid: int, d: procfs.Descriptor) -> bool:
     """Return whether this ring of a running process could be recreated on another node."""
     its, d = d.ino, _full_fdinfo(pid, d)
     if d.ino != its or not _is_plain(d):
@@ -86,7 +86,7 @@ def held(pid: int) -> list[procfs.Descriptor]:
 def busy(rings: dict[int, list[procfs.Descriptor]]) -> int:
     """Return the PID of the first frozen process whose rings cannot be recreated in their current state, or 0 if there is none.
 
-    A request may be in flight or its completion unread, and what :func:`goes_along` checked may have changed.
+    A request may be in flight or its completion unread, and what :func:`is_movable` checked may have changed.
     """
     holders = collections.Counter(d.ino for its in rings.values() for d in its)
     for pid, its in rings.items():

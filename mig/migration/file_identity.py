@@ -13,7 +13,7 @@ from mig.kernel import libc
 Key = tuple[int, int]
 
 
-class SameFiles:
+class FileIdentities:
     """A snapshot of the device and inode that each of these paths refers to."""
 
     def __init__(self, names: Iterable[str]) -> None:

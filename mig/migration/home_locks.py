@@ -90,7 +90,7 @@ def take_again(held: list[Flock]) -> None:
     for h in held:
         while not _taken(h):
             if time.monotonic() >= deadline:
-                log.error("a lock was taken by somebody else while the process stood frozen; it runs on without it")
+                log.error("another process took a lock while the process was frozen; it resumes without the lock")
                 break
             time.sleep(0.01)
     forget(held)

@@ -78,7 +78,7 @@ class _Area:
         return os.fstat(self.fd).st_size
 
 
-class SharedAhead:
+class SharedPrecopy:
     """The shared memory pre-copy of one move. An exception during a send shuts the connection down, or the receiver would wait forever."""
 
     def __init__(self) -> None:

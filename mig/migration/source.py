@@ -38,11 +38,11 @@ from mig.memory.source.lazy_memory import LazyMemory, Members
 from mig.messages.dump_helper import Dumped
 from mig.messages.migration import Connections, SourcesPart
 from mig.migration import home_locks, workdir
-from mig.migration.file_identity import SameFiles
+from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
 from mig.migration.peer import NEARBY, SERVICES, Destination
-from mig.migration.shared_precopy import SharedAhead
+from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.network import plain, socket_state, transient_states
 from mig.network import sockets as inet
@@ -82,7 +82,7 @@ class SourceBase:
         self.used: dict[int, str] = {}
         """The CPU features that each process may be using, in text form."""
         self.dumper: Dumper | None = None
-        self.shared = SharedAhead()
+        self.shared = SharedPrecopy()
         self._links = 0
         self._takes_calls = False
         self.external_files: Collection[str] = ()
@@ -96,7 +96,7 @@ class SourceBase:
         self._dumped: Dumped | None = None
         self.targets: procfs.Targets = {}
         """The link targets of the frozen tree's descriptors."""
-        self._files: SameFiles | None = None
+        self._files: FileIdentities | None = None
         self.calls: list[restart_syscalls.Call] = []
         self.flocks: list[home_locks.Flock] = []
         self.inet: dict[int, inet.Inet] = {}
@@ -260,7 +260,7 @@ class SourceBase:
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
         await self.carrier.frozen()
         if self.at_home:
-            self._files = SameFiles([*prefetch.opened(self.targets), *self._mapped])
+            self._files = FileIdentities([*prefetch.opened(self.targets), *self._mapped])
         shared = self.shared.left_out()
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files]
@@ -430,7 +430,7 @@ class SourceBase:
     def thaw(self) -> None:
         """Resume the tree, restarting the system calls that CRIU interrupted."""
         if self.calls:
-            restart_syscalls.mend_running(self.calls, self.group.thaw)
+            restart_syscalls.restart_and_thaw(self.calls, self.group.thaw)
         else:
             self.group.thaw()
 
@@ -462,7 +462,7 @@ class SourceBase:
     def verify(self) -> None:
         """Do the last checks before the commit. Raises :class:`mig.errors.MigError`."""
         if procfs.state(self.pid) in (None, "Z"):
-            raise MoveFailed("it was killed while it stood frozen")
+            raise MoveFailed("it was killed while it was frozen")
         if not self.group.is_frozen():
             raise MoveFailed("somebody thawed its cgroup meanwhile")
         if self._files is not None and (name := self._files.replaced()):

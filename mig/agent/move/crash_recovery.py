@@ -90,7 +90,7 @@ def _undo(group: Cgroup, pid: int, records: dict[str, dict[str, Any]]) -> None:
     with contextlib.suppress(OSError):  # it must be thawed all the same
         sockets.end_repairs(group.procs())
     calls = [restart_syscalls.Call(p, t, nr, tuple(args)) for p, t, nr, args in records.get(FROZEN, {}).get("calls", [])]
-    restart_syscalls.mend_running(calls, group.thaw)
+    restart_syscalls.restart_and_thaw(calls, group.thaw)
     leave(group, {int(p): Path(g) for p, g in records.get(CAPTURED, {}).get("groups", [])}, pid)
 
 

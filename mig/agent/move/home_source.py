@@ -216,7 +216,7 @@ class HomeSource(SourceBase):
         await self.dump(self.pid, str(self.group.path))
         files = self.home.resources.externals.files()
         file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
-        images.mend_interrupted(self.img, self.calls)
+        images.restart_interrupted(self.img, self.calls)
         self.drop_signals = images.pending_signals(self.img, self.pid)
 
     async def meanwhile(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from mig import kernel_files, paths
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 GHOST_LIMIT = 64 << 20
 """Maximum size in bytes of a deleted file that is copied in the images."""
@@ -82,7 +82,7 @@ def ghost_limit(path: str) -> int:
     return SHM_GHOST_LIMIT if path.startswith((paths.SHM, paths.CELL_SHM)) else GHOST_LIMIT
 
 
-def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield the obstacle, if any, that an open regular file or directory presents."""
     of_process = OF_A_PROCESS.match(f.target)
     is_deleted = f.target.endswith(" (deleted)")
@@ -111,7 +111,7 @@ def deleted(m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("set-id", m, f"has the deleted file {name} open")
 
 
-def of_process(scene: Scene, m: Member) -> Iterator[Obstacle]:
+def of_process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     """Yield the obstacles among a process's executable, working directory and mapped deleted files."""
     cwd = m.cwd.removesuffix(" (deleted)")
     if _is_this_machines(scene, m.cwd, 0):
@@ -123,7 +123,7 @@ def of_process(scene: Scene, m: Member) -> Iterator[Obstacle]:
     yield from (Obstacle("set-id", m, f"maps the deleted file {v.path.removesuffix(' (deleted)')}") for v in m.mappings if v.set_id)
 
 
-def _is_this_machines(scene: Scene, path: str, flags: int) -> bool:
+def _is_this_machines(scene: TreeSnapshot, path: str, flags: int) -> bool:
     if path.startswith("/proc/"):
         return not kernel_files.can_reopen(path, flags, scene.pids)
     return path.startswith("/dev/") and path.split("/")[2] not in ("shm", "pts")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 MQUEUE = 0x19800202
 """The statfs(2) f_type of the message queue file system."""
@@ -24,7 +24,7 @@ KINDS = {
 }
 
 
-def objects(scene: Scene, m: Member) -> Iterator[Obstacle]:
+def objects(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     """Yield an obstacle for each System V object that the process has created or used."""
     for what in scene.sysv.get(m.pid, ()):
         if what not in {f"shared memory {number}" for number in scene.attached}:  # that has a sentence of its own

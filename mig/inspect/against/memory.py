@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from mig.inspect.against.files import GPU_PATHS, ghost_limit
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Mapping, Member, OpenFile, Scene
+from mig.inspect.snapshot import Mapping, Member, OpenFile, TreeSnapshot
 
 SECRETMEM = 0x5345434D
 """The statfs(2) f_type of memfd_secret(2) files."""
@@ -15,8 +15,8 @@ _SECRET = "/secretmem (deleted)"
 KINDS = {
     "shared-memory": Kind(
         "{who} shares memory ({what}) with {other}, which would stay",
-        "move the parent of both as one tree, wait until the other has let go of it, or run it at home",
-        "Keeping memory equal that two machines write at once would be too slow.",
+        "move the parent of both as one tree, wait until the other has released it, or run it at home",
+        "Keeping memory coherent while two machines write to it would be too slow.",
     ),
     "sysv-memory": Kind(
         "{who} has System V shared memory attached ({what})",
@@ -41,7 +41,7 @@ KINDS = {
 }
 
 
-def memfd(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def memfd(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield an obstacle for a memfd that is secret or shared with a process outside the tree."""
     if f.target == _SECRET:
         yield Obstacle("secret-memory", m, fd=f.fd)
@@ -49,7 +49,7 @@ def memfd(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("shared-memory", m, f.target, named(others), f.fd)
 
 
-def mapped(scene: Scene, m: Member, v: Mapping) -> Iterator[Obstacle]:
+def mapped(scene: TreeSnapshot, m: Member, v: Mapping) -> Iterator[Obstacle]:
     """Yield the obstacle, if any, that the mapping ``v`` presents."""
     path = v.path.removesuffix(" (deleted)")
     for test, kind in _BY_PATH:
@@ -62,7 +62,7 @@ def mapped(scene: Scene, m: Member, v: Mapping) -> Iterator[Obstacle]:
         yield Obstacle("shared-memory", m, what, named(holders))
 
 
-_BY_PATH: tuple[tuple[Callable[[Scene, Mapping], bool], str], ...] = (
+_BY_PATH: tuple[tuple[Callable[[TreeSnapshot, Mapping], bool], str], ...] = (
     (lambda s, v: v.path.startswith("/SYSV"), "sysv-memory"),
     (lambda s, v: v.path.startswith("/anon_hugepage") or any(v.path.startswith(d + "/") for d in s.hugetlbfs), "huge-pages"),
     (lambda s, v: v.path == "anon_inode:[io_uring]", "io_uring"),

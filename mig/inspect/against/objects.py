@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 CARRIED = {"[eventpoll]", "[eventfd]", "[signalfd]", "[timerfd]", "[pidfd]"}
 """The kinds of anonymous inode that CRIU can dump and restore."""
@@ -15,11 +15,11 @@ KINDS = {
     "io_uring": Kind(
         "{who} uses io_uring in a way that cannot be saved ({fd})",
         "start it with mosrun, or with UV_USE_IO_URING=0 (Julia and others that use libuv)",
-        "An io_uring goes along if one process has it, whose memory has no limit (ulimit -v), nothing is registered with it, and no epoll "
-        "or thread of the kernel watches it.",
+        "An io_uring can move if only one process has it, that process has no ulimit -v, nothing is registered with it, and no epoll "
+        "or kernel thread watches it.",
     ),
     "kernel-object": Kind(
-        "{who} holds a kernel object that cannot be taken along, {what} ({fd})",
+        "{who} holds a kernel object that cannot be moved, {what} ({fd})",
         "let it finish that work, or run it at home",
         "userfaultfd, bpf, perf, file system contexts and the like exist only inside this machine's kernel.",
     ),
@@ -46,7 +46,7 @@ KINDS = {
 }
 
 
-def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield the obstacle, if any, that a descriptor of an anonymous inode presents."""
     name = f.target.removeprefix("anon_inode:")
     if name == "[io_uring]":

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 KINDS = {
     "fifo": Kind(
@@ -27,7 +27,7 @@ KINDS = {
 }
 
 
-def pipe(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def pipe(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield an obstacle for an anonymous pipe that is in packet mode, or is used in both directions and shared outside the tree."""
     yield from _in_packets(m, f)
     others = scene.held.get(f.target)
@@ -35,7 +35,7 @@ def pipe(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("two-way-pipe", m, f.target, named(others), f.fd)
 
 
-def fifo(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def fifo(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield an obstacle for a named pipe that is in packet mode, or is open in a process outside the tree."""
     yield from _in_packets(m, f)
     # a file server has an O_PATH descriptor of each name that a host knows, which can neither read nor write
@@ -48,7 +48,7 @@ def _in_packets(m: Member, f: OpenFile) -> Iterator[Obstacle]:
         yield Obstacle("packet-pipe", m, f.target, fd=f.fd)
 
 
-def pipe_direction(scene: Scene, target: str) -> str:
+def pipe_direction(scene: TreeSnapshot, target: str) -> str:
     """Return how the tree as a whole uses a pipe: ``r``, ``w`` or ``rw``."""
     access = scene.access.get(target, set())
     if access == {os.O_RDONLY}:

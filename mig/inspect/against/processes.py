@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from mig.inspect.against.files import GHOST_LIMIT
 from mig.inspect.against.obstacle import Kind, Obstacle
-from mig.inspect.snapshot import Member, Scene
+from mig.inspect.snapshot import Member, TreeSnapshot
 
 KINDS = {
     "init": Kind(
@@ -30,7 +30,7 @@ KINDS = {
         "CRIU cannot dump a process whose first thread is gone.",
     ),
     "hidden": Kind(
-        "{who} may not be looked into by omdiscd, because it has privileges that omdiscd does not have",
+        "{who} cannot be inspected by omdiscd, because it has privileges that omdiscd does not have",
         "give omdiscd the same capabilities, or run the program with fewer",
         "The kernel lets a process be dumped only by one that has at least its capabilities (ptrace(2), access mode checking).",
     ),
@@ -70,7 +70,7 @@ KINDS = {
         "CRIU cannot recreate processes that share these (clone(2) with CLONE_FS). Threads may.",
     ),
     "sandbox": Kind(
-        "{who} has shut itself in by {what}",
+        "{who} is sandboxed by {what}",
         "run it at home, or without its sandbox",
         "Landlock rules cannot be read back from the kernel, so a copy would run without them (`xz -dc` 5.8 uses them). A strict seccomp "
         "filter would also stop the deputy, which needs system calls of its own.",
@@ -93,7 +93,7 @@ KINDS = {
 }
 
 
-def process(scene: Scene, m: Member) -> Iterator[Obstacle]:
+def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     """Yield the obstacles in a process's own state, such as being traced, sandboxed, 32-bit or in a foreign session."""
     if m.kernel_thread:
         yield Obstacle("kernel-thread", m)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from mig.channels import desktop
 from mig.inspect import own_sockets
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Member, OpenFile, Scene, Socket
+from mig.inspect.snapshot import Member, OpenFile, Socket, TreeSnapshot
 
 _CARRIED = {(int(socket.SOCK_STREAM), int(socket.IPPROTO_TCP)), (int(socket.SOCK_DGRAM), int(socket.IPPROTO_UDP))}
 INET_TYPES = {int(socket.SOCK_STREAM): "TCP", int(socket.SOCK_DGRAM): "UDP", int(socket.SOCK_RAW): "raw"}
@@ -19,8 +19,8 @@ KINDS = {
     "inet-socket": Kind(
         "{who} has {what} open as {fd}",
         "close it, or run it at home",
-        "Sockets of TCP and UDP go along, and what the process sends still leaves from home. Others do not, nor does one that is bound to "
-        "a network card.",
+        "TCP and UDP sockets move with the process, and its traffic still leaves from home. Other sockets do not, nor does one bound to "
+        "a network interface.",
     ),
     "socket-state": Kind(
         "{who} has {what} open as {fd}, with {other}",
@@ -42,7 +42,7 @@ KINDS = {
     "hosts-network": Kind(
         "{who} has {what} open as {fd}, in the network of its host",
         "close it; home or the host cannot lend home's network (mosctl doctor says why)",
-        "Where a guest uses its host's network its sockets cannot go on.",
+        "Sockets in a host's own network cannot be moved to another node.",
     ),
     "socket": Kind(
         "{who} has {what} open as {fd}",
@@ -72,7 +72,7 @@ KINDS = {
 }
 
 
-def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield the obstacle, if any, that an open socket of any family presents."""
     s = f.socket
     assert s is not None
@@ -96,7 +96,7 @@ def is_in_network(f: OpenFile) -> bool:
     return s is not None and s.family in (socket.AF_INET, socket.AF_INET6) and (s.type, s.protocol) in _CARRIED
 
 
-def _inet(scene: Scene, m: Member, f: OpenFile, s: Socket) -> Iterator[Obstacle]:
+def _inet(scene: TreeSnapshot, m: Member, f: OpenFile, s: Socket) -> Iterator[Obstacle]:
     kind = INET_TYPES.get(s.type, "network") if s.type == socket.SOCK_RAW or is_in_network(f) else PROTOCOLS.get(s.protocol, "network")
     what = f"a {kind} socket{f' ({s.where})' if s.where else ''}"
     if not is_in_network(f):
@@ -113,7 +113,7 @@ def _inet(scene: Scene, m: Member, f: OpenFile, s: Socket) -> Iterator[Obstacle]
         yield Obstacle("inet-shared", m, what, named(others), fd=f.fd)
 
 
-def _for_itself(scene: Scene, name: str) -> bool:
+def _for_itself(scene: TreeSnapshot, name: str) -> bool:
     """Whether this unix socket serves the tree's own processes alone."""
     return scene.own_sockets or own_sockets.KNOWN.search(name) is not None
 
@@ -122,7 +122,7 @@ def _family(number: int) -> str:
     return FAMILIES.get(number, f"a special (family {number})")
 
 
-def is_carried(scene: Scene, f: OpenFile) -> bool:
+def is_carried(scene: TreeSnapshot, f: OpenFile) -> bool:
     """Return whether this Unix socket is a connection to a named service at home, which can be proxied from another node."""
     s = f.socket
     assert s is not None
@@ -133,14 +133,14 @@ def is_carried(scene: Scene, f: OpenFile) -> bool:
     return bool(s.where) and not scene.held.get(f.target) and not desktop.ONLY_NEAR.search(s.where)
 
 
-def _desktop(scene: Scene, peer: int, where: str) -> str:
+def _desktop(scene: TreeSnapshot, peer: int, where: str) -> str:
     if desktop.X11.search(where):
         return "an X server"
     bus = desktop.BUS.search(where) or any(h.comm in desktop.BUS_PROGRAMS for h in scene.held.get(f"socket:[{peer}]", []))
     return "D-Bus" if bus else ""
 
 
-def _unix(scene: Scene, m: Member, f: OpenFile, peer: int, where: str) -> Iterator[Obstacle]:
+def _unix(scene: TreeSnapshot, m: Member, f: OpenFile, peer: int, where: str) -> Iterator[Obstacle]:
     if is_carried(scene, f):
         if not scene.guest and not scene.by_hand and (what := _desktop(scene, peer, where)):
             yield Obstacle("desktop", m, f"{what} at {where}", fd=f.fd)

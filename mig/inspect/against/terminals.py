@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
-from mig.inspect.snapshot import Member, OpenFile, Scene
+from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 from mig.kernel.tty_devices import DEV_CONSOLE, DEV_PTMX, DEV_TTY, pts_index
 
 KINDS = {
@@ -38,7 +38,7 @@ def is_terminal(rdev: int) -> bool:
     return pts_index(rdev) >= 0 or rdev in (DEV_TTY, DEV_PTMX, DEV_CONSOLE) or os.major(rdev) == 4
 
 
-def controlling(scene: Scene, m: Member) -> Iterator[Obstacle]:
+def controlling(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
     """Yield an obstacle if the process's controlling terminal is not a pty, or if the process leads its session."""
     if not m.tty_nr or served_inside(scene, pts_index(m.tty_nr)):
         return
@@ -48,7 +48,7 @@ def controlling(scene: Scene, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("session-leader", m)
 
 
-def opened(scene: Scene, m: Member, f: OpenFile) -> Iterator[Obstacle]:
+def opened(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield an obstacle for an open terminal that is not a pty, or for a pty master that serves processes outside the tree."""
     if f.rdev == DEV_PTMX:
         outside = scene.same.get((m.pid, f.fd), []) + scene.held.get(f"/dev/pts/{f.tty_index}", [])
@@ -66,6 +66,6 @@ def _console_name(tty_nr: int) -> str:
     return "/dev/console" if (major, minor) == (5, 1) else f"{major}:{minor}"
 
 
-def served_inside(scene: Scene, index: int) -> bool:
+def served_inside(scene: TreeSnapshot, index: int) -> bool:
     """Whether the master of this pseudo terminal is held inside the tree, so that the pair moves as one."""
     return index >= 0 and index in scene.served_terminals

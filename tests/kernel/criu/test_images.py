@@ -60,7 +60,7 @@ def restored_in_its_sleep(g: Guest) -> None:
     call = interrupted(g)
     g.dump()
     g.end()
-    assert images.mend_interrupted(g.images, [call]) == [g.pid]
+    assert images.restart_interrupted(g.images, [call]) == [g.pid]
     g.restore()
 
 
@@ -88,7 +88,7 @@ def test_an_interrupted_poll_goes_on(start: Start) -> None:
     call = interrupted(g)
     g.dump()
     g.end()
-    assert images.mend_interrupted(g.images, [call]) == [g.pid]
+    assert images.restart_interrupted(g.images, [call]) == [g.pid]
     g.restore()
     ret, err, seconds = outcome(g)
     assert (ret, err) == (0, 0)  # timed out
@@ -110,7 +110,7 @@ def test_a_thread_in_another_call_is_left_alone(start: Start) -> None:
     g.dump()
     core = g.images / f"core-{g.pid}.img"
     before = core.read_bytes()
-    assert images.mend_interrupted(g.images, [Call(g.pid, 0), Call(999999, images.NR_POLL)]) == []
+    assert images.restart_interrupted(g.images, [Call(g.pid, 0), Call(999999, images.NR_POLL)]) == []
     assert core.read_bytes() == before
 
 

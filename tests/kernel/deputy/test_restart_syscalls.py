@@ -46,7 +46,7 @@ def dump_and_stay(t: Target, at: Path, nr: int) -> list[Call]:
     calls = restart_syscalls.interrupted(restart_syscalls.calls((t.pid, x) for x in procfs.threads(t.pid)))
     assert [(c.tid, c.nr) for c in calls] == [(t.pid, nr)]
     criu_dump(t, at)
-    restart_syscalls.mend_running(calls, t.group.thaw)
+    restart_syscalls.restart_and_thaw(calls, t.group.thaw)
     assert not t.group.is_frozen() and procfs.status(t.pid).tracer == 0
     return calls
 
@@ -102,7 +102,7 @@ def test_threads_at_work_need_no_mending(start: Start) -> None:
     until(lambda: len(procfs.threads(t.pid)) == 5, "its threads")
     t.group.freeze()
     calls = restart_syscalls.interrupted(restart_syscalls.calls((t.pid, x) for x in procfs.threads(t.pid)))
-    restart_syscalls.mend_running(calls, t.group.thaw)  # nothing was dumped, so none stands behind an EINTR
+    restart_syscalls.restart_and_thaw(calls, t.group.thaw)  # nothing was dumped, so none stands behind an EINTR
     used = procfs.stat(t.pid)
     until(lambda: procfs.stat(t.pid).utime > used.utime, "its threads work")
 
@@ -115,7 +115,7 @@ def test_a_process_that_ended_meanwhile_is_left_out(start: Start) -> None:
     assert len(calls) == 1
     os.kill(t.pid, signal.SIGKILL)
     assert t.process.wait() == -signal.SIGKILL
-    restart_syscalls.mend_running(calls, t.group.thaw)
+    restart_syscalls.restart_and_thaw(calls, t.group.thaw)
     assert not t.group.is_frozen()
 
 

@@ -18,7 +18,7 @@ from mig.kernel import syscalls
 from mig.memory.frames import PAGE
 from mig.messages.message import read
 from mig.messages.migration import Ahead
-from mig.migration.shared_precopy import SharedAhead
+from mig.migration.shared_precopy import SharedPrecopy
 from tests.support.waiting import first
 
 SIZE = 24 << 20
@@ -31,7 +31,7 @@ async def moved(fd: int, change: Callable[[], None], images: Path) -> tuple[byte
     with ours, theirs:
         ours.setblocking(False)
         theirs.setblocking(False)
-        there, ahead = SharedMemory(), SharedAhead()
+        there, ahead = SharedMemory(), SharedPrecopy()
 
         async def take_in() -> None:
             while (m := read(await wire.arecv(theirs), Ahead)) is not None:

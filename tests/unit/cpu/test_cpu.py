@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mig.cpu import compatibility, frames, masks, programs
-from mig.cpu.cpuid import Asker, Registers
+from mig.cpu.cpuid import CpuidReader, Registers
 from mig.cpu.features import BITS, NAMES, NOTHING, SAVED, ZMM, Abilities, here, in_common, read
 from mig.kernel import procfs
 from mig.model import NodeInfo, ProcessFacts
@@ -225,7 +225,7 @@ def test_what_is_started_or_loaded_on_a_host_has_seen_its_cpu() -> None:
 
 
 def test_an_asker_asks() -> None:
-    a = Asker()
+    a = CpuidReader()
     assert a.cpuid(1)[3] & 1 and a.cpuid(0x7FFFFFFF) == (0, 0, 0, 0)
     assert a.states() & 3 == 3
 

@@ -18,7 +18,7 @@ from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.terminals import pts_index
 from mig.inspect.reasons import KINDS, cannot_move, obstacles, sentence
 from mig.inspect.sandbox import BY, PROFILE, is_enforced
-from mig.inspect.snapshot import Holder, Mapping, Member, OpenFile, Scene, Socket
+from mig.inspect.snapshot import Holder, Mapping, Member, OpenFile, Socket, TreeSnapshot
 
 PTS = os.makedev(136, 3)
 CHR, BLK, REG, FIFO = stat.S_IFCHR | 0o600, stat.S_IFBLK | 0o600, stat.S_IFREG | 0o644, stat.S_IFIFO | 0o600
@@ -30,11 +30,11 @@ def member(pid: int = 100, **k: Any) -> Member:
     return Member(pid, k.pop("comm", "job"), **({"sid": 50, "ppid": 70} | k))
 
 
-def scene_of(m: Member, *more: Member, **k: Any) -> Scene:
-    return Scene((m, *more), **k)
+def scene_of(m: Member, *more: Member, **k: Any) -> TreeSnapshot:
+    return TreeSnapshot((m, *more), **k)
 
 
-def found(scene: Scene) -> list[str]:
+def found(scene: TreeSnapshot) -> list[str]:
     return [o.kind for o in obstacles(scene)]
 
 
