@@ -19,15 +19,15 @@ from mig import logs, process_names, timeouts, wire
 from mig.agent.resources.fileserver_queries import QueryClient
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
-from mig.homefs.callers import nobody_knows
-from mig.homefs.coherence.mappings import nobody_asks
+from mig.homefs.callers import default_answer
+from mig.homefs.coherence.mappings import never_mapped
 from mig.homefs.guest import Guest
 from mig.homefs.locks.killed_cell import never_dying
 from mig.homefs.locks.wait import allow_interrupts
 from mig.homefs.protocol import TOKEN_SIZE
 from mig.homefs.reopen import refused
 from mig.homefs.server import HomeServer
-from mig.homefs.special.service_sockets import nobody_offers
+from mig.homefs.special.service_sockets import no_proxies
 from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
@@ -103,21 +103,21 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.AskMounts():
             return f.Mounts(mounts=[mount.name for mount in server.mounts()])
         case f.Inherit(pids=pids, locked=locked):
-            server.held.of(pids)
+            server.held.track(pids)
             server.guest_locks.from_home(pids, locked=locked)
             return f.Inherited()
         case f.HandOver():
             server.guest_locks.from_mount()
             return f.HandedOver()
         case f.Arrived():
-            server.guest_locks.arrived()
+            server.guest_locks.commit_move()
             return f.ArrivalKnown()
         case f.GivenUp():
-            return f.LocksBack(lost=server.guest_locks.given_up())
+            return f.LocksBack(lost=server.guest_locks.abort_move())
         case f.AskRefused(files=files):
             return f.Refused(files=refused(server, [(str(path), int(needs)) for path, needs in files]))
         case f.LetGo(file=file):
-            return f.Gone(done=server.let_go(file))
+            return f.Gone(done=server.invalidate_mapped(file))
         case f.Listen(addr=addr):
             listener.move(addr)
             return f.Moved()
@@ -196,17 +196,17 @@ def main() -> None:
     with os.fdopen(args.token_fd, "rb") as file:
         token = file.read(TOKEN_SIZE)
     secure = None if args.bare else lambda s: links.answer(s, dead_after=timeouts.grace())[0]
-    ask, offer, dying, parts, questions = nobody_asks, nobody_offers, never_dying, None, None
+    ask, offer, dying, parts, questions = never_mapped, no_proxies, never_dying, None, None
     if args.ask_fd is not None:
         questions = QueryClient(socket.socket(fileno=args.ask_fd))
         ask, offer, dying = questions.ask, questions.offer, questions.dying
         if args.partial:
-            from mig.guard.files.partial import Partial  # a slow import that few jobs need
+            from mig.guard.files.partial import BlankFiller  # a slow import that few jobs need
 
-            parts = Partial.of(questions.lacks)
+            parts = BlankFiller.of(questions.lacks)
     server = HomeServer(
         token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, stand_in=args.stand_in, parts=parts,
-        ask_caller=nobody_knows if questions is None else questions.caller,
+        ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
     if not args.bare:
         links.start()

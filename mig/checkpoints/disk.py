@@ -47,7 +47,7 @@ UNFINISHED, _GONE = ".new", ".gone"
 KEPT = 2
 """Default number of checkpoints to retain, so that the previous one can be used if the last is damaged."""
 ENDED = "ended "
-"""Prefix of :attr:`Kept.elsewhere` for a job that has exited at its guard; the exit status follows."""
+"""Prefix of :attr:`CheckpointDir.elsewhere` for a job that has exited at its guard; the exit status follows."""
 _IN_ORDER, _MEMORY, _ELSEWHERE = "in-order", "memory", "elsewhere"
 _CHUNK = 1 << 20
 
@@ -117,7 +117,7 @@ class State(Mapped):
         return s
 
 
-class Kept:
+class CheckpointDir:
     """The directory with the checkpoints of one guest."""
 
     def __init__(self, directory: Path) -> None:
@@ -128,12 +128,12 @@ class Kept:
         """The number of most recent checkpoints to retain."""
 
     @classmethod
-    def of(cls, who: ProcessId) -> Kept:
+    def of(cls, who: ProcessId) -> CheckpointDir:
         """Return the checkpoint directory of the process ``who``."""
         return cls(DIRECTORY / f"{who.pid}-{who.start}-{who.boot[:8]}")
 
     @classmethod
-    def named(cls, name: str) -> Kept:
+    def named(cls, name: str) -> CheckpointDir:
         """Return the checkpoint directory of the job ``name``, which need not exist."""
         return cls(DIRECTORY / name)
 
@@ -165,7 +165,7 @@ class Kept:
         except TypeError as e:
             raise Damaged(f"{self.directory / 'about'} is damaged: {e}") from e
 
-    def adopt(self, old: Kept, number: int, about: About) -> int:
+    def adopt(self, old: CheckpointDir, number: int, about: About) -> int:
         """Take over the checkpoint ``number`` from the dead process ``old`` for its successor, and return its new number.
 
         Home's files must already be rolled back to that checkpoint, and synced.
@@ -220,7 +220,7 @@ class Kept:
         numbers, last_safe = self.numbers(), durable.noted(str(self.undo))
         return min([numbers[-count:][0], *[n for n in numbers if n <= last_safe][-1:]])
 
-    def leave(self, number: int = 0) -> None:
+    def record_shutdown(self, number: int = 0) -> None:
         """Sync the disks and record a clean shutdown.  Nothing may change the guest's files afterwards.
 
         ``number`` identifies this shutdown to the job's guard.
@@ -230,7 +230,7 @@ class Kept:
         _sync(self.directory)
 
     def shutdown_number(self) -> int:
-        """Return the number that :meth:`leave` recorded, or 0."""
+        """Return the number that :meth:`record_shutdown` recorded, or 0."""
         with contextlib.suppress(FileNotFoundError):
             return int((self.directory / _IN_ORDER).read_text() or 0)
         return 0
@@ -242,7 +242,7 @@ class Kept:
             return (self.directory / _ELSEWHERE).read_text()
         return ""
 
-    def goes_elsewhere(self, what: str) -> None:
+    def record_takeover(self, what: str) -> None:
         """Record that the guard has taken the job over, with ``what`` as its state."""
         fresh = self.directory / f"{_ELSEWHERE}.new"
         fresh.write_text(what)
@@ -391,7 +391,7 @@ class Kept:
         return d / "img", State.from_map(_read(d / "state"))
 
 
-def find(name: str) -> tuple[Kept, int]:
+def find(name: str) -> tuple[CheckpointDir, int]:
     """Resolve a checkpoint name ``<pid>-<start>-<boot>/<number>``; without a number, to the last usable one.  Raises :class:`BadInput`."""
     job, _, number = name.partition("/")
     for kept in everything():
@@ -400,11 +400,11 @@ def find(name: str) -> tuple[Kept, int]:
     raise BadInput(f"there is no checkpoint {name!r}", hint="mosctl checkpoints shows them")
 
 
-def everything() -> list[Kept]:
+def everything() -> list[CheckpointDir]:
     """Return the checkpoint directories of all guests, including those of earlier boots."""
     try:
         with os.scandir(DIRECTORY) as there:
-            return [Kept(DIRECTORY / name) for name in sorted(d.name for d in there if d.is_dir()) if not name.endswith(_GONE)]
+            return [CheckpointDir(DIRECTORY / name) for name in sorted(d.name for d in there if d.is_dir()) if not name.endswith(_GONE)]
     except FileNotFoundError:
         return []
 

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import time
 
-from mig.checkpoints.disk import Kept
-from mig.homefs.undo.rollback.crash_repair import mend
+from mig.checkpoints.disk import CheckpointDir
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import User
 from mig.kernel import pidfd, procfs
 
 
-def user_of(kept: Kept) -> User:
+def user_of(kept: CheckpointDir) -> User:
     """Return the credentials of the job's user."""
     about = kept.about()
     return User(about.uid, about.gid, tuple(about.groups))
 
 
-def put_back(kept: Kept, number: int, *, trust: bool = False, emptied: bool = True) -> Result:
+def put_back(kept: CheckpointDir, number: int, *, trust: bool = False, emptied: bool = True) -> Result:
     """Roll home's files back to the checkpoint ``number``, repairing the undo log first after a power failure.
 
     ``trust``: proceed even if the power failure has left the log incomplete.  ``emptied``: files that a boot removed from /tmp are no
@@ -26,7 +26,7 @@ def put_back(kept: Kept, number: int, *, trust: bool = False, emptied: bool = Tr
     booted = emptied and kept.about().boot != pidfd.boot_id()
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
-        if (reasons := mend(str(kept.undo), number, started, booted=booted, user=user_of(kept))) and not trust:
+        if (reasons := repair(str(kept.undo), number, started, booted=booted, user=user_of(kept))) and not trust:
             return Result(reasons)
     root = kept.about().root or "/"
     return undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())

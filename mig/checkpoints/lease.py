@@ -17,13 +17,13 @@ DOUBT_S = 15.0
 """Seconds for which the destination of a committed move may be silent before restarting from a checkpoint is faster."""
 
 
-class Permits(NamedTuple):
+class Leases(NamedTuple):
     """The leases that home has granted: the expiry time for the epoch of each cell."""
 
     until: tuple[tuple[int, float], ...] = ()
 
 
-def grant(p: Permits, epoch: int, now: float, *, silent_s: float, guard_s: float, slow: float = 1.0) -> tuple[Permits, float]:
+def grant(p: Leases, epoch: int, now: float, *, silent_s: float, guard_s: float, slow: float = 1.0) -> tuple[Leases, float]:
     """Grant a lease to the cell ``epoch``.  Returns the new leases and the expiry time, which is ``now`` if it is denied.
 
     ``silent_s`` is the time since its keeper's last message; ``guard_s`` is what remains of home's own lease from the guard.
@@ -32,12 +32,12 @@ def grant(p: Permits, epoch: int, now: float, *, silent_s: float, guard_s: float
     good = {e: t for e, t in p.until if t + MARGIN_S > now}
     if until > now:
         good[epoch] = max(until, good.get(epoch, until))
-    return Permits(tuple(sorted(good.items()))), until
+    return Leases(tuple(sorted(good.items()))), until
 
 
-def ended(p: Permits, epoch: int) -> Permits:
+def ended(p: Leases, epoch: int) -> Leases:
     """Remove the lease of the cell ``epoch``, whose copy is known to be dead.  A closed connection does not prove that."""
-    return Permits(tuple((e, t) for e, t in p.until if e != epoch))
+    return Leases(tuple((e, t) for e, t in p.until if e != epoch))
 
 
 def may_run(until: float, now: float) -> bool:
@@ -45,7 +45,7 @@ def may_run(until: float, now: float) -> bool:
     return now < until
 
 
-def given_up(*, dead: bool, silent_s: float, doubt_s: float, slow: float = 1.0) -> bool:
+def is_lost(*, dead: bool, silent_s: float, doubt_s: float, slow: float = 1.0) -> bool:
     """Return whether to declare the guest lost and restart it, even in the middle of a move.
 
     ``dead``: the pool considers its host dead, though perhaps only omdiscd is.  ``doubt_s``: for how long its move has been in doubt, or
@@ -54,11 +54,11 @@ def given_up(*, dead: bool, silent_s: float, doubt_s: float, slow: float = 1.0) 
     return (dead and silent_s > max(SILENT_S, LEASE_S * slow)) or doubt_s > DOUBT_S * slow
 
 
-def stands_in(p: Permits, now: float) -> float:
+def remaining_s(p: Leases, now: float) -> float:
     """Return the seconds until all leases have expired, if no new one is granted."""
     return max([0.0, *(t + MARGIN_S - now for _, t in p.until)])
 
 
-def stands_after(slow: float = 1.0) -> float:
+def longest_s(slow: float = 1.0) -> float:
     """Return the seconds after the death of a home agent until any lease that it granted has expired."""
     return LEASE_S * slow + MARGIN_S

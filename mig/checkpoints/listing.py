@@ -7,12 +7,12 @@ import shlex
 from collections.abc import Iterable
 from typing import Any
 
-from mig.checkpoints.disk import Damaged, Kept, everything
+from mig.checkpoints.disk import CheckpointDir, Damaged, everything
 from mig.kernel import pidfd
 from mig.model import ProcessId
 
 
-def rows(guarded: Iterable[Kept] = ()) -> list[dict[str, Any]]:
+def rows(guarded: Iterable[CheckpointDir] = ()) -> list[dict[str, Any]]:
     """Return one row per checkpoint, oldest first.  ``guarded`` adds jobs of other nodes that are guarded here.  Blocks."""
     out = []
     for kept in everything():
@@ -24,7 +24,7 @@ def rows(guarded: Iterable[Kept] = ()) -> list[dict[str, Any]]:
     return sorted(out, key=lambda r: float(r["taken"]))
 
 
-def _of(kept: Kept) -> list[dict[str, Any]]:
+def _of(kept: CheckpointDir) -> list[dict[str, Any]]:
     a = kept.about()
     nodes = {number: name for number, name, *_ in a.guarded.get("nodes", ())}
     names = {who: nodes[a.guarded[who]] for who in ("home", "guard") if a.guarded}

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mig import timeouts, wire
-from mig.checkpoints.disk import Kept, State
+from mig.checkpoints.disk import CheckpointDir, State
 from mig.criu import images
 from mig.errors import MigError
 from mig.kernel import clocks, pidfd
@@ -157,19 +157,21 @@ class PageReceiver:
         self.memory.close()
 
 
-class Arrival:
+class CheckpointReceiver:
     """The receiver of the checkpoint ``number`` of a guest that runs on the node ``where`` with ``size`` bytes of memory.
 
     ``facts`` describes the guest as home knows it; the host is not trusted with its identity.  ``ahead`` returns the offsets of its
     clocks (:mod:`mig.agent.clocks`).
     """
 
-    def __init__(self, kept: Kept, number: int, where: str, facts: ProcessFacts, size: int, ahead: Callable[[], clocks.Pair]) -> None:
+    def __init__(
+        self, kept: CheckpointDir, number: int, where: str, facts: ProcessFacts, size: int, ahead: Callable[[], clocks.Pair]
+    ) -> None:
         self.kept, self.number, self.where, self.facts, self.size = kept, number, where, facts, size
         self._ahead = ahead
         self.why = ""
         """The reason why the checkpoint was aborted, if it was."""
-        self.comes: socket.socket | None = None
+        self.connection: socket.socket | None = None
         """The connection from the guest's keeper."""
         self.manifest: list[Any] | None = None
         """The manifest of the guest's files, set once the guest is frozen."""
@@ -183,7 +185,7 @@ class Arrival:
         """A counter that grows as long as data arrives."""
         return self._pages.received if self._pages is not None else 0
 
-    def give_up(self, why: str) -> None:
+    def abort(self, why: str) -> None:
         """Abort the checkpoint by shutting down the keeper's connection.  Idempotent, and callable from any thread."""
         self.why = self.why or why
         if self._memory is not None:
@@ -191,18 +193,18 @@ class Arrival:
         self._hang_up()
 
     def _hang_up(self) -> None:
-        if self.comes is not None:
+        if self.connection is not None:
             with contextlib.suppress(OSError):
-                self.comes.shutdown(socket.SHUT_RDWR)
+                self.connection.shutdown(socket.SHUT_RDWR)
 
     def receive(self) -> int:
         """Receive the checkpoint, acknowledge it once it is complete, and return its size.  After a failure its pages are kept for the
         next one.
         """
-        assert self.comes is not None
+        assert self.connection is not None
         whole = False
         try:
-            size = asyncio.run(self._receive(self.comes))
+            size = asyncio.run(self._receive(self.connection))
             whole = True
             return size
         except (OSError, EOFError) as e:
@@ -214,7 +216,7 @@ class Arrival:
                 self._pages.close(whole=whole)
             if not whole:
                 self.kept.abort(self.number)
-            self.comes.close()
+            self.connection.close()
 
     async def _receive(self, conn: socket.socket) -> int:
         m = await wire.arecv(conn)

@@ -21,14 +21,14 @@ def clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-class Line:
+class Connection:
     """A connection to another node's omdiscd, for one request at a time."""
 
     def __init__(self, node: NodeInfo, conn: socket.socket) -> None:
         self._node, self._conn = node, conn
 
     @classmethod
-    async def to(cls, node: NodeInfo) -> Self:
+    async def connect(cls, node: NodeInfo) -> Self:
         """Connect to ``node``.  Raises one of :data:`SILENT`."""
         addr = links.addresses().of(node.id) or node.addr
         return cls(node, await links.connect(node.id, addr, node.port, timeout=timeouts.ASKED()))
@@ -45,7 +45,7 @@ class Line:
             raise wire.WireError(f"{self._node.name} answers {m.get('op')!r}: an older version runs there")
         return answer.from_map(m)
 
-    async def hear(self, seconds: float, answer: type[M]) -> M | None:
+    async def receive(self, seconds: float, answer: type[M]) -> M | None:
         """Wait up to ``seconds`` for an unsolicited message, and return it or None.  Raises like :meth:`ask`."""
         loop, something = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._conn, something.set)
@@ -67,5 +67,5 @@ class Line:
 
 async def ask(node: NodeInfo, question: Message, answer: type[M]) -> M:
     """Send one request over a new connection and return the reply.  Raises one of :data:`SILENT`."""
-    async with await Line.to(node) as line:
+    async with await Connection.connect(node) as line:
         return await line.ask(question, answer)

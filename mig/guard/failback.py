@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 
 from mig import timeouts, wire
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.errors import CannotMove
 from mig.guard import state
 from mig.guard.client import SILENT, ask
@@ -26,7 +26,7 @@ class Refused(CannotMove):
     final = False
 
 
-async def refused(kept: Kept, about: About) -> Refused | None:
+async def refused(kept: CheckpointDir, about: About) -> Refused | None:
     """Return why the job must not resume here, or None if it may; the guard then knows that home is back."""
     if about.root:
         return await _refused_at_guard(about)
@@ -51,7 +51,7 @@ async def refused(kept: Kept, about: About) -> Refused | None:
     return out
 
 
-async def _back(kept: Kept, g: Guarded) -> nodes.Permit:
+async def _back(kept: CheckpointDir, g: Guarded) -> nodes.Permit:
     """Tell the guard that home is back, and return its reply.  Raises one of :data:`SILENT`."""
     return await ask(g.node(g.guard), nodes.AskPermit(job=g.job, back=max(time.time_ns(), kept.shutdown_number() + 1)), nodes.Permit)
 
@@ -76,12 +76,12 @@ def wanted(job: str) -> bool:
     """Return whether the guard that has taken over this node's ``job`` should keep running it."""
     if any(g.job == job for g in state.over()):
         return False
-    kept = Kept.named(job)
+    kept = CheckpointDir.named(job)
     return not kept.numbers() or bool(kept.about().guarded)
 
 
 @contextlib.asynccontextmanager
-async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> AsyncIterator[None]:
+async def insisting(kept: CheckpointDir, about: About, *, heard: Callable[[], bool]) -> AsyncIterator[None]:
     """Bracket a forced restart of the job here.  The job loses its guard if that has taken it over or does not answer.
 
     The guard's copy is stopped first.  If the restart fails, everything is reverted.  ``heard`` tells whether the pool sees the guard.
@@ -100,14 +100,14 @@ async def insisting(kept: Kept, about: About, *, heard: Callable[[], bool]) -> A
         if kept.numbers():
             kept.note(about)
             if elsewhere:
-                kept.goes_elsewhere(elsewhere)
+                kept.record_takeover(elsewhere)
         with contextlib.suppress(*SILENT):
             await ask(g.node(g.guard), nodes.Yield(job=g.job, back=True), nodes.Yielded)
         raise
     state.note_over(g)
 
 
-async def yields(kept: Kept, about: About, *, heard: Callable[[], bool]) -> bool:
+async def yields(kept: CheckpointDir, about: About, *, heard: Callable[[], bool]) -> bool:
     """Wait until the guard's copy has stopped or the pool no longer sees the guard, and return whether the job has lost its guard.
 
     Raises like :func:`insisting`.
@@ -126,7 +126,7 @@ async def yields(kept: Kept, about: About, *, heard: Callable[[], bool]) -> bool
         await asyncio.sleep(_AGAIN_S)
 
 
-async def _has_yielded(kept: Kept, about: About, g: Guarded) -> bool:
+async def _has_yielded(kept: CheckpointDir, about: About, g: Guarded) -> bool:
     """Ask the guard to stop its copy and wait for its confirmation; returns like :func:`yields`.  Raises one of :data:`SILENT`."""
     answer = await _back(kept, g)
     if answer.ok:

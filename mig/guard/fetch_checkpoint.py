@@ -6,7 +6,7 @@ import logging
 import shutil
 
 from mig import timeouts, wire
-from mig.checkpoints.disk import Damaged, Kept
+from mig.checkpoints.disk import CheckpointDir, Damaged
 from mig.errors import MigError
 from mig.guard import replicate
 from mig.guard.state import Guarded
@@ -17,7 +17,7 @@ from mig.trust import links
 log = logging.getLogger(__name__)
 
 
-def usable(kept: Kept) -> int | None:
+def usable(kept: CheckpointDir) -> int | None:
     """Return the last intact local checkpoint and remove the later ones.  If none is intact, return None and remove nothing."""
     for number in reversed(kept.numbers()):
         try:
@@ -30,7 +30,7 @@ def usable(kept: Kept) -> int | None:
     return None
 
 
-def fetch(kept: Kept, g: Guarded) -> int:
+def fetch(kept: CheckpointDir, g: Guarded) -> int:
     """Replace the local checkpoints with the guard's last one, and return its number.  Blocks; raises :class:`MigError`."""
     guard = g.node(g.guard)
     try:

@@ -19,7 +19,7 @@ from typing import Any
 
 from mig import logs, process_names, timeouts, wire
 from mig.checkpoints import home_files
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.errors import MigError
 from mig.guard import fetch_checkpoint, replicate, state
 from mig.guard.files import results, send
@@ -32,7 +32,7 @@ from mig.os_errors import explain_exception
 from mig.trust import links
 
 
-def put_back(kept: Kept, number: int) -> dict[str, Any]:
+def put_back(kept: CheckpointDir, number: int) -> dict[str, Any]:
     """Roll home's files back to the checkpoint ``number``.  ``conflicts`` in the result says why that was impossible."""
     undone = home_files.put_back(kept, number)
     if not undone.conflicts:
@@ -40,7 +40,7 @@ def put_back(kept: Kept, number: int) -> dict[str, Any]:
     return {"files": undone.files, "conflicts": undone.conflicts}
 
 
-def fetch(kept: Kept) -> dict[str, Any]:
+def fetch(kept: CheckpointDir) -> dict[str, Any]:
     """Fetch the job's results and output.  ``conflicts`` lists paths that others have changed; the job's versions are below ``apart``."""
     about = kept.about()
     with _connected(about, lacks=False) as conn:
@@ -51,13 +51,13 @@ def fetch(kept: Kept) -> dict[str, Any]:
     return {"files": taken.files, "bytes": taken.bytes, "conflicts": taken.conflicts, "apart": apart, "output": out}
 
 
-def supply(kept: Kept) -> dict[str, Any]:
+def supply(kept: CheckpointDir) -> dict[str, Any]:
     """Send the files that the job waits for at its guard."""
     with _connected(kept.about(), lacks=True) as conn:
         return {"bytes": send.supply(conn, str(kept.directory)).bytes}
 
 
-def complete(kept: Kept) -> dict[str, Any]:
+def complete(kept: CheckpointDir) -> dict[str, Any]:
     """Make sure that a usable checkpoint exists here.  ``fetched`` is its number if it came from the guard."""
     if fetch_checkpoint.usable(kept) is not None:
         return {}
@@ -113,7 +113,7 @@ def main() -> int:
     what.add_argument("--complete", action="store_true", help="fetch a checkpoint if none is usable")
     a = p.parse_args()
     logs.to_stderr(who="from the guard")
-    kept = Kept(Path(a.kept))
+    kept = CheckpointDir(Path(a.kept))
     try:
         said = fetch(kept) if a.fetch else supply(kept) if a.supply else complete(kept) if a.complete else put_back(kept, a.to)
     except (MigError, OSError, EOFError) as e:

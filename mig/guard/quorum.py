@@ -91,7 +91,7 @@ def release(word: Promise, claim: int) -> Promise:
 # -- the guard ----------------------------------------------------------------------------------------------------------------------
 
 
-def heard(c: Claims, back: int = 0) -> Claims:
+def on_lease_request(c: Claims, back: int = 0) -> Claims:
     """Return the guard's state after home has asked for a lease, which abandons any claim short of a takeover.  ``back`` numbers home's
     return.
     """
@@ -119,7 +119,7 @@ def may_take(c: Claims, words: Collection[int], home: int, guard: int, witnesses
     return c.open and len(given & set(witnesses)) >= quorum_size(witnesses)
 
 
-def standing(job: str, home: int, guard: int, nodes: Mapping[int, str]) -> str:
+def stalled_message(job: str, home: int, guard: int, nodes: Mapping[int, str]) -> str:
     """Return the message for users at home about a job that is stalled without a lease.  ``nodes`` has the witnesses' names."""
     its, names = nodes[guard], [name for number, name in nodes.items() if number != home]
     silent, start = f"its guard {its} does not answer, and", f"start {its}"

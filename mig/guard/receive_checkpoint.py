@@ -10,7 +10,7 @@ import shutil
 import socket
 
 from mig import logs, process_names, wire
-from mig.checkpoints.disk import KEPT, About, Kept
+from mig.checkpoints.disk import KEPT, About, CheckpointDir
 from mig.errors import MigError, MoveFailed
 from mig.guard import replicate, state
 from mig.guard.files.store import Replica
@@ -40,7 +40,7 @@ def take(conn: socket.socket, about: About) -> int:
         return number
 
 
-def _settle(store: Replica, kept: Kept) -> None:
+def _settle(store: Replica, kept: CheckpointDir) -> None:
     """Finish a commit that a crash has interrupted: a tree of files is committed once its checkpoint's memory is complete too."""
     for number in reversed(kept.numbers()):
         if number == store.mark:
@@ -50,7 +50,7 @@ def _settle(store: Replica, kept: Kept) -> None:
             return
 
 
-def _room(kept: Kept) -> int:
+def _room(kept: CheckpointDir) -> int:
     return shutil.disk_usage(kept.directory).total
 
 

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Iterator
 
 from mig import wire
-from mig.checkpoints.disk import Kept, State
+from mig.checkpoints.disk import CheckpointDir, State
 from mig.errors import MigError
 from mig.memory.checkpoint_pages import Damaged, Memory, differing
 from mig.memory.source.fingerprints import Fingerprints
@@ -37,7 +37,7 @@ def expect(conn: socket.socket, due: type[M]) -> M:
 # -- home -----------------------------------------------------------------------------------------------------------------------
 
 
-def send(conn: socket.socket, kept: Kept, number: int) -> int:
+def send(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
     """Send the checkpoint ``number``, wait until the peer has committed it, and return the bytes sent.  It must not be dropped
     meanwhile.
     """
@@ -86,7 +86,7 @@ def _parts(memory: Memory) -> Iterator[list[Block]]:
 # -- the guard ------------------------------------------------------------------------------------------------------------------
 
 
-def receive(conn: socket.socket, kept: Kept, most: int) -> int:
+def receive(conn: socket.socket, kept: CheckpointDir, most: int) -> int:
     """Receive a checkpoint of at most ``most`` bytes onto the disk, and return its number.  The caller sends the acknowledgement."""
     m = expect(conn, Checkpoint)
     size = m.memory + sum(size for _, size in m.files)
@@ -115,7 +115,7 @@ def receive(conn: socket.socket, kept: Kept, most: int) -> int:
     return m.number
 
 
-def _like_the_last(kept: Kept, number: int, size: int, key: bytes) -> Memory:
+def _like_the_last(kept: CheckpointDir, number: int, size: int, key: bytes) -> Memory:
     """Return a memory store for the new checkpoint that starts as a copy of the last one's, if their fingerprint keys match."""
     last, memory = kept.last_memory(), kept.memory_for(number, size)
     memory.begin()

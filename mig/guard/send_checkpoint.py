@@ -11,7 +11,7 @@ import socket
 from pathlib import Path
 
 from mig import logs, process_names, timeouts, wire
-from mig.checkpoints.disk import Kept
+from mig.checkpoints.disk import CheckpointDir
 from mig.criu.opened_paths import opened
 from mig.guard import replicate
 from mig.guard.files import send
@@ -22,7 +22,7 @@ from mig.os_errors import explain_exception
 _NICE = 10
 
 
-def give(conn: socket.socket, kept: Kept, number: int) -> int:
+def give(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
     """Send the checkpoint ``number``, files first, and return the bytes sent.  The guard commits it once all has arrived."""
     conn.setblocking(True)
     conn.settimeout(timeouts.UNDOING())
@@ -45,7 +45,7 @@ def main() -> int:
     os.setpriority(os.PRIO_PROCESS, 0, _NICE)
     with socket.socket(fileno=a.conn) as conn, socket.socket(fileno=a.answer) as answer:
         try:
-            said = Given(bytes=give(conn, Kept(Path(a.kept)), a.number))
+            said = Given(bytes=give(conn, CheckpointDir(Path(a.kept)), a.number))
         except Exception as e:  # whatever it is, the agent tells it
             said = Given(error=explain_exception(e).to_wire())
         wire.send(answer, **said.to_map())

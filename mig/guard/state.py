@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mig import paths, wire
-from mig.checkpoints.disk import About, Damaged, Kept
+from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.errors import BadInput
 from mig.guard.quorum import Claims, Promise
 from mig.homefs.undo import files
@@ -72,20 +72,20 @@ def of(about: About) -> Guarded | None:
     return Guarded.from_map(about.guarded) if about.guarded else None
 
 
-def job(name: str) -> Kept:
+def job(name: str) -> CheckpointDir:
     """Return the checkpoint directory of the guarded job ``name``, which need not exist.  Raises :class:`BadInput`."""
     if not _NAME.fullmatch(name):
         raise BadInput(f"{name!r} is not a job name")
-    return Kept(GUARDS / name)
+    return CheckpointDir(GUARDS / name)
 
 
-def jobs() -> Iterator[tuple[Kept, About]]:
+def jobs() -> Iterator[tuple[CheckpointDir, About]]:
     """Yield the jobs that are guarded here and have a checkpoint or were taken over."""
     with contextlib.suppress(FileNotFoundError):
         for name in sorted(os.listdir(GUARDS)):
             if _NAME.fullmatch(name):
                 with contextlib.suppress(Damaged, NotADirectoryError):
-                    if (kept := Kept(GUARDS / name)).numbers() or claims(name).taken:
+                    if (kept := CheckpointDir(GUARDS / name)).numbers() or claims(name).taken:
                         yield kept, kept.about()
 
 

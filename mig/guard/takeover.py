@@ -9,7 +9,7 @@ import contextlib
 import fcntl
 
 from mig.checkpoints import disk
-from mig.checkpoints.disk import DIRECTORY, Damaged, Kept
+from mig.checkpoints.disk import DIRECTORY, CheckpointDir, Damaged
 from mig.checkpoints.files import marks
 from mig.errors import MoveFailed
 from mig.guard import state
@@ -45,19 +45,19 @@ def forget(name: str) -> None:
     state.forget(name)
 
 
-def take_over(name: str, groups: list[int], output: str = "") -> Kept:
+def take_over(name: str, groups: list[int], output: str = "") -> CheckpointDir:
     """Take the job over and return its new checkpoint directory.  The caller must have stored the takeover in its claims.
 
     ``groups`` are the groups that its deputy may have here; ``output`` is as in :class:`mig.guard.state.Taken`.  Blocks; raises
     :class:`MigError`.
     """
-    kept, here = state.job(name), Kept(DIRECTORY / name)
+    kept, here = state.job(name), CheckpointDir(DIRECTORY / name)
     with open(kept.directory / state.LOCK, "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # a checkpoint may still be coming, until its connection is given up
         return _over(name, kept, here, groups, output)
 
 
-def _over(name: str, kept: Kept, here: Kept, groups: list[int], output: str) -> Kept:
+def _over(name: str, kept: CheckpointDir, here: CheckpointDir, groups: list[int], output: str) -> CheckpointDir:
     store = Replica(kept.directory / "files")
     whole = [n for n in kept.numbers() if n == store.mark or (store.directory / str(n)).exists()]
     if not whole and not here.numbers():
@@ -67,7 +67,7 @@ def _over(name: str, kept: Kept, here: Kept, groups: list[int], output: str) -> 
         store.commit(whole[-1])
         store.lay_out(tree)
         here.undo.mkdir(mode=0o700, parents=True, exist_ok=True)
-        here.leave()
+        here.record_shutdown()
         Generation(str(here.undo), whole[-1]).close()  # nothing was changed since
         kept.memory(whole[-1]).parent.rename(here.directory / str(whole[-1]))
     mark = store.mark

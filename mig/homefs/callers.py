@@ -43,7 +43,7 @@ class AskCaller(Protocol):
     def __call__(self, what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None: ...
 
 
-def nobody_knows(what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
+def default_answer(what: str, tid: int, ino: int, then: Callable[[bool], None], name: str = "") -> None:
     """Answer a query with its default, for a server without a home agent."""
     then(what == AT_POSITION)
 

@@ -56,7 +56,7 @@ class Guest:
         return cls(me.uids[3], me.gids[3], frozenset(uids), frozenset(gids), privileged or 0 in uids)
 
     @classmethod
-    def told(cls, facts: ProcessFacts) -> Guest:
+    def from_facts(cls, facts: ProcessFacts) -> Guest:
         """Return the ids that home recorded in ``facts``."""
         uids, gids = {facts.uid, *facts.uids}, {facts.gid, *facts.gids, *(facts.groups or ())}
         return cls(facts.uid, facts.gid, frozenset(uids), frozenset(gids), bool(facts.privileges) or 0 in uids)
@@ -104,7 +104,7 @@ class OriginalFiles:
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         threading.Thread(target=self._work, name="held", daemon=True).start()
 
-    def of(self, pids: Iterable[int]) -> None:
+    def track(self, pids: Iterable[int]) -> None:
         """Make the frozen processes ``pids`` the ones to scan.  If none of them exists, the previous result stays."""
         originals = []
         for p in pids:

@@ -22,12 +22,12 @@ from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
-from mig.homefs.callers import AskCaller, nobody_knows
+from mig.homefs.callers import AskCaller, default_answer
 from mig.homefs.channel import Channel
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
-from mig.homefs.coherence.mappings import Ask, Listener, NullListener, nobody_asks
+from mig.homefs.coherence.mappings import Ask, Listener, NullListener, never_mapped
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.credentials import Groups
 from mig.homefs.guest import Guest, Key, OriginalFiles
@@ -37,7 +37,7 @@ from mig.homefs.mount import Layer, Mount
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.special import unlinked
 from mig.homefs.special.file_offsets import Descriptions
-from mig.homefs.special.service_sockets import Offer, ServiceFiles, nobody_offers
+from mig.homefs.special.service_sockets import Offer, ServiceFiles, no_proxies
 from mig.homefs.special.socket_names import SavedSockets
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.undo.rollback import rights
@@ -75,10 +75,10 @@ class HomeServer:
         groups: Groups | None = None,
         validity: CacheTimeouts | None = None,
         secure: Callable[[socket.socket], socket.socket] | None = None,
-        ask: Ask = nobody_asks,
-        offer: Offer = nobody_offers,
+        ask: Ask = never_mapped,
+        offer: Offer = no_proxies,
         ask_dying: AskDying = never_dying,
-        ask_caller: AskCaller = nobody_knows,
+        ask_caller: AskCaller = default_answer,
         listener: Listener | None = None,
         stand_in: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
@@ -246,7 +246,7 @@ class HomeServer:
         them.
         """
         for key in {key for m in self.mounts() for key in unlinked.files(m.handles, self.validity.hidden) if self.sharing.shared(key)}:
-            self.let_go(key)
+            self.invalidate_mapped(key)
 
     def is_cached(self, key: Key) -> bool:
         """Return whether any host may have pages or attributes of this file cached."""
@@ -266,7 +266,7 @@ class HomeServer:
         for mount, node in told:
             mount.invalidator.send([invalidate.stale_file(node)], dropped)
 
-    def let_go(self, key: Key) -> bool:
+    def invalidate_mapped(self, key: Key) -> bool:
         """Invalidate a shared mapped file on every host while the guest is frozen, and return whether all acknowledged in time."""
         done = threading.Event()
         self.invalidate(key, done.set)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from mig.checkpoints.disk import UNFINISHED, Kept
+from mig.checkpoints.disk import UNFINISHED, CheckpointDir
 from mig.criu import features
 from mig.errors import MigError
 from mig.memory.checkpoint_pages import Memory
@@ -40,9 +40,9 @@ class Churning:
         result: dict[str, Any] = self.lab.ask(HOME, "save", wait=PATIENCE, pid=self.pid)["result"]
         return result
 
-    def kept(self) -> Kept:
+    def kept(self) -> CheckpointDir:
         """What lies at home."""
-        return Kept(next(self.lab.path(HOME, DIRECTORY).glob(f"{self.pid}-*")))
+        return CheckpointDir(next(self.lab.path(HOME, DIRECTORY).glob(f"{self.pid}-*")))
 
     def has_one(self) -> None:
         """Its first checkpoint is there, and whole."""

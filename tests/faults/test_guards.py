@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, nothing_left
 from tests.support.faults.checkpointed_job import Expected, Surviving, checkpoints, expected
@@ -290,7 +290,7 @@ def test_damaged_notes_end_no_omdiscd(lab: LabUnderTest) -> None:
     spoilt.mkdir(parents=True)
     (spoilt / "claims").write_bytes(b"\xc1")
     (spoilt / "1").mkdir()
-    Kept(spoilt).note(About(1, 1, "aaaaaaaa", "spoilt", 1000, 1000))
+    CheckpointDir(spoilt).note(About(1, 1, "aaaaaaaa", "spoilt", 1000, 1000))
     [said] = lab.wait_for(lambda: lab.events("n3", kind="guard", comm="spoilt"), "it tells of them")
     shutil.rmtree(spoilt)
     assert "claims is damaged" in said["error"] and lab.daemon_pid("n3") == daemon

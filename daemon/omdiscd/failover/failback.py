@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from mig import timeouts
 from mig.checkpoints import disk
 from mig.checkpoints.disk import Damaged
-from mig.checkpoints.lease import stands_after
+from mig.checkpoints.lease import longest_s
 from mig.guard import state, takeover
 from mig.kernel import pidfd
 from mig.tasks import Tasks
@@ -71,7 +71,7 @@ class FailbackHandler:
             os.kill(agent.state.helper, signal.SIGTERM)
         while pidfd.still(who) or not (agent is None or agent.closed):
             await asyncio.sleep(_POLL_S)
-        await asyncio.sleep(stands_after(timeouts.factor()))  # its host may have missed the order: wait for the lease to expire
+        await asyncio.sleep(longest_s(timeouts.factor()))  # its host may have missed the order: wait for the lease to expire
 
     async def _restart(self, job: str) -> None:
         tree = str(state.tree(job))

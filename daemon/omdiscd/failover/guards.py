@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from mig import paths, timeouts, wire
 from mig.checkpoints import disk
-from mig.checkpoints.disk import About, Damaged, Kept
+from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.config import Config
 from mig.errors import CannotMove, MigError
 from mig.guard import failback, quorum, takeover
@@ -152,7 +152,7 @@ class Guards:
             if c.taken:
                 mark = guard_state.taken(job).mark if guard_state.is_taken(job) else None  # it is not known before
                 return nodes.Permit(ok=False, taken=True, ended=guard_state.ended(job), mark=mark, lacks=takeover.lacks(job))
-            if (then := quorum.heard(c, back)) != c:
+            if (then := quorum.on_lease_request(c, back)) != c:
                 guard_state.note_claims(job, then)
                 self._tasks.spawn(self._withdraw_claim(guard_state.of(guard_state.job(job).about()), then.over))
         self._until[job] = clock() + PERMIT_S + MARGIN_S
@@ -271,7 +271,7 @@ class Guards:
                     guard_state.clear_over(g)
             await asyncio.sleep(_REPORT_S)
 
-    async def _check_failover(self, kept: Kept, about: About) -> None:
+    async def _check_failover(self, kept: CheckpointDir, about: About) -> None:
         g = guard_state.of(about)
         c = guard_state.claims(kept.name)
         if g is None or kept.name in self._taking:
@@ -314,7 +314,7 @@ class Guards:
                 return
             await asyncio.sleep(timeouts.ASKED())
 
-    async def take(self, kept: Kept, about: About) -> None:
+    async def take(self, kept: CheckpointDir, about: About) -> None:
         """Take a job over from its lost home, and restart it on this node."""
         guard_state.note_claims(kept.name, guard_state.claims(kept.name)._replace(taken=True))
         output = ""
@@ -328,7 +328,7 @@ class Guards:
             self._tasks.spawn(self._end_copies(g, about.pid))
         self._tasks.spawn(restart.start(here, here.about(), self.events))
 
-    async def _promote_replica(self, about: About, name: str, output: str = "") -> Kept:
+    async def _promote_replica(self, about: About, name: str, output: str = "") -> CheckpointDir:
         """Turn the replica of job ``name`` into a local checkpoint, and return that checkpoint's store."""
         self._taking.add(name)
         try:

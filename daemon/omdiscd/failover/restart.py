@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from mig.agent.cgroups import Placement
 from mig.checkpoints import disk
-from mig.checkpoints.disk import About, Damaged, Kept
+from mig.checkpoints.disk import About, CheckpointDir, Damaged
 from mig.guard import failback
 from mig.guard.files.as_user import as_user
 from mig.guard.job_output import open_output
@@ -40,7 +40,7 @@ async def after_reboot(events: Events) -> None:
 
 async def after_agent_death(who: ProcessId, events: Events) -> None:
     """Restart job ``who`` from its last periodic checkpoint, after its agent was killed and its deputy and guest died with it."""
-    kept = Kept.of(who)
+    kept = CheckpointDir.of(who)
     try:
         if kept.numbers() and (about := kept.about()).every and not about.failed:
             await _start_when_permitted(kept, about, events)
@@ -48,7 +48,7 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
         log.warning("%s", e)
 
 
-def _interrupted_jobs() -> Iterator[tuple[Kept, About]]:
+def _interrupted_jobs() -> Iterator[tuple[CheckpointDir, About]]:
     for kept in disk.everything():
         try:
             about = kept.about()
@@ -59,7 +59,7 @@ def _interrupted_jobs() -> Iterator[tuple[Kept, About]]:
             yield kept, about
 
 
-async def _start_when_permitted(kept: Kept, about: About, events: Events) -> None:
+async def _start_when_permitted(kept: CheckpointDir, about: About, events: Events) -> None:
     """Restart a job as soon as that is permitted, unless its guard has taken it over."""
     reported = ""
     try:
@@ -69,7 +69,7 @@ async def _start_when_permitted(kept: Kept, about: About, events: Events) -> Non
                 events.add("recover", pid=about.pid, comm=about.comm, outcome="waits", reason="; ".join([why.message, *why.reasons]))
             if why.final:
                 if not about.root:
-                    kept.goes_elsewhere("taken")
+                    kept.record_takeover("taken")
                 return
             waiting[kept.name] = "; ".join([*why.reasons, why.hint])
             await asyncio.sleep(SETTLED_S)
@@ -80,14 +80,14 @@ async def _start_when_permitted(kept: Kept, about: About, events: Events) -> Non
     await start(kept, about, events)
 
 
-def output(kept: Kept, about: About, *, on_guard: bool) -> str:
+def output(kept: CheckpointDir, about: About, *, on_guard: bool) -> str:
     """Create, as the job's user, the file that replaces the job's pipes and terminal, and return its path. Blocks; raises ``OSError``."""
     fd, path = as_user(str(kept.directory), lambda: open_output(about, on_guard=on_guard))
     os.close(fd)
     return path
 
 
-async def start(kept: Kept, about: About, events: Events) -> None:
+async def start(kept: CheckpointDir, about: About, events: Events) -> None:
     """Restart a job from its checkpoint and wait for it to exit. Does nothing if this daemon is already running that job."""
     if kept.name in _started:
         return

@@ -10,7 +10,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from mig.checkpoints import disk
-from mig.checkpoints.disk import ENDED, About, Damaged, Kept
+from mig.checkpoints.disk import ENDED, About, CheckpointDir, Damaged
 from mig.errors import MigError
 from mig.guard import state
 from mig.guard.client import SILENT, ask
@@ -47,7 +47,7 @@ class ResultFetcher:
                         if _is_elsewhere(kept):
                             await self._poll(kept)
 
-    async def _poll(self, kept: Kept) -> None:
+    async def _poll(self, kept: CheckpointDir) -> None:
         try:
             await self._poll_guard(kept, kept.about())
         except Damaged:
@@ -55,7 +55,7 @@ class ResultFetcher:
         except (MigError, OSError) as e:
             log.error("job %s of another node's guard: %s", kept.name, e)
 
-    async def _poll_guard(self, kept: Kept, about: About) -> None:
+    async def _poll_guard(self, kept: CheckpointDir, about: About) -> None:
         g = state.of(about)
         if g is None:
             return
@@ -70,7 +70,7 @@ class ResultFetcher:
             return
         if kept.elsewhere != "put back" and answer.mark is not None and answer.mark >= 0:
             report = await self._run_helper(kept, "--to", str(answer.mark))
-            kept.goes_elsewhere("put back")
+            kept.record_takeover("put back")
             if report.get("conflicts") or report.get("error"):
                 self._report_failure(about, "its files here differ from the checkpoint from which its guard resumed it", report)
         if answer.ended is None and answer.lacks:
@@ -78,7 +78,7 @@ class ResultFetcher:
         if answer.ended is not None:
             await self._fetch(kept, about, g, answer.ended)
 
-    async def _fetch(self, kept: Kept, about: About, g: Guarded, status: int) -> None:
+    async def _fetch(self, kept: CheckpointDir, about: About, g: Guarded, status: int) -> None:
         report = await self._run_helper(kept, "--fetch")
         name = g.node(g.guard).name
         if report.get("error"):
@@ -91,11 +91,11 @@ class ResultFetcher:
         self.events.add("guard", pid=about.pid, comm=about.comm, outcome="came home", status=status, reason=why, conflicts=conflicts)
         state.note_over(g)
         if pidfd.still(ProcessId(about.pid, about.start, about.boot)):
-            kept.goes_elsewhere(f"{ENDED}{status}")  # its agent waits for that
+            kept.record_takeover(f"{ENDED}{status}")  # its agent waits for that
         else:
             await asyncio.to_thread(kept.forget)
 
-    async def complete(self, kept: Kept, about: About) -> None:
+    async def complete(self, kept: CheckpointDir, about: About) -> None:
         """Fetch a job's checkpoint from its guard if the local ones are lost or damaged. Raises :class:`MigError`."""
         report = await self._run_helper(kept, "--complete")
         if report.get("error"):
@@ -110,7 +110,7 @@ class ResultFetcher:
             self._reported[about.pid] = text
             self.events.add("guard", pid=about.pid, comm=about.comm, outcome="failed", reason=text)
 
-    async def _run_helper(self, kept: Kept, *args: str) -> dict[str, Any]:
+    async def _run_helper(self, kept: CheckpointDir, *args: str) -> dict[str, Any]:
         command = [sys.executable, "-m", "mig.guard.fetch_results", "--kept", str(kept.directory), *args]
         child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE)
         try:
@@ -124,5 +124,5 @@ class ResultFetcher:
         return report
 
 
-def _is_elsewhere(kept: Kept) -> bool:
+def _is_elsewhere(kept: CheckpointDir) -> bool:
     return bool(kept.elsewhere) and not kept.elsewhere.startswith(ENDED)

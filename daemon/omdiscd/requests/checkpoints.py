@@ -11,7 +11,7 @@ from functools import partial
 
 from mig import timeouts
 from mig.checkpoints import disk, listing
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
 from mig.guard import failback, state, takeover
 from mig.kernel import pidfd, procfs
@@ -206,7 +206,7 @@ class CheckpointOperations:
         return {"dropped": kept.name}
 
 
-def _find_stopped(call: Call, name: str) -> tuple[Kept, int, About]:
+def _find_stopped(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
     """Look up a checkpoint as :func:`_find_own` does, and raise :class:`BadInput` if its process is still running."""
     kept, number, about = _find_own(call, name)
     if pidfd.still(ProcessId(about.pid, about.start, about.boot)):
@@ -214,7 +214,7 @@ def _find_stopped(call: Call, name: str) -> tuple[Kept, int, About]:
     return kept, number, about
 
 
-def _find_own(call: Call, name: str) -> tuple[Kept, int, About]:
+def _find_own(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
     """Look up the checkpoint ``name``. Raises :class:`NotPermitted` unless the caller is its owner or root."""
     kept, number = disk.find(name)
     about = kept.about()

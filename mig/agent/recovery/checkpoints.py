@@ -30,8 +30,8 @@ from mig.agent.recovery.stored_keeper import StoredKeeper
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
 from mig.checkpoints import disk, home_files
-from mig.checkpoints.disk import KEPT, About, Damaged, Kept, State
-from mig.checkpoints.receive import Arrival
+from mig.checkpoints.disk import KEPT, About, CheckpointDir, Damaged, State
+from mig.checkpoints.receive import CheckpointReceiver
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import fetch_checkpoint
 from mig.guard.state import Guarded
@@ -67,7 +67,7 @@ class Checkpoints:
 
     def __init__(self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder) -> None:
         self._guest, self._keepers, self._resources, self._requests = guest, keepers, resources, requests
-        self.kept = Kept.of(guest.who)
+        self.kept = CheckpointDir.of(guest.who)
         self.every, self.strict = 0.0, False
         self.files = JobFiles(self.kept, resources)
         self.number = 0
@@ -81,7 +81,7 @@ class Checkpoints:
         self._fetched_from = ""
         self._damaged: list[str] = []
         self._opened = False  # whether the job's directory exists
-        self._arrival: Arrival | None = None
+        self._arrival: CheckpointReceiver | None = None
         self._marked: asyncio.Future[None] | None = None
         self._saved: asyncio.Future[home.Saved] | None = None
         self._starts: dict[int, int] = {}
@@ -134,7 +134,9 @@ class Checkpoints:
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
-        arrival = self._arrival = Arrival(self.kept, self.number, g.row.where, g.facts, g.row.rss, lambda: self._resources.clock_offset)
+        arrival = self._arrival = CheckpointReceiver(
+            self.kept, self.number, g.row.where, g.facts, g.row.rss, lambda: self._resources.clock_offset
+        )
         arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
         try:
@@ -151,9 +153,9 @@ class Checkpoints:
                 reasons=explain_exception(e).reasons,
             ) from e
         finally:
-            arrival.give_up("it was given up")
+            arrival.abort("it was given up")
             if coming is not None:
-                if not arrival.comes:
+                if not arrival.connection:
                     coming.cancel()
                 await asyncio.wait([coming])  # so that the receiving thread has stopped writing
             self._marked = self._saved = self._arrival = None
@@ -192,7 +194,7 @@ class Checkpoints:
         about.placement = Placement.of(about.pid).to_map()
         return about
 
-    async def _wait_for_dump(self, arrival: Arrival, what: str) -> None:
+    async def _wait_for_dump(self, arrival: CheckpointReceiver, what: str) -> None:
         """Wait until the guest is dumped, or its host has aborted the dump. Raises :class:`MoveFailed` if nothing arrives for too long."""
         assert self._marked is not None and self._saved is not None
         came, both = -1, [self._marked, self._saved]
@@ -202,11 +204,11 @@ class Checkpoints:
                 raise MoveFailed(f"no checkpoint of {what} was taken: {where} does not answer; it runs on there")
             came = arrival.progress
 
-    async def _wait_for_outcome(self, arrival: Arrival, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
+    async def _wait_for_outcome(self, arrival: CheckpointReceiver, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
         """Return the keeper's report and the checkpoint's size on disk. Raises the local error if there is one, else the host's."""
         assert self._saved is not None
         await asyncio.wait([self._saved, coming], return_when=asyncio.FIRST_COMPLETED)  # type: ignore[type-var]
-        if arrival.comes:
+        if arrival.connection:
             await asyncio.wait([coming], timeout=timeouts.SAVED())  # the host only knows that the connection has ended
         if coming.done() and not isinstance(coming.exception(), (EOFError, ConnectionError, NoneType)):
             coming.result()
@@ -224,7 +226,7 @@ class Checkpoints:
                 return
         except TimeoutError:
             if self._arrival is not None:
-                self._arrival.give_up("it is moved")
+                self._arrival.abort("it is moved")
         async with self._dumping:
             pass
 
@@ -259,16 +261,16 @@ class Checkpoints:
 
     def _abort(self, why: str) -> None:
         if self._arrival is not None:
-            self._arrival.give_up(why)
+            self._arrival.abort(why)
 
-    async def _receive(self, epoch: int, arrival: Arrival) -> int:
+    async def _receive(self, epoch: int, arrival: CheckpointReceiver) -> int:
         listener = self._keepers.listener
         while (conn := listener.take(epoch, home.IMAGES)) is None:
             with contextlib.suppress(TimeoutError):  # an older version connects after the pause
                 await listener.wait_for(epoch, [home.IMAGES])
-        arrival.comes = conn
+        arrival.connection = conn
         if arrival.why:
-            arrival.give_up(arrival.why)
+            arrival.abort(arrival.why)
         return await asyncio.to_thread(arrival.receive)
 
     async def _prune(self) -> None:

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from mig import spawn, wire
-from mig.checkpoints.disk import Kept
+from mig.checkpoints.disk import CheckpointDir
 from mig.errors import MigError
 from mig.guard import quorum, state
-from mig.guard.client import SILENT, Line, ask, clock
+from mig.guard.client import SILENT, Connection, ask, clock
 from mig.guard.state import Guarded
 from mig.messages import nodes
 from mig.messages.guard import Given
@@ -44,7 +44,9 @@ Event = Callable[..., Awaitable[None]]
 class GuardLink:
     """The link for one job. Calls ``on_replica`` whenever the guard has a checkpoint, and ``on_takeover`` once if it has taken over."""
 
-    def __init__(self, kept: Callable[[], Kept], event: Event, on_replica: Callable[[], None], on_takeover: Callable[[], None]) -> None:
+    def __init__(
+        self, kept: Callable[[], CheckpointDir], event: Event, on_replica: Callable[[], None], on_takeover: Callable[[], None]
+    ) -> None:
         self._kept, self._event, self._on_replica, self._on_takeover = kept, event, on_replica, on_takeover
         self.by: Guarded | None = None
         self._needs_permit = False
@@ -87,7 +89,7 @@ class GuardLink:
         """Why the job may not run here, and what to do; "" if it may run."""
         if self.by is None or self.left_s > 0:
             return ""
-        return quorum.standing(self.by.job, self.by.home, self.by.guard, {int(n[0]): str(n[1]) for n in self.by.nodes})
+        return quorum.stalled_message(self.by.job, self.by.home, self.by.guard, {int(n[0]): str(n[1]) for n in self.by.nodes})
 
     async def wait_for_permit(self) -> None:
         """Wait until the job may run here."""
@@ -108,7 +110,7 @@ class GuardLink:
     async def _ask_guard(self, guard: NodeInfo) -> None:
         """Renew the permit over one connection, until the guard leaves or takes over. Raises :data:`SILENT`."""
         assert self.by is not None
-        async with await Line.to(guard) as line:
+        async with await Connection.connect(guard) as line:
             self._has_left = False  # the request may arrive even if no answer does
             while not self.taken_by:
                 asked = clock()
@@ -117,7 +119,7 @@ class GuardLink:
                     self._on_permit(guard, asked, answer)
                     if self._has_left or self.taken_by:
                         return
-                    answer = await line.hear(RENEW_S, nodes.Permit)
+                    answer = await line.receive(RENEW_S, nodes.Permit)
                 if self._until.get(guard.id, 0.0) - clock() < _ENOUGH_S:
                     await self._ask_others()
 
@@ -186,7 +188,7 @@ class GuardLink:
             finally:
                 self._hold(*[self._number] * self._new.is_set())
 
-    async def _send(self, kept: Kept, number: int) -> None:
+    async def _send(self, kept: CheckpointDir, number: int) -> None:
         assert self.by is not None
         guard, began = self.by.node(self.by.guard), time.monotonic()
         self._needs_permit = True
@@ -228,12 +230,12 @@ class GuardLink:
         self._tasks.cancel()
 
 
-def _describe(kept: Kept) -> dict[str, Any]:
+def _describe(kept: CheckpointDir) -> dict[str, Any]:
     about = kept.about()
     return vars(about) | {"root": ""}
 
 
-async def _run_sender(conn: socket.socket, kept: Kept, number: int) -> int:
+async def _run_sender(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
     """Send a checkpoint over ``conn`` in a helper process, and return the bytes sent. Raises :class:`MigError` or ``EOFError``."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)

@@ -10,7 +10,7 @@ from typing import Any
 
 from mig import timeouts
 from mig.agent.resources.resources import Resources
-from mig.checkpoints.disk import Damaged, Kept, State
+from mig.checkpoints.disk import CheckpointDir, Damaged, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses, scratch
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry
@@ -26,7 +26,7 @@ _NAMED = 10
 class JobFiles:
     """Tracks and verifies the files of the job whose checkpoints are ``kept``."""
 
-    def __init__(self, kept: Kept, resources: Resources) -> None:
+    def __init__(self, kept: CheckpointDir, resources: Resources) -> None:
         self._kept, self._resources = kept, resources
         self._untracked = True
         """Whether the job ran before its file server began to track it."""
@@ -88,7 +88,9 @@ class JobFiles:
         self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, began=int(self._kept.about().began * 1e9))
 
-    def check(self, kept: Kept, number: int, state: State, *, unwritten: bytes = b"", booted: bool = False, force: bool = False) -> None:
+    def check(
+        self, kept: CheckpointDir, number: int, state: State, *, unwritten: bytes = b"", booted: bool = False, force: bool = False
+    ) -> None:
         """After the undo, restore /tmp if home has ``booted``, and verify the job's inputs. Raises :class:`CannotMove`. Blocks."""
         user, root, lost = user_of(kept), kept.about().root, []
         if booted and not root:

@@ -26,7 +26,7 @@ class LeaseServer:
 
     def __init__(self, guest: HomeGuest, keepers: Keepers, guard: GuardLink, conflicts: ConflictResolver) -> None:
         self._guest, self._keepers, self._guard, self._conflicts = guest, keepers, guard, conflicts
-        self._permits = lease.Permits()
+        self._permits = lease.Leases()
         self._is_stalled = False
 
     def start(self) -> None:
@@ -48,7 +48,7 @@ class LeaseServer:
 
     def expires_in(self) -> float:
         """Return the seconds until no copy can run any more, if no lease is renewed."""
-        return lease.stands_in(self._permits, time.monotonic())
+        return lease.remaining_s(self._permits, time.monotonic())
 
     async def _renew(self) -> None:
         while True:
@@ -77,7 +77,7 @@ class LeaseServer:
             waits = f"its host {g.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
             g.stalls.set(Cause.SILENT_HOST, waits if expired else "")
             why = ""
-            if lease.given_up(dead=life.is_host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()):
+            if lease.is_lost(dead=life.is_host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()):
                 why = f"{g.row.where if life.is_host_dead else 'the node to which it was moved'} is silent"
             elif life.awaits_next_keeper and (copy := self._keepers.next) is not None and copy.silent_s > timeouts.SILENCE():
                 why = f"its keeper on {g.row.where} ended without a word"

@@ -27,7 +27,7 @@ from mig.agent.stall_reason import Cause
 from mig.agent.termination.exit_report import ExitReport
 from mig.checkpoints import CUT_OFF, disk
 from mig.checkpoints.disk import ENDED
-from mig.checkpoints.lease import stands_after
+from mig.checkpoints.lease import longest_s
 from mig.control_socket import Reply
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.guard import state as guard_state
@@ -308,7 +308,7 @@ class Supervisor:
         g.stalls.clear(*Cause)
         await g.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
         kept = self._checkpoints.kept
-        kept.goes_elsewhere("taken")
+        kept.record_takeover("taken")
         while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
             await asyncio.sleep(RENEWED_S)
         await asyncio.to_thread(kept.forget)
@@ -334,7 +334,7 @@ class Supervisor:
         await self._resources.stop()
         try:
             number = time.time_ns()
-            await asyncio.to_thread(self._checkpoints.kept.leave, number)
+            await asyncio.to_thread(self._checkpoints.kept.record_shutdown, number)
         except OSError as e:
             log.error("the orderly shutdown cannot be recorded: %s", e)
         else:
@@ -416,4 +416,4 @@ async def _wait_until_fenced(checkpoint: str) -> None:
     silent = 0.0
     if kept.about().boot != pidfd.boot_id():
         silent = procfs.age_s(1)
-    await asyncio.sleep(max(0.0, stands_after(timeouts.factor()) - silent))
+    await asyncio.sleep(max(0.0, longest_s(timeouts.factor()) - silent))

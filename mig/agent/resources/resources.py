@@ -83,7 +83,7 @@ class Resources:
             groups = {facts.uid: list(procfs.status(self._guest.pid).groups)}
             guest = Guest.of(self._guest.pid, facts.tree)
             if self.root:  # on a guard the deputy may lack some of the groups that its user has at home
-                groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.told(facts)
+                groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.from_facts(facts)
             self._files = await FileServerLink.start(addr, self._keepers.listener.token, groups, guest, self._guest.pid, self.root)
             await self._configure_server()
         await self._share()

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mig.checkpoints.disk import Kept, State
+from mig.checkpoints.disk import CheckpointDir, State
 from mig.checkpoints.files import ACCESSES, COPIES, accesses
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, WRITTEN, Entry
@@ -42,7 +42,7 @@ class Inputs:
     ``root`` is a guard's replica tree if that replaces home's files.  ``unwritten``: see :class:`accesses.Writer`.
     """
 
-    def __init__(self, kept: Kept, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
+    def __init__(self, kept: CheckpointDir, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
         self._state, self._user, self._root = state, user, root
         self._copies = Copies(kept.directory / COPIES)
         self._manifest = {os.fsdecode(e.path): e for e in map(Entry.from_map, state.files or ())}

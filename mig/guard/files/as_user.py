@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
 
-from mig.checkpoints.disk import Kept
+from mig.checkpoints.disk import CheckpointDir
 from mig.checkpoints.home_files import user_of
 from mig.guard.files.table import Key
 from mig.homefs.undo.rollback.rights import acting_as
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 def as_user(kept: str, what: Callable[[], T]) -> T:
     """Call ``what`` with the file permissions of the user whose checkpoints are in ``kept``."""
-    with acting_as(user_of(Kept(Path(kept)))):
+    with acting_as(user_of(CheckpointDir(Path(kept)))):
         return what()
 
 

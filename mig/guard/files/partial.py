@@ -37,7 +37,7 @@ exits.
 """
 
 
-class Partial:
+class BlankFiller:
     """The layer of a mount's dispatch table that fills blanks before a request uses them."""
 
     def __init__(self, server: HomeServer, mount: Mount, lacks: Lacks) -> None:
@@ -48,11 +48,11 @@ class Partial:
         self._filling = threading.Lock()
 
     @classmethod
-    def of(cls, lacks: Lacks) -> Callable[[HomeServer, Mount], Partial]:
+    def of(cls, lacks: Lacks) -> Callable[[HomeServer, Mount], BlankFiller]:
         """Return a factory that creates this layer for each mount of a server."""
         origins: dict[Key, Key] = {}
 
-        def layer(server: HomeServer, mount: Mount) -> Partial:
+        def layer(server: HomeServer, mount: Mount) -> BlankFiller:
             if not origins:
                 origins.update(_origins(os.readlink(f"/proc/self/fd/{server.root_fd}")))
             mount.nodes.numbers.origins = origins

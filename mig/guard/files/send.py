@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from mig import wire
-from mig.checkpoints.disk import Kept
+from mig.checkpoints.disk import CheckpointDir
 from mig.checkpoints.home_files import user_of
 from mig.errors import MigError
 from mig.guard.files import contents, scan
@@ -86,7 +86,7 @@ def _send(conn: socket.socket, kept: str, past: Snapshot, mark: int, extra: Iter
     old = Table.unpack(wire.recv_exact(conn, _within(have.size))) if have.size else Table()
     # the host may have written anything into the images from which these paths are
     used = access_log.used(f"{kept}/used") | as_user(kept, lambda: access_log.used_by_name(extra, may=os.R_OK))
-    look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(Kept(Path(kept))))
+    look = Scanner(root, used, access_log.used_by_name(near, ways=False), user_of(CheckpointDir(Path(kept))))
     table = _tree(past, mark, look, kept, old.contents.keys())
     before = _before(kept, old.mark, mark)
     try:
@@ -139,7 +139,7 @@ def supply(conn: socket.socket, kept: str, *, root: str = "/") -> Sent:
     have = replicas.Have.from_map(wire.recv(conn))
     wire.recv_exact(conn, _within(have.size))
     used = as_user(kept, lambda: access_log.used_by_name((root.rstrip("/") + path for path in wanted), may=os.R_OK))
-    look = Scanner(root, used, user=user_of(Kept(Path(kept))))
+    look = Scanner(root, used, user=user_of(CheckpointDir(Path(kept))))
     return _Sending(conn, LiveView(), _tree(LiveView(), 0, look, kept), look).run(Table())
 
 

@@ -63,7 +63,7 @@ class NullListener:
         """See :class:`Listener`."""
 
 
-def nobody_asks(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
+def never_mapped(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
     """Answer that the file is not mapped, for a server without a home agent."""
     then(False)
 

@@ -118,8 +118,8 @@ class GuestLocks:
         self._ours: frozenset[int] = frozenset()
         """PIDs of the guest's former originals at home, which hold its descriptions on its behalf."""
         self._as_root = ThreadPoolExecutor(1)
-        """A worker with root's privileges.  :meth:`arrived` starts its thread from the main thread, because request threads have dropped
-        them.
+        """A worker with root's privileges.  :meth:`commit_move` starts its thread from the main thread, because request threads have
+        dropped them.
         """
 
     @property
@@ -180,7 +180,7 @@ class GuestLocks:
             _close(self._left)
             self._left = []
 
-    def arrived(self) -> None:
+    def commit_move(self) -> None:
         """Commit the move: release the old locks that the copy did not inherit or has since unlocked."""
         # without an heir it has come home, where it may have got the very description back (mig.cell.restore.file_offsets)
         shared = self._elsewhere([o.fd for o in self._old if o.fd >= 0 and (self.originals or o.heir is None)])
@@ -199,7 +199,7 @@ class GuestLocks:
             self._end()
             self.free()
 
-    def given_up(self) -> int:
+    def abort_move(self) -> int:
         """Abort the move: drop the copy's locks and reacquire the source's.  Returns how many were lost to other processes."""
         with self.lock:
             for m in self._mounts:

@@ -33,7 +33,7 @@ class Offer(Protocol):
     def __call__(self, number: int, kind: int, then: Callable[[bool], None]) -> None: ...
 
 
-def nobody_offers(number: int, kind: int, then: Callable[[bool], None]) -> None:
+def no_proxies(number: int, kind: int, then: Callable[[bool], None]) -> None:
     """Fail to bind a proxy socket, for a server without a home agent."""
     then(False)
 

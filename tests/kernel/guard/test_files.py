@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from mig import wire
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.files.marks import BLANK
 from mig.guard.files import send
 from mig.guard.files.store import Replica
@@ -63,7 +63,7 @@ PROGRAM = """
 def kept() -> Iterator[str]:
     """The directories of checkpoints at home, and of the guard."""
     d = tempfile.mkdtemp(prefix="mig-guard-")
-    Kept(Path(d)).open(About(1, 1, "", "job", 0, 0))
+    CheckpointDir(Path(d)).open(About(1, 1, "", "job", 0, 0))
     try:
         yield d
     finally:
@@ -97,7 +97,7 @@ def test_a_number_that_another_file_has_by_now(home: Home, host: Host, monkeypat
     """Where the undo log is on another disk, it has copies of deleted files, and their inodes are free."""
     kept = tempfile.mkdtemp(prefix="mig-guard-", dir="/dev/shm")
     try:
-        Kept(Path(kept)).open(About(1, 1, "", "job", 0, 0))
+        CheckpointDir(Path(kept)).open(About(1, 1, "", "job", 0, 0))
         home.run('os.mkdir("tree", 0o700); open("tree/f", "w").write("what it was")')
         home.ask("note use", file=f"{kept}/used")
         host.run('open("tree/f").close()')
@@ -190,7 +190,7 @@ def test_what_others_have_changed_stays(home: Home, host: Host, kept: str) -> No
 
 def test_a_guard_gets_no_further_than_the_jobs_user(home: Home, host: Host, kept: str) -> None:
     """Its root may write anything into the job's tree."""
-    Kept(Path(kept)).open(About(1, 1, "", "job", 1000, 1000))
+    CheckpointDir(Path(kept)).open(About(1, 1, "", "job", 1000, 1000))
     home.run("""
         os.mkdir("tree"); os.chdir("tree"); os.mkdir("roots"); os.chmod(".", 0o711)
         for name in ("mine", "secret", "read only", "roots/old"): open(name, "w").write(name)

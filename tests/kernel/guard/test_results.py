@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.store import Replica
@@ -33,7 +33,7 @@ class Job:
         self.here, self.there = self.root / "work", self.tree / "work"
         self.here.mkdir(parents=True)
         os.chown(self.here, USER, USER)
-        Kept(self.kept).open(About(1, 1, "", "job", USER, USER))
+        CheckpointDir(self.kept).open(About(1, 1, "", "job", USER, USER))
 
     def write(self, path: Path, data: bytes) -> None:
         path.write_bytes(data)

@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.files.marks import BLANK
 from mig.errors import MigError
 from mig.guard.files.apply_results import ResultApplier
-from mig.guard.files.partial import Partial
+from mig.guard.files.partial import BlankFiller
 from mig.guard.files.results import give, take
 from mig.guard.files.send import Sent, send, supply
 from mig.guard.files.store import Replica
@@ -147,7 +147,7 @@ class Trial:
         self.kept = tempfile.mkdtemp(
             prefix="mig-guard-kept-", dir=None if seed % 3 else "/dev/shm"
         )  # there old files are copies, not links
-        Kept(Path(self.kept)).open(About(1, 1, "", "guest", 0, 0, directory=self.top))
+        CheckpointDir(Path(self.kept)).open(About(1, 1, "", "guest", 0, 0, directory=self.top))
         (self._ready, its_ready), (its_go_on, self._go_on) = os.pipe(), os.pipe()
         self._pid = _forked(lambda: guest(seed, self.top, self.kept, its_ready, its_go_on))
         os.close(its_ready)
@@ -252,7 +252,7 @@ def results(seed: int) -> str:
         def goes_on() -> None:
             openers.block_signals()
             chance = random.Random(seed + 1)
-            g = RequestingGuest(HomeServer(bytes(32), str(tree), parts=Partial.of(lambda path, then: then(False))), chance)
+            g = RequestingGuest(HomeServer(bytes(32), str(tree), parts=BlankFiller.of(lambda path, then: then(False))), chance)
             for _ in range(chance.randrange(300)):
                 g.change()
 

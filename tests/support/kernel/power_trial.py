@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 
 from mig.homefs.undo.rollback import restore
-from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.writer import durable
 from mig.kernel import libc, syscalls
 from tests.support.kernel.undo_picture import Picture, picture
@@ -87,7 +87,7 @@ def fail_again(chance: random.Random, places: list[str], log: str) -> None:
         try:
             libc.pdeathsig()
             to = durable.noted(log)
-            if to >= 0 and not mend(log, to, time.time_ns()):
+            if to >= 0 and not repair(log, to, time.time_ns()):
                 restore.undo(log, to, lasting=True)
         finally:
             os._exit(0)
@@ -127,7 +127,7 @@ def trial(seed: int, room: str) -> str:
         if to < 0:
             return ""  # power has failed before that was on the disk
         try:
-            wrong = mend(log, to, time.time_ns()) or restore.undo(log, to, lasting=True).conflicts
+            wrong = repair(log, to, time.time_ns()) or restore.undo(log, to, lasting=True).conflicts
         except OSError as e:
             wrong = [str(e)]
         if again and wrong:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from mig.checkpoints.disk import About, Kept
+from mig.checkpoints.disk import About, CheckpointDir
 from mig.guard.files.store import Replica
 from mig.homefs.guest import Guest
 from mig.kernel import libc
@@ -36,7 +36,7 @@ os.chmod("sub", 0o700)"""
 
 
 def write() -> None:
-    kept = Kept(Path(TOP, "kept"))
+    kept = CheckpointDir(Path(TOP, "kept"))
     kept.open(About(1, 1, "", "job", 1000, 1000))
     os.mkdir(f"{TOP}/small")
     home = Home(here=TOP)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from mig.checkpoints import lease
-from mig.checkpoints.lease import Permits
+from mig.checkpoints.lease import Leases
 from tests.support.models.explore import Explored, Step, explore
 
 TICK = 2.0
@@ -42,7 +42,7 @@ class World(NamedTuple):
     """The cell that home takes for the guest's."""
     home: str = "serves"
     """Or it is ``off``, ``stores`` the checkpoint, ``waits``, or has the job run ``again``."""
-    permits: Permits = Permits()
+    permits: Leases = Leases()
     silent: float = 0.0
     wait: float = 0.0
 
@@ -53,12 +53,12 @@ class World(NamedTuple):
 
 def steps(w: World) -> Iterator[Step[World]]:
     cells = tuple(c._replace(until=max(0.0, c.until - TICK), sent=frozenset(t - TICK for t in c.sent if t > TICK)) for c in w.cells)
-    permits = Permits(tuple((e, t - TICK) for e, t in w.permits.until if t + lease.MARGIN_S > TICK))
+    permits = Leases(tuple((e, t - TICK) for e, t in w.permits.until if t + lease.MARGIN_S > TICK))
     yield Step("time passes", w._replace(cells=cells, permits=permits, silent=min(LONG, w.silent + TICK), wait=max(0.0, w.wait - TICK)))
     yield from _hosts(w)
     yield from _serving(w) if w.home == "serves" else _recovering(w)
     if w.home not in ("off", "again"):
-        yield Step("home or its agent dies", _given_up(w, Permits())._replace(home="off", wait=lease.stands_after()), mishap=True)
+        yield Step("home or its agent dies", _given_up(w, Leases())._replace(home="off", wait=lease.longest_s()), mishap=True)
 
 
 def _hosts(w: World) -> Iterator[Step[World]]:
@@ -95,9 +95,9 @@ def _granted(w: World, n: int, silent: float) -> World:
     return w.cell(n, sent=w.cells[n].sent | {until}) if until and w.cells[n].state != "dead" else w
 
 
-def _given_up(w: World, permits: Permits) -> World:
+def _given_up(w: World, permits: Leases) -> World:
     """Supervisor.start_again: no keeper is heard any more."""
-    return w._replace(home="stores", wait=lease.stands_in(permits, 0.0), permits=Permits(), epoch=0, silent=LONG)
+    return w._replace(home="stores", wait=lease.remaining_s(permits, 0.0), permits=Leases(), epoch=0, silent=LONG)
 
 
 def _serving(w: World) -> Iterator[Step[World]]:
@@ -110,9 +110,9 @@ def _serving(w: World) -> Iterator[Step[World]]:
         yield Step("home answers the copy", _granted(w, 1, 0.0))
     if copy.state in ("thawed", "dead") and not w.epoch:
         yield Step("home hears of the arrival, perhaps late", w._replace(epoch=1, silent=0.0), mishap=copy.state == "dead")
-    if lease.given_up(dead=True, silent_s=w.silent, doubt_s=0.0):
+    if lease.is_lost(dead=True, silent_s=w.silent, doubt_s=0.0):
         yield Step("the pool gives up the host", _given_up(w, w.permits), mishap=not dead)
-    if here.state == "held" and lease.given_up(dead=False, silent_s=w.silent, doubt_s=math.inf):
+    if here.state == "held" and lease.is_lost(dead=False, silent_s=w.silent, doubt_s=math.inf):
         yield Step("the move stays in doubt", _given_up(w, w.permits))
     yield Step("home's connection ends", _given_up(w, w.permits), mishap=True)
     if dead:
@@ -152,7 +152,7 @@ SLIPS: dict[str, tuple[Callable[..., object], str]] = {
     "begins": (lambda until: math.inf, TWICE),
     "stands_in": (lambda *_: 0.0, TWICE),
     "stands_after": (lambda: TICK, TWICE),
-    "ended": (lambda *_: Permits(), TWICE),
+    "ended": (lambda *_: Leases(), TWICE),
     "given_up": (lambda dead, silent_s, doubt_s: dead and silent_s > lease.SILENT_S, STUCK),
 }
 

@@ -10,7 +10,7 @@ import pytest
 
 from mig import wire
 from mig.checkpoints import disk
-from mig.checkpoints.disk import About, Damaged, Kept, State
+from mig.checkpoints.disk import About, CheckpointDir, Damaged, State
 from mig.errors import BadInput, MoveFailed
 from mig.homefs.undo.writer import durable
 from mig.memory.checkpoint_pages import Memory
@@ -23,20 +23,20 @@ FACTS = ProcessFacts(7, 1234, WHO.boot, "job", 1000, 1000, 1, 7, 7, 0, 0, [7], [
 
 
 @pytest.fixture
-def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Kept:
+def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CheckpointDir:
     monkeypatch.setattr(disk, "DIRECTORY", tmp_path)
-    kept = Kept.of(WHO)
+    kept = CheckpointDir.of(WHO)
     kept.open(About(7, 1234, WHO.boot, "job", 1000, 1000, command=["./job", "a b"]))
     return kept
 
 
-def save(kept: Kept, number: int, memory: bytes = b"memory") -> None:
+def save(kept: CheckpointDir, number: int, memory: bytes = b"memory") -> None:
     img = kept.begin(number, len(memory))
     (img / "pages-1.img").write_bytes(memory)
     kept.finish(number, State(FACTS, 5.0, "n2", rest={1: b"unread"}, settings=[{"a": 1}], uses={7: "x"}))
 
 
-def test_what_was_saved_is_there(kept: Kept) -> None:
+def test_what_was_saved_is_there(kept: CheckpointDir) -> None:
     save(kept, 1)
     save(kept, 2, b"more")
     assert kept.numbers() == [1, 2] and disk.find(kept.name)[1] == 2 and disk.find(f"{kept.name}/1")[1] == 1
@@ -50,20 +50,20 @@ def test_what_was_saved_is_there(kept: Kept) -> None:
     assert disk.everything() == []
 
 
-def test_a_file_beside_them_is_none(kept: Kept) -> None:
+def test_a_file_beside_them_is_none(kept: CheckpointDir) -> None:
     save(kept, 1)
     (disk.DIRECTORY / "notes.txt").write_text("somebody's")
     assert [k.name for k in disk.everything()] == [kept.name]
 
 
-def test_one_that_was_not_finished_is_none(kept: Kept) -> None:
+def test_one_that_was_not_finished_is_none(kept: CheckpointDir) -> None:
     save(kept, 1)
     (kept.begin(2, 0) / "pages-1.img").write_bytes(b"half")
     assert kept.numbers() == [1]
 
 
 @pytest.mark.parametrize("damage", ["changed", "shorter", "missing", "more", "sums"])
-def test_a_damaged_one_is_refused(kept: Kept, damage: str) -> None:
+def test_a_damaged_one_is_refused(kept: CheckpointDir, damage: str) -> None:
     save(kept, 1)
     pages = kept.directory / "1/img/pages-1.img"
     match damage:
@@ -81,7 +81,7 @@ def test_a_damaged_one_is_refused(kept: Kept, damage: str) -> None:
         kept.load(1)
 
 
-def save_apart(kept: Kept, number: int, contents: bytes) -> None:
+def save_apart(kept: CheckpointDir, number: int, contents: bytes) -> None:
     """With memory that is not in its images."""
     last = kept.last_memory()
     memory = kept.memory_for(number, len(contents))
@@ -97,13 +97,13 @@ def save_apart(kept: Kept, number: int, contents: bytes) -> None:
     memory.close()
 
 
-def memory_of(kept: Kept, number: int) -> bytes:
+def memory_of(kept: CheckpointDir, number: int) -> bytes:
     kept.load(number)
     memory = Memory.load(kept.directory / str(number) / "memory")
     return b"".join(contents for _, contents in memory.read(7, *memory.ranges[7][0]))
 
 
-def test_the_oldest_makes_room_for_the_next(kept: Kept) -> None:
+def test_the_oldest_makes_room_for_the_next(kept: CheckpointDir) -> None:
     for number in range(1, 5):
         save_apart(kept, number, bytes([number]) * PAGE)
         assert kept.numbers() == [n for n in (number - 1, number) if n]
@@ -111,7 +111,7 @@ def test_the_oldest_makes_room_for_the_next(kept: Kept) -> None:
     assert [size > PAGE for _, _, size in kept.sizes()] == [True, True]
 
 
-def test_one_that_is_given_up_leaves_the_last_good_one(kept: Kept) -> None:
+def test_one_that_is_given_up_leaves_the_last_good_one(kept: CheckpointDir) -> None:
     """What had come of it serves the next one."""
     save_apart(kept, 1, b"\1" * PAGE)
     memory = kept.memory_for(2, PAGE)
@@ -125,21 +125,21 @@ def test_one_that_is_given_up_leaves_the_last_good_one(kept: Kept) -> None:
     assert kept.numbers() == [1, 3] and sorted(f.name for f in kept.directory.iterdir()) == ["1", "3", "about", "undo"]
 
 
-def test_a_damaged_page_is_named(kept: Kept) -> None:
+def test_a_damaged_page_is_named(kept: CheckpointDir) -> None:
     save_apart(kept, 1, b"\1" * PAGE)
     next((kept.directory / "1/memory").glob("7.*")).write_bytes(b"?" * 2 * PAGE)
     with pytest.raises(Damaged, match="page at 0x1000 of process 7 is not as it was written"):
         kept.load(1)
 
 
-def test_no_room(kept: Kept) -> None:
+def test_no_room(kept: CheckpointDir) -> None:
     save_apart(kept, 1, b"\1" * PAGE)
     with pytest.raises(MoveFailed, match="no room"):
         kept.memory_for(2, 1 << 60)
     assert memory_of(kept, 1) == b"\1" * PAGE
 
 
-def test_one_of_an_older_version(kept: Kept) -> None:
+def test_one_of_an_older_version(kept: CheckpointDir) -> None:
     """Written as commit 7b30020 did: all memory in the images, and nothing told of it."""
     d = kept.directory / "7"
     (d / "img").mkdir(parents=True)
@@ -156,23 +156,23 @@ def test_one_of_an_older_version(kept: Kept) -> None:
     assert kept.numbers() == [7, 8]
 
 
-def test_another_process_goes_on_from_it(kept: Kept) -> None:
+def test_another_process_goes_on_from_it(kept: CheckpointDir) -> None:
     save(kept, 1)
     save(kept, 2)
-    heir = Kept.of(ProcessId(7, 99, "another-boot"))
+    heir = CheckpointDir.of(ProcessId(7, 99, "another-boot"))
     number = heir.adopt(kept, 1, kept.about())
     assert (heir.numbers(), kept.numbers()) == ([number], []) and number > 1
     heir.load(number)
 
 
 @pytest.mark.parametrize("name", ["", "7", "../x", "7-1234-0f1e2d3c/9"])
-def test_an_unknown_name(kept: Kept, name: str) -> None:
+def test_an_unknown_name(kept: CheckpointDir, name: str) -> None:
     save(kept, 1)
     with pytest.raises(BadInput, match="there is no checkpoint"):
         disk.find(name)
 
 
-def test_after_a_power_failure_the_last_safe_one_is_taken(kept: Kept) -> None:
+def test_after_a_power_failure_the_last_safe_one_is_taken(kept: CheckpointDir) -> None:
     for n in (1, 2, 3):
         save(kept, n)
     assert (kept.best(), kept.trusted(3), kept.needed(2)) == (3, False, 2), "none is safe yet: the last one waits for --force"
@@ -180,5 +180,5 @@ def test_after_a_power_failure_the_last_safe_one_is_taken(kept: Kept) -> None:
     assert (kept.best(), kept.trusted(2), kept.needed(2)) == (1, False, 1), "it is kept until another one is safe"
     durable.note(str(kept.undo), 2)
     assert (disk.find(kept.name)[1], kept.needed(2)) == (2, 2)
-    kept.leave()
+    kept.record_shutdown()
     assert kept.best() == 3, "the machine was shut down in order"

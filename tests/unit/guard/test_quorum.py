@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from mig.guard import quorum
-from mig.guard.quorum import Claims, Promise, allowed, begin, frees, heard, leaves, may_take, promise, release
+from mig.guard.quorum import Claims, Promise, allowed, begin, frees, leaves, may_take, on_lease_request, promise, release
 from tests.support.models.explore import Explored, Step, explore
 
 HOME, GUARD, THIRD = 1, 2, 3
@@ -85,7 +85,7 @@ def _guard(w: World) -> Iterator[Step[World]]:
         if not w.gone and not w.away:
             yield Step("the guard leaves in order, and home hears it", left._replace(free=True))
     if w.asked_guard >= 0:
-        c = heard(w.claims, w.left if w.away else 0)
+        c = on_lease_request(w.claims, w.left if w.away else 0)
         then = w._replace(claims=c, word_given=w.word_given and c.open)
         if not c.taken:
             then = then._replace(guard_until=P)
@@ -131,12 +131,12 @@ def test_at_most_one_runs_it_and_one_can(third: bool, capsys: pytest.CaptureFixt
 
 
 def test_whoever_sees_a_job_stand_still_learns_what_to_do() -> None:
-    three = quorum.standing("7-1-ab", HOME, GUARD, {1: "n1", 2: "n2", 3: "n3"})
+    three = quorum.stalled_message("7-1-ab", HOME, GUARD, {1: "n1", 2: "n2", 3: "n3"})
     assert three == (
         "too few of n2, n3 answer, and its guard n2 may be running it: "
         "start one of them, or, if n2 stays off, mosctl recover --force 7-1-ab"
     )
-    assert "its guard n2 does not answer" in quorum.standing("7-1-ab", HOME, GUARD, {1: "n1", 2: "n2"})
+    assert "its guard n2 does not answer" in quorum.stalled_message("7-1-ab", HOME, GUARD, {1: "n1", 2: "n2"})
 
 
 def _hasty(word: Promise, claim: int, until: float, now: float) -> tuple[Promise, float]:

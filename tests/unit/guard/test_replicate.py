@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mig.checkpoints.disk import Kept, State
+from mig.checkpoints.disk import CheckpointDir, State
 from mig.errors import MigError
 from mig.guard import replicate
 from mig.memory.checkpoint_pages import Damaged, Memory
@@ -23,7 +23,7 @@ FACTS = ProcessFacts(PID, 1234, "boot", "job", 1000, 1000, 1, 7, 7, 0, 0, [7], [
 MOST = 1 << 30
 
 
-def save(kept: Kept, number: int, contents: dict[int, bytes]) -> None:
+def save(kept: CheckpointDir, number: int, contents: dict[int, bytes]) -> None:
     last, memory = kept.last_memory(), kept.memory_for(number, 0)
     memory.begin()
     if last is not None:
@@ -40,7 +40,7 @@ def save(kept: Kept, number: int, contents: dict[int, bytes]) -> None:
     kept.finish(number, State(FACTS, 5.0, "n2", rest={1: b"unread"}, settings=[{"a": 1}]), memory.size)
 
 
-def carry(home: Kept, guard: Kept, number: int, most: int = MOST) -> int:
+def carry(home: CheckpointDir, guard: CheckpointDir, number: int, most: int = MOST) -> int:
     """Send one; what went over the wire."""
     ours, theirs = socket.socketpair()
 
@@ -63,13 +63,13 @@ def carry(home: Kept, guard: Kept, number: int, most: int = MOST) -> int:
 
 
 @pytest.fixture
-def both(tmp_path: Path) -> tuple[Kept, Kept]:
+def both(tmp_path: Path) -> tuple[CheckpointDir, CheckpointDir]:
     for name in ("home", "guard"):
         (tmp_path / name).mkdir()
-    return Kept(tmp_path / "home"), Kept(tmp_path / "guard")
+    return CheckpointDir(tmp_path / "home"), CheckpointDir(tmp_path / "guard")
 
 
-def test_the_guard_gets_what_it_lacks(both: tuple[Kept, Kept]) -> None:
+def test_the_guard_gets_what_it_lacks(both: tuple[CheckpointDir, CheckpointDir]) -> None:
     home, guard = both
     contents = {PAGE * n: bytes([n]) * PAGE for n in range(1, 50)}
     for number, changed in ((1, 0), (2, 3), (3, 5), (4, 7)):
@@ -87,7 +87,7 @@ def test_the_guard_gets_what_it_lacks(both: tuple[Kept, Kept]) -> None:
         guard.drop(n for n in guard.numbers() if n < guard.needed(2))
 
 
-def test_one_that_is_too_large_or_damaged_does_not_count(both: tuple[Kept, Kept]) -> None:
+def test_one_that_is_too_large_or_damaged_does_not_count(both: tuple[CheckpointDir, CheckpointDir]) -> None:
     home, guard = both
     save(home, 1, {PAGE: b"a" * PAGE})
     with pytest.raises(MigError, match="the guard accepts at most 0 MiB"):

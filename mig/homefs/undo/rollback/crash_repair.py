@@ -39,7 +39,7 @@ class _Torn:
     sums: bytearray = field(default_factory=bytearray)
 
 
-def mend(directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT) -> list[str]:
+def repair(directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT) -> list[str]:
     """Repair the log from the mark ``to`` on, and return the reasons if that is impossible.  Raises ``OSError``.
 
     ``failed`` is the latest possible time of the power failure, in ns since 1970; later changes are not the guest's.  For the other

@@ -25,7 +25,7 @@ from mig.homefs.undo.rollback.conflicts import ConflictCheck
 from mig.homefs.undo.rollback.history import History, Look
 from mig.homefs.undo.rollback.progress import Progress
 from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
-from mig.homefs.undo.rollback.steps import ConcurrentWrite, Undoing
+from mig.homefs.undo.rollback.steps import ConcurrentWrite, Rollback
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer import durable
 from mig.homefs.undo.writer.generation import Generation, check, directory_of, numbers_in, read_seen, read_sums, remove_generation
@@ -82,7 +82,7 @@ def undo(
             checked, stopped = progress.checked(directory)
             if stopped:
                 return Result([stopped])
-            work = Undoing(directory, history, tree, steps, data, checked, _lost_s(directory, to, history))
+            work = Rollback(directory, history, tree, steps, data, checked, _lost_s(directory, to, history))
             try:
                 with acting_as(user):
                     work.run(booted=booted)

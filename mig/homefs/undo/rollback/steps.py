@@ -21,7 +21,7 @@ class ConcurrentWrite(Exception):
     """Another process has written to a file after the conflict check."""
 
 
-class Undoing:
+class Rollback:
     """One run of a rollback.  ``data`` returns the descriptor of a generation's old contents; ``lost_s`` is the guest's run time since
     the mark.
     """

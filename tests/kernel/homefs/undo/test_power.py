@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mig.homefs.undo import records as r
-from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.writer import durable
 from tests.support.kernel.homefs_host import REPO, Home, Host, home, host
@@ -50,7 +50,7 @@ def test_the_end_of_the_log_is_torn(home: Home, host: Host, log_directory: str, 
         f.seek(end)
         f.write(r.pack(r.Make(1, b"never made", False))[: chance.randrange(1, 30)])
         f.write(chance.choice((b"", bytes(500), chance.randbytes(500))))
-    assert mend(log_directory, 1, time.time_ns()) == [] and undo(log_directory, 1, lasting=True).conflicts == []
+    assert repair(log_directory, 1, time.time_ns()) == [] and undo(log_directory, 1, lasting=True).conflicts == []
     assert picture(tree) == before
 
 
@@ -64,7 +64,7 @@ def test_a_log_that_has_lost_what_was_on_the_disk_is_refused(home: Home, host: H
     home.proc.wait()
     log = Path(log_directory, "1", "log")
     os.truncate(log, r.BEGINNING.size + 20)
-    assert mend(log_directory, 1, time.time_ns()) == ["the log of what the job has changed since is damaged: its end is missing"]
+    assert repair(log_directory, 1, time.time_ns()) == ["the log of what the job has changed since is damaged: its end is missing"]
 
 
 def test_what_others_have_changed_when_power_is_back_is_not_undone(home: Home, host: Host, log_directory: str) -> None:
@@ -77,5 +77,5 @@ def test_what_others_have_changed_when_power_is_back_is_not_undone(home: Home, h
     failed = time.time_ns()
     while old.stat().st_ctime_ns <= failed:
         old.write_bytes(b"mine")
-    assert mend(log_directory, 1, failed) == []
+    assert repair(log_directory, 1, failed) == []
     assert undo(log_directory, 1).conflicts == [f"{old}: somebody else has changed it"] and old.read_bytes() == b"mine"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mig.guard.files.store import Replica
-from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
 from mig.homefs.undo.rollback.rights import User
 from mig.kernel import libc
@@ -45,7 +45,7 @@ def at(mark: int) -> Picture:
 @pytest.mark.parametrize("power_failed", [False, True])
 @pytest.mark.parametrize("marks", [(1,), (2, 1)])
 def test_its_log_is_undone(marks: tuple[int, ...], power_failed: bool) -> None:
-    assert not power_failed or mend(LOG, marks[0], 1 << 62, user=USER) == []
+    assert not power_failed or repair(LOG, marks[0], 1 << 62, user=USER) == []
     for mark in marks:
         assert undo(LOG, mark, user=USER).conflicts == []
         assert picture(str(WORK)) == at(mark)

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from mig.homefs.undo import records as r
-from mig.homefs.undo.rollback.crash_repair import mend
+from mig.homefs.undo.rollback.crash_repair import repair
 from mig.homefs.undo.rollback.restore import undo
-from mig.homefs.undo.rollback.steps import Undoing
+from mig.homefs.undo.rollback.steps import Rollback
 from mig.kernel import libc
 from tests.support.kernel.homefs_host import Home, home
 from tests.support.kernel.squashed import private_mounts
@@ -53,7 +53,7 @@ class Scene:
         if not power:
             return list(self.home.ask("undo", to=1)["conflicts"])
         self.kill()
-        return mend(self.log, 1, time.time_ns() + r.COARSE_NS) or undo(self.log, 1).conflicts
+        return repair(self.log, 1, time.time_ns() + r.COARSE_NS) or undo(self.log, 1).conflicts
 
     def refuses(self, name: str = "f", *, power: bool = False) -> None:
         path = Path(self.home.here, name)
@@ -164,13 +164,13 @@ def test_a_chmod_between_the_jobs_writes(s: Scene) -> None:
 def test_a_write_while_files_are_put_back(s: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     s.write(b"job")
     s.kill()
-    run = Undoing.run
+    run = Rollback.run
 
     def overtaken(*args: Any, **kw: Any) -> None:
         _write(s.f, b"other")
         run(*args, **kw)
 
-    monkeypatch.setattr(Undoing, "run", overtaken)
+    monkeypatch.setattr(Rollback, "run", overtaken)
     for _ in range(2):
         [why] = undo(s.log, 1).conflicts
         assert why.startswith(f"{s.f}: somebody else has changed it while") and s.f.read_bytes() == OLD + b"jobother"
