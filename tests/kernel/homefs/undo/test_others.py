@@ -121,7 +121,7 @@ def test_a_full_disk_ends_the_log_and_not_the_guest(home: Home, host: Host) -> N
     host = home.host()
     host.run('os.chdir("tree"); os.unlink("sub/other"); open("big", "r+b").write(b"x" * (14 << 20)); open("new", "w").write("new")')
     undone = home.ask("undo", to=1)
-    assert undone["conflicts"] == ["what was changed after mark 1 could not be noted: there was no room on home's disk"]
+    assert undone["conflicts"] == ["the changes after mark 1 could not be logged: there was no room on home's disk"]
     assert Path(tree, "new").read_text() == "new" and Path(tree, "big").read_bytes()[: 14 << 20] == b"x" * (14 << 20)
     before = picture(tree)
     assert home.ask("mark", number=2, directory=room) == {"op": "marked"}
