@@ -1,14 +1,14 @@
-"""The memory of a checkpoint as far as it is not in CRIU's images: on home's disk, where the next one but one takes its place.
+"""Incremental checkpoints: the on-disk store for the part of a checkpoint's memory that is not in CRIU's images.
 
 ::
 
     memory/
-        <pid>.<window>  pages of a process, as the guest numbers it, at their addresses: a sparse file for each TiB of its address space,
-                        because the largest file of ext4 is smaller than that
-        there           which pages there are, and fingerprints of what the files hold.  Missing: nothing can be said of them
+      <pid>.<window>  pages of a process (by its PID in the guest) at their addresses: one sparse file for each TiB of address
+                      space, because ext4 cannot hold a file as large as the whole space
+      there           the index: which pages exist, and their fingerprints. If it is missing, the files' contents are unknown
 
-Two checkpoints have a directory each and share nothing, so one that is damaged leaves the other whole.  Which pages differ in them is seen
-from their fingerprints, all of which are made with one key.
+Two checkpoints have a directory each and share nothing, so damage to one leaves the other intact. A new checkpoint reuses the directory
+of the one before the last. Fingerprints, all made with one key, show which pages differ between the two.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from mig.memory.ranges import join, subtract
 from mig.memory.source.fingerprints import BLOCK, SIZE, Fingerprints
 
 WINDOW = 40
-"""A file is for ``2 ** WINDOW`` bytes of addresses."""
+"""Each file covers ``2 ** WINDOW`` bytes of address space."""
 BATCH = 1 << 20
 """Bytes that are read at a time."""
 THERE = "there"
@@ -40,11 +40,11 @@ Prints = dict[int, bytes]
 
 
 class Damaged(MigError):
-    """A checkpoint is not as it was written."""
+    """A checkpoint's data is missing or differs from what was written."""
 
 
 def windows(start: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """``(window, start, end)`` of each part of a range."""
+    """Split a range at file boundaries, yielding ``(window, start, end)`` for each part."""
     while start < end:
         stop = min(end, (start >> WINDOW) + 1 << WINDOW)
         yield start >> WINDOW, start, stop
@@ -52,13 +52,16 @@ def windows(start: int, end: int) -> Iterator[tuple[int, int, int]]:
 
 
 class Memory:
-    """One checkpoint's.  ``ranges``, ``prints``: what is there, by process; empty where nothing can be said of it.  ``new``: it is to be
-    written."""
+    """The memory of one checkpoint on disk.
+
+    ``ranges`` and ``prints`` give each process's stored pages and their fingerprints, and are empty if the contents are unknown. With
+    ``new``, the files are opened for writing.
+    """
 
     def __init__(self, directory: Path, *, new: bool = False) -> None:
         self.directory, self.new = directory, new
         self.stopped = False
-        """Set from another thread it ends :meth:`follow`."""
+        """Set this from another thread to abort :meth:`follow`."""
         self.key = b""
         self.ranges: dict[int, Ranges] = {}
         self.prints: dict[int, Prints] = {}
@@ -66,7 +69,7 @@ class Memory:
 
     @classmethod
     def load(cls, directory: Path, *, new: bool = False) -> Memory:
-        """Raises :class:`Damaged`, also where there is none."""
+        """Read the index in ``directory``. Raises :class:`Damaged` if it is missing or invalid."""
         memory = cls(directory, new=new)
         try:
             m = wire.unpack((directory / THERE).read_bytes())
@@ -86,7 +89,7 @@ class Memory:
         return sum(b - a for ranges in self.ranges.values() for a, b in ranges)
 
     def file(self, pid: int, window: int) -> int:
-        """A descriptor of one of its files.  Raises ``OSError``."""
+        """Return the cached descriptor of the file for this process and window, opening it if needed. Raises ``OSError``."""
         fd = self._files.get((pid, window))
         if fd is None:
             flags = os.O_RDWR | os.O_CREAT if self.new else os.O_RDONLY
@@ -94,11 +97,11 @@ class Memory:
         return fd
 
     def open_files(self) -> dict[tuple[int, int], int]:
-        """Descriptors by process and window."""
+        """Return the descriptors of the open files, by process and window."""
         return dict(self._files)
 
     def read(self, pid: int, start: int, end: int) -> Iterator[tuple[int, bytes]]:
-        """Address and contents of what a range holds, :data:`BATCH` bytes at a time.  Raises ``OSError``, :class:`Damaged`."""
+        """Yield address and contents of a range in pieces of :data:`BATCH` bytes. Raises ``OSError`` or :class:`Damaged`."""
         for window, a, b in windows(start, end):
             fd = self.file(pid, window)
             for at in range(a, b, BATCH):
@@ -117,7 +120,7 @@ class Memory:
                 at += os.pwrite(fd, view[at - addr : b - addr], at & (1 << WINDOW) - 1)
 
     def check(self) -> None:
-        """Read all of it, and raise :class:`Damaged` where a page is not as it was written.  Blocking."""
+        """Verify every page against its fingerprint, and raise :class:`Damaged` on a mismatch. Blocking."""
         known = Fingerprints(self.key)
         for n, pid in enumerate(self.ranges):
             for number, prints in self.prints[pid].items():
@@ -139,13 +142,15 @@ class Memory:
     # -- the next one ----------------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """The files are about to change: what is known of them is not true any more, even if the power fails now."""
+        """Durably remove the index before the files are changed, so that a power failure cannot leave a stale one."""
         (self.directory / THERE).unlink(missing_ok=True)
         files.sync(str(self.directory))
 
     def follow(self, last: Memory) -> None:
-        """Become as ``last`` is, by copying what differs.  What is damaged there is not taken.  Raises ``OSError``, :class:`Damaged`.
-        Blocking."""
+        """Make this memory equal to ``last`` by copying the pages that differ. Blocking.
+
+        Pages that are damaged in ``last`` get no fingerprint. Raises ``OSError`` or :class:`Damaged`.
+        """
         if self.key != last.key:
             self.clear()
             self.key = last.key
@@ -172,7 +177,7 @@ class Memory:
         return out
 
     def forget(self, pid: int) -> None:
-        """There is no such process any more."""
+        """Delete the files and index entries of a process that no longer exists."""
         for key in [k for k in self._files if k[0] == pid]:
             os.close(self._files.pop(key))
         for f in self.directory.glob(f"{pid}.*"):
@@ -181,7 +186,7 @@ class Memory:
         self.prints.pop(pid, None)
 
     def clear(self) -> None:
-        """Make it empty."""
+        """Delete all files and index entries."""
         self.close()
         for f in self.directory.iterdir():
             f.unlink()
@@ -189,9 +194,10 @@ class Memory:
         self.prints.clear()
 
     def finish(self, ranges: dict[int, Ranges], known: Fingerprints, places: dict[int, int]) -> None:
-        """These pages are there, and nothing else is kept.  ``known``: their fingerprints, by the indices ``places`` (by process).
+        """Complete the checkpoint: keep only the pages in ``ranges``, write the index, and sync everything to disk.
 
-        All of it is on the disk afterwards.  Raises ``OSError``, :class:`Damaged`.  Blocking.
+        ``known`` has the fingerprints, and ``places`` maps each PID to its process index there. Blocking. Raises ``OSError`` or
+        :class:`Damaged`.
         """
         for name in [f.name for f in self.directory.iterdir() if f.name != THERE]:
             number, _, part = name.partition(".")
@@ -211,8 +217,10 @@ class Memory:
         self._save()
 
     def give_up(self, known: Fingerprints, places: dict[int, int]) -> None:
-        """It comes to nothing; what the files hold by now serves the next one, if this machine is not restarted before.  As
-        :meth:`finish`."""
+        """Abort the checkpoint, but record the files' fingerprints so that the next one can reuse the pages until a reboot.
+
+        The arguments are as for :meth:`finish`.
+        """
         self.key, self.ranges = known.key, {}
         self.prints = {pid: prints for pid, index in places.items() if (prints := known.all(index))}
         self._save(boot=pidfd.boot_id())
@@ -232,7 +240,7 @@ class Memory:
 
 
 def differing(mine: Prints, theirs: Prints) -> Ranges:
-    """The pages of which ``theirs`` has a fingerprint, and ``mine`` not the same."""
+    """Return the pages for which ``theirs`` has a fingerprint and ``mine`` has none or a different one."""
     out: Ranges = []
     for number, prints in sorted(theirs.items()):
         before = mine.get(number)

@@ -1,13 +1,13 @@
-"""Chunks of memory on the wire: as they are, or packed where that makes a move shorter.
+"""Adaptive compression of memory chunks: they are compressed only if that makes the move faster.
 
-Which codec pays is arithmetic over what was measured in this very move: the link's rate, and each codec's speed and ratio on this process's
-memory.  A chunk of ``n`` bytes that packs at ``v`` bytes/s to a ``1/q`` of its size, over a link of ``r`` bytes/s, takes
+The codec is chosen from measurements of the current move: the link's throughput, and each codec's speed and ratio on this process's
+memory. For a chunk of ``n`` bytes that compresses at ``v`` bytes/s to ``1/q`` of its size, on a link of ``r`` bytes/s, the time is
 
-    raw     n / r
-    packed  max(n / v, n / (q·r))   packing and sending overlap: there is a core for each
-            n / v + n / (q·r)       they do not
+    raw         n / r
+    compressed  max(n / v, n / (q·r))   if compression and sending overlap, because each has a core
+                n / v + n / (q·r)       otherwise
 
-Demand replies are never packed: one page is 33 µs of a gigabit link, and a thread waits for it.
+Replies to page faults are never compressed: one page takes 33 µs on a gigabit link, and a thread waits for it.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ import zstandard
 from mig.memory.frames import Codec
 
 WORTH = 0.9
-"""A chunk is sent as it is unless its packed form is under this part of it: unpacking costs the destination something too."""
+"""A chunk is sent raw unless it compresses to less than this fraction, because decompression costs the destination time too."""
 ZSTD_LEVEL = 1
 SAMPLE_EVERY = 64
-"""Chunks between two trials of the codecs not in use, so that what was measured stays true of the memory that is sent now."""
-NEWS = 0.2
+"""Chunks between two trials of the unused codecs, which keep the measurements current."""
+SMOOTHING = 0.2
 """Weight of a new measurement in the running means."""
 WINDOW = 1 << 20
-"""Bytes over which the link's rate is taken: much more than what the kernel's buffers swallow at once."""
+"""Bytes over which the link's throughput is measured: much more than the kernel's socket buffers absorb at once."""
 HELD_UP = 0.3
-"""Part of a window that we have to wait in for the link to be what is slow."""
+"""The fraction of a measurement window that the sender must spend blocked for the link to count as the bottleneck."""
 
 
 _Buffer = bytes | bytearray | memoryview
 
 
-class PackingError(ValueError):
-    """A packed chunk does not unpack to the length that it claims."""
+class DecompressionError(ValueError):
+    """A compressed chunk is corrupt, or does not decompress to its announced length."""
 
 
-class Packer:
-    """Packs chunks; keeps compression contexts, so one for each thread."""
+class Compressor:
+    """A chunk compressor. It holds compression contexts, so each thread needs its own."""
 
     def __init__(self) -> None:
         self._zstd = zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_content_size=True, write_checksum=False)
 
     def pack(self, chunk: bytes | memoryview, codec: Codec) -> bytes | memoryview:
-        """The chunk in this codec, whatever its size becomes."""
+        """Compress a chunk with this codec, even if the result is larger."""
         if codec == Codec.LZ4:
             return bytes(lz4.block.compress(chunk, store_size=False))
         if codec == Codec.ZSTD:
@@ -56,64 +56,64 @@ class Packer:
         return chunk
 
 
-class Unpacker:
-    """The other end; one for each thread."""
+class Decompressor:
+    """A chunk decompressor. Each thread needs its own."""
 
     def __init__(self) -> None:
         self._zstd = zstandard.ZstdDecompressor()
 
     def unpack(self, payload: _Buffer, codec: Codec, length: int) -> _Buffer:
-        """Exactly ``length`` bytes, or :class:`PackingError`: a payload is never unpacked to more than it was announced as."""
+        """Decompress a payload to exactly ``length`` bytes, never allocating more. Raises :class:`DecompressionError` otherwise."""
         try:
             if codec == Codec.LZ4:
                 out: _Buffer = bytes(lz4.block.decompress(payload, uncompressed_size=length))
             elif codec == Codec.ZSTD:
                 if zstandard.get_frame_parameters(payload).content_size != length:
-                    raise PackingError(f"a chunk of {length} bytes says otherwise of itself")
+                    raise DecompressionError(f"a chunk of {length} bytes says otherwise of itself")
                 out = self._zstd.decompress(payload, max_output_size=length)
             else:
                 out = payload
         except (lz4.block.LZ4BlockError, zstandard.ZstdError) as e:
-            raise PackingError(f"a chunk does not unpack: {e}") from e
+            raise DecompressionError(f"a chunk does not unpack: {e}") from e
         if len(out) != length:
-            raise PackingError(f"a chunk of {length} bytes unpacks to {len(out)}")
+            raise DecompressionError(f"a chunk of {length} bytes unpacks to {len(out)}")
         return out
 
 
 @dataclass
 class Measured:
-    """Running means of one codec: bytes in a second, bytes in for each byte out."""
+    """The moving averages of one codec: its speed in input bytes per second, and its compression ratio."""
 
     speed: float
     ratio: float
     known: bool = False
 
     def note(self, size: int, packed: int, seconds: float) -> None:
-        """One chunk was packed."""
+        """Record that ``size`` bytes were compressed to ``packed`` bytes in ``seconds``."""
         speed, ratio = size / max(seconds, 1e-9), size / max(packed, 1)
-        w = NEWS if self.known else 1.0
+        w = SMOOTHING if self.known else 1.0
         self.speed += w * (speed - self.speed)
         self.ratio += w * (ratio - self.ratio)
         self.known = True
 
 
-class Chooser:
-    """Which codec for the next chunk.  Pure: it is told what was measured."""
+class CodecChooser:
+    """The policy that picks the codec for each chunk from the measurements that it is given. No I/O."""
 
     def __init__(self, *, free_core: bool, limit: float = 0.0) -> None:
-        """``free_core``: packing does not take time from sending (another core idles).  ``limit``: bytes a second allowed, 0 for all."""
+        """``free_core`` says that an idle core lets compression overlap sending. ``limit`` is in bytes per second; 0 for none."""
         self.free_core = free_core
         self.limit = limit
         self.link = limit
-        """Bytes a second that the link takes; 0 while not known."""
+        """The link's measured throughput in bytes per second; 0 while unknown."""
         self.codecs = {Codec.LZ4: Measured(1e9, 2.0), Codec.ZSTD: Measured(5e8, 3.0)}
         self._chunks = 0
         self._bytes, self._waited, self._since = 0, 0.0, -1.0
 
     def sent(self, size: int, waited: float, now: float) -> None:
-        """``size`` bytes were put on the wire at ``now``, which kept us waiting for ``waited`` seconds.
+        """Record that ``size`` bytes were sent at ``now``, after the sender was blocked for ``waited`` seconds.
 
-        A window in which we waited shows the link's rate.  In one without, the link was not what held us up: it can do that and more.
+        A window in which the sender was blocked shows the link's throughput. Any other window gives only a lower bound.
         """
         if self._since < 0:
             self._since = now - waited
@@ -131,7 +131,7 @@ class Chooser:
         self._bytes, self._waited, self._since = 0, 0.0, now
 
     def cost(self, codec: Codec) -> float:
-        """Seconds for a byte of memory in this codec."""
+        """Estimate the seconds needed to transfer one byte of memory with this codec."""
         if not self.link:
             return 0.0 if codec == Codec.RAW else 1.0
         if codec == Codec.RAW:
@@ -143,12 +143,12 @@ class Chooser:
         return max(pack, send) if self.free_core else pack + send
 
     def best(self) -> Codec:
-        """The cheapest by what is known now; as it is, unless another saves a tenth."""
+        """Return the fastest codec by current measurements, or RAW unless compression saves a tenth."""
         best = min(self.codecs, key=self.cost)
         return best if self.cost(best) < WORTH * self.cost(Codec.RAW) else Codec.RAW
 
     def plain(self, chunks: int) -> bool:
-        """Whether the next so many chunks go as they are, one like the other."""
+        """Return whether the next ``chunks`` chunks can all be sent raw; if so, count them as sent."""
         due = self._chunks % SAMPLE_EVERY + chunks >= SAMPLE_EVERY
         if self.link and (due or not all(m.known for m in self.codecs.values()) or self.best() != Codec.RAW):
             return False
@@ -156,7 +156,7 @@ class Chooser:
         return True
 
     def next(self) -> Codec:
-        """For the next chunk: the cheapest, or now and then another, to know it."""
+        """Return the codec for the next chunk: the fastest, or occasionally another one in order to measure it."""
         self._chunks += 1
         if not self.link:
             return Codec.RAW
@@ -168,10 +168,10 @@ class Chooser:
         return self.best()
 
 
-def pack_best(
-    packer: Packer, chooser: Chooser, chunk: bytes | memoryview, clock: Callable[[], float] = time.perf_counter
+def compress_best(
+    packer: Compressor, chooser: CodecChooser, chunk: bytes | memoryview, clock: Callable[[], float] = time.perf_counter
 ) -> tuple[Codec, bytes | memoryview]:
-    """The chunk as it should be sent: packed by the chooser's codec, or as it is where that gains less than a tenth."""
+    """Return the codec and payload to send: the chunk compressed with the chooser's codec, or raw if that saves less than a tenth."""
     codec = chooser.next()
     if codec == Codec.RAW:
         return codec, chunk

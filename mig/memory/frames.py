@@ -1,13 +1,12 @@
-"""The wire of pages: two TCP connections from a destination's pager to the source's page source, ``demand`` and ``push``.
+"""The wire format for pages, on the two TCP connections (``demand`` and ``push``) from a destination's pager to the page source.
 
-Both begin with the proof of the cluster key and one msgpack message ``{token, role}`` (see :mod:`mig.wire`), with ``marks`` where the
-pager's kernel can mark a page as damaged; the push connection's also
-says what is still ``missing`` (``[[index, start, end], …]``) when it is made again.  After that
+After the TLS handshake, each starts with one :class:`mig.messages.pages.Greeting`. On ``push``, the pager later requests the background
+transfer, listing what is still ``missing`` if it has reconnected. Then:
 
-* the pager sends :data:`REQUEST` records on ``demand`` (one page each), and at the very end one message ``{op: "all"}`` on ``push``;
-* the source sends frames on both: a :data:`HEAD`, then as many bytes as it says.
+* the pager sends one :data:`REQUEST` record for each faulting page on ``demand``, and finally one ``all`` message on ``push``;
+* the source sends frames on both: a :data:`HEAD`, followed by its payload.
 
-Addresses are those of the source process; ``index`` is the process's place in the layout that travels with the images.
+Addresses are those in the source process. ``index`` is the process's position in the layout that is sent with the images.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from typing import NamedTuple
 
 PAGE = 4096
 HEAD = struct.Struct("<QIHBB")
-"""Address, bytes that follow (or, without payload: pages), index of the process, :class:`Kind`, :class:`Codec`."""
+"""A frame header: address, payload bytes (or pages, if there is no payload), process index, :class:`Kind` and :class:`Codec`."""
 REQUEST = struct.Struct("<QHxxxxxx")
-"""Address of the page, index of the process."""
+"""A request for one page: its address and the process index."""
 RAW_LENGTH = struct.Struct("<I")
-"""Before a packed payload: its length when unpacked."""
+"""The uncompressed length, which precedes a compressed payload."""
 CHUNK = 32 << 10
-"""Bytes that are pushed at a time: what a demanded page waits behind (0.26 ms at 1 Gbit/s)."""
+"""Bytes that are pushed at a time, and so may delay a demanded page (0.26 ms at 1 Gbit/s)."""
 MAX_PAYLOAD = 1 << 20
-"""Bytes of one frame, packed or not."""
+"""The maximum size of a frame's payload in bytes, both before and after compression."""
 MAX_PAGES = 0xFFFFFFFF
 
 
@@ -42,7 +41,7 @@ class Kind(IntEnum):
 
 
 class Codec(IntEnum):
-    """How a payload is packed."""
+    """The compression of a frame's payload."""
 
     RAW = 0
     LZ4 = 1
@@ -58,12 +57,12 @@ class Range(NamedTuple):
 
 
 def data(kind: Kind, index: int, addr: int, length: int, codec: Codec = Codec.RAW) -> bytes:
-    """The head of a frame with ``length`` bytes of payload (for a packed one: :data:`RAW_LENGTH` included)."""
+    """Return the header of a frame with ``length`` bytes of payload, including :data:`RAW_LENGTH` if it is compressed."""
     return HEAD.pack(addr, length, index, kind, codec)
 
 
 def note(kind: Kind, index: int = 0, start: int = 0, end: int = 0) -> bytes:
-    """Frames without payload for ``[start, end)``; one, unless the range is over 16 TiB."""
+    """Return the payload-free frames that describe ``[start, end)``: one, unless the range exceeds 16 TiB."""
     out = b""
     while True:
         pages = min((end - start) // PAGE, MAX_PAGES)

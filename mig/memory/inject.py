@@ -1,8 +1,9 @@
-"""Begin to track the writes of running processes: ``python -m mig.memory.inject FD``, and who asks it (:func:`track`).
+"""The injector, which starts dirty page tracking in running processes (``python -m mig.memory.inject FD``), and its client
+:func:`track`.
 
-A process makes a userfaultfd for us, which is taken out of it and closed in it, and its areas are registered while it stands still: for a
-millisecond or two.  In that time the registers of one of its threads are ours, so the one who changes them is a process of its own
-that does nothing else: whoever asked may be killed at any time.
+The injector stops a process for a millisecond or two and makes it create a userfaultfd. It copies that descriptor out, closes it in the
+process, and registers the process's mappings. Meanwhile one thread's registers are modified, so the injector is a dedicated process: its
+client may be killed at any time.
 """
 
 from __future__ import annotations
@@ -34,20 +35,20 @@ Ranges = list[tuple[int, int]]
 
 
 class InjectError(OSError):
-    """The injector failed; the processes run on as before."""
+    """The injector failed; the processes continue unchanged."""
 
 
 def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
-    """For each process an enabled userfaultfd and what is registered with it, or why it cannot be tracked.
+    """Start dirty page tracking. Return, by PID, an enabled userfaultfd and its registered ranges, or the reason for failure.
 
-    ``wanted``: by pid, what may be tracked; an area that touches it is registered as a whole, as it is by then.  Blocking: some
-    milliseconds, 0.1 s where the injector is executed.  Raises :class:`InjectError`.
+    ``wanted`` gives the ranges to track by PID; each mapping that overlaps one is registered as a whole. Blocks for some milliseconds,
+    or 0.1 s if the injector must be executed rather than forked. Raises :class:`InjectError`.
     """
     ours, theirs = socket.socketpair()
     out: dict[int, tuple[int, Ranges] | str] = {}
     with ours:
         with theirs:
-            # not to be ended by what ends us: a group of its own, and no PDEATHSIG
+            # The injector must outlive us, so it gets its own process group and no PDEATHSIG.
             p = spawn.start("mig.memory.inject", str(theirs.fileno()), fds=[theirs.fileno()], own_group=True)
         try:
             ours.settimeout(timeouts.TRACKED())
@@ -68,12 +69,12 @@ def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
             raise InjectError(errno.EIO, f"the injector failed: {e}") from e
         finally:
             ours.close()
-            p.wait()  # it ends by itself, in bounded time: ending it could end a process that it holds
+            p.wait()  # it exits in bounded time; killing it could kill a process that it is tracing
     return out
 
 
 @contextmanager
-def _patience(seconds: float) -> Iterator[None]:
+def _timeout(seconds: float) -> Iterator[None]:
     def late(number: int, frame: FrameType | None) -> None:
         raise TimeoutError("it does not come to a stop")
 
@@ -86,14 +87,14 @@ def _patience(seconds: float) -> Iterator[None]:
 
 
 def _stop_all(pid: int, threads: dict[int, Tracee], seconds: float | None = None) -> None:
-    """Bring every thread to a stop, those born meanwhile too.  Raises ``TimeoutError``, ``OSError``."""
+    """Stop every thread with ptrace, including those created meanwhile. Raises ``TimeoutError`` or ``OSError``."""
     over: set[int] = set()
-    with _patience(seconds or timeouts.STOPPED()):
-        # until a list shows nobody new: who ended since the list before may have started another at its end
+    with _timeout(seconds or timeouts.STOPPED()):
+        # Repeat until a listing shows no new thread: a thread may have created another just before it exited.
         while new := [t for t in procfs.threads(pid) if t not in threads and t not in over]:
             for tid in new:
                 try:
-                    if _over(pid, tid):  # a leader may have ended by itself
+                    if _has_exited(pid, tid):  # a leader may have ended by itself
                         over.add(tid)
                         continue
                     threads[tid] = Tracee(tid)
@@ -103,7 +104,7 @@ def _stop_all(pid: int, threads: dict[int, Tracee], seconds: float | None = None
                     over.add(tid)
 
 
-def _over(pid: int, tid: int) -> bool:
+def _has_exited(pid: int, tid: int) -> bool:
     try:
         return procfs.stat(pid, tid).state in ("Z", "X")
     except ProcessLookupError:
@@ -111,9 +112,10 @@ def _over(pid: int, tid: int) -> bool:
 
 
 def begin(pid: int, wanted: Ranges) -> tuple[int, Ranges]:
-    """An enabled userfaultfd of ``pid``'s and what is registered with it.
+    """Make ``pid`` create a userfaultfd, and return it enabled, with the ranges registered with it.
 
-    Raises ``OSError``: ``InjectedError`` with the errno of the call, ``TimeoutError``, ``EPERM`` for one that is traced already.
+    Raises ``OSError``: ``InjectedError`` with the injected call's errno, ``TimeoutError``, or ``EPERM`` if the process is already
+    traced.
     """
     threads: dict[int, Tracee] = {}
     try:
@@ -144,7 +146,7 @@ def _make(pid: int, t: Tracee) -> int:
 
 
 def _areas(pid: int, wanted: Ranges) -> Ranges:
-    """Whole areas of private anonymous memory that touch what is wanted."""
+    """Return the private anonymous mappings that overlap ``wanted``, each as a whole."""
     out = []
     known = PageMap(join(wanted))
     for m in procfs.maps(pid):
@@ -153,8 +155,8 @@ def _areas(pid: int, wanted: Ranges) -> Ranges:
     return out
 
 
-def _hurry() -> None:
-    """A process stands still for as long as we take: on a busy machine that is mostly the wait for a CPU."""
+def _raise_priority() -> None:
+    """Raise this process's priority. The target stays stopped while it runs, and on a busy machine most of that is waiting for a CPU."""
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
     except OSError:  # a container without a share of real time
@@ -162,21 +164,21 @@ def _hurry() -> None:
             os.setpriority(os.PRIO_PROCESS, 0, -20)
 
 
-def _say(control: socket.socket, m: Tracked) -> None:
+def _reply(control: socket.socket, m: Tracked) -> None:
     wire.send(control, **m.to_map())
 
 
 def _try(control: socket.socket, pid: int, ranges: Ranges) -> int:
-    _hurry()
+    _raise_priority()
     try:
         fd, registered = begin(pid, ranges)
     except TimeoutError:
         return AGAIN
     except OSError as e:
-        _say(control, Tracked(error=str(e)))
+        _reply(control, Tracked(error=str(e)))
         return 0
     try:
-        _say(control, Tracked(ranges=registered))
+        _reply(control, Tracked(ranges=registered))
         socket.send_fds(control, [b"f"], [fd])
     finally:
         os.close(fd)
@@ -184,7 +186,7 @@ def _try(control: socket.socket, pid: int, ranges: Ranges) -> int:
 
 
 def _answer(control: socket.socket, pid: int, ranges: Ranges) -> None:
-    """Each try is a process: only the end of a tracer lets go of a thread that has not come to its stop."""
+    """Inject into one process, with retries. Each attempt forks, because only the tracer's exit releases a thread that has not stopped."""
     for left in reversed(range(TRIES)):
         child = os.fork()
         if not child:
@@ -196,11 +198,11 @@ def _answer(control: socket.socket, pid: int, ranges: Ranges) -> None:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         if code != AGAIN:
             if code:
-                _say(control, Tracked(error=f"an injector ended with status {code}"))
+                _reply(control, Tracked(error=f"an injector ended with status {code}"))
             return
         if left:
             time.sleep(BETWEEN)
-    _say(control, Tracked(error="a thread of it does not come to a stop"))
+    _reply(control, Tracked(error="a thread of it does not come to a stop"))
 
 
 def main() -> None:

@@ -1,10 +1,12 @@
-"""Which way memory goes: the ladder of modes, chosen from what both nodes can do, the process, and what the caller wants.  Pure.
+"""Choose a move's memory transfer mode from what both nodes support, the process and the caller's wish. No I/O.
 
-``pre-copy``   pages are sent while the process runs, what was written meanwhile follows after the resume
-``post-copy``  memory stays hidden from the dump and follows after the resume
-``full``       everything is dumped, sent and restored in the pause
+In order of preference:
 
-Beside the ladder stands ``pre-copy-only``: as ``pre-copy``, but what was written meanwhile goes in the pause, so that nothing stays behind.
+* ``pre-copy``: pages are sent while the process runs, and pages dirtied meanwhile follow after the resume.
+* ``post-copy``: memory is hidden from the dump, and follows after the resume.
+* ``full``: all memory is dumped, sent and restored during the pause.
+
+``pre-copy-only`` is like ``pre-copy``, but sends the remaining dirty pages during the pause, so that nothing stays on the source.
 """
 
 from __future__ import annotations
@@ -16,23 +18,29 @@ from mig import installation
 Mode = Literal["pre-copy", "pre-copy-only", "post-copy", "full"]
 MODES = ("auto", "pre-copy", "pre-copy-only", "post-copy", "full")
 LEAVING = "leaving"
-"""What is wanted where the node may go down when its guests have left: nothing may stay behind.  Not a mode that a user can name."""
+"""The mode requested when the node may shut down after its guests leave, so that no memory may stay behind. Users cannot name it."""
 _GOES_DOWN = "its node may go down: nothing may stay behind"
 WORTH_HIDING = 3 << 20
-"""Bytes of memory from which on it pays to leave them out of the dump: below, a dump takes less than what hiding adds."""
+"""The least memory, in bytes, that is worth hiding from the dump. Below it, hiding costs more than dumping."""
 FOR_EACH = 64 << 10
-"""And so many more for each further process, all of which the pager has to know."""
+"""Bytes added to :data:`WORTH_HIDING` for each further process, because the pager must set up each one."""
 WORTH_PRECOPY = 64 << 20
-"""Bytes from which on it pays to send pages before the freeze.  Somebody waits for who is connected while it fetches the first pages it
-needs: there it pays from :data:`WORTH_HIDING` on."""
+"""The least memory, in bytes, that is worth pre-copying. For a process with network sockets the threshold is :data:`WORTH_HIDING`,
+because its peers would wait during its first page faults.
+"""
 
 
 class Situation(NamedTuple):
-    """``hideable``: bytes of memory that can be left out; ``record_locks``: the process holds POSIX locks; ``lazy``: userfaultfd and
-    CRIU's lazy restore are there on this node; ``no_shim``: why CRIU cannot be made to leave anything out, or pages cannot be sent;
-    ``connected``: the process has network sockets.
+    """The facts that determine the transfer mode.
 
-    (``migrate`` imports this module; with a dataclass it would take a quarter longer to start.)"""
+    * ``hideable``: bytes of memory that can be hidden from the dump.
+    * ``record_locks``: the process holds POSIX locks.
+    * ``lazy``: this node has userfaultfd and CRIU's lazy restore.
+    * ``no_shim``: why memory cannot be hidden from CRIU, or pages cannot be sent.
+    * ``connected``: the process has network sockets.
+
+    This is no dataclass because ``migrate`` imports this module, and would take a quarter longer to start.
+    """
 
     hideable: int
     record_locks: bool = False
@@ -43,7 +51,7 @@ class Situation(NamedTuple):
 
 
 def choose(wanted: str, s: Situation) -> tuple[Mode, str]:
-    """The mode, and why not a higher one (``""``: it is the highest, or was asked for)."""
+    """Return the transfer mode, and why no better one was chosen ("" if it is the best or was requested)."""
     if wanted == "full":
         return "full", ""
     if not s.lazy:

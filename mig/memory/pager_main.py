@@ -1,6 +1,6 @@
-"""``python -m mig.memory.pager_main CONTROL``: the pager's process, started by the keeper before the cell.
+"""The pager's process, ``python -m mig.memory.pager_main CONTROL``, which the keeper starts before the cell.
 
-What it and the keeper say on CONTROL is in :mod:`mig.messages.pager`.
+The protocol on CONTROL is in :mod:`mig.messages.pager`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mig.kernel import libc, uffd
 from mig.memory.pager import fd_holder
 from mig.memory.pager.eventlog import EventLog
 from mig.memory.pager.pager import Pager
-from mig.memory.pager.time_slices import Turns
+from mig.memory.pager.time_slices import TimeSlicer
 from mig.messages import pager as messages
 from mig.messages.message import Message, read
 from mig.messages.pages import Greeting
@@ -34,12 +34,12 @@ from mig.trust.direct import Direct
 log = logging.getLogger(__name__)
 
 REFUSED = 3.0
-"""Seconds of refused connections after which the source is gone: its machine answers, and nobody listens."""
+"""Seconds of refused connections after which the page source counts as gone: its machine responds, but nothing listens."""
 REFUSED_ELSEWHERE = 30.0
-"""The same where the source's node has another address by now: it opens its port there when it has noticed."""
+"""The same timeout if the source's node has changed its address, because it listens there only after noticing the change."""
 RETRY = 0.25
 LATE = 60.0
-"""Seconds in which a source that cannot be reached is told that its memory is not needed any more."""
+"""Seconds to keep trying to tell an unreachable source that its memory is no longer needed."""
 
 
 def _connect(node: int, addr: str, port: int, token: bytes) -> tuple[Direct, Direct]:
@@ -56,20 +56,20 @@ def _layout(processes: list[Any]) -> list[tuple[int, int, list[tuple[int, int]]]
 
 
 class Process:
-    """The pager, its connections and its messages."""
+    """The pager's process: its connections to the keeper and the page source, and its fd holders."""
 
     def __init__(self, control: socket.socket) -> None:
         self.control = control
         self.start = messages.Begin.from_map(wire.recv(control))
         self.cell = Path(self.start.cell)
-        self.guards: dict[int, int] = {}  # pid by pidfd
+        self.holders: dict[int, int] = {}  # pid by pidfd
         self.pairs: queue.SimpleQueue[tuple[Direct, Direct] | str] = queue.SimpleQueue()
         self.gone = False  # the source, and we do not need it
         self.placed = self.released = False
         self.bell, self.ring = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
     def run(self) -> None:
-        """Serve until everything has arrived, or the keeper says that it is of no use any more."""
+        """Serve faults until all memory is installed or the keeper ends the transfer."""
         adopt = self.start.adopt
         listener = None if adopt else socket.socket(socket.AF_UNIX)
         events = EventLog()
@@ -85,8 +85,8 @@ class Process:
                 pager.guest.layout(_layout(adopt.processes))
                 old = EventLog(libc.pidfd_getfd(adopt.guardian, adopt.log))
                 pager.take_over(adopt.guardian, old, whole=adopt.whole)
-            while len(self.guards) < fd_holder.COUNT:
-                self._guard()
+            while len(self.holders) < fd_holder.COUNT:
+                self._start_holder()
         except (OSError, EOFError, KeyError) as e:
             self.say(messages.Failed(error=str(e) or type(e).__name__))
             return
@@ -94,46 +94,46 @@ class Process:
             pager.connected(*pair)
         else:
             self._reconnect()  # it may not have been told yet that it is not needed any more
-        for fd in self.guards:
+        for fd in self.holders:
             pager.poll.register(fd, select.EPOLLIN)
-        self.say(messages.Connected(guardians=list(self.guards.values()), log=events.fd))
+        self.say(messages.Connected(guardians=list(self.holders.values()), log=events.fd))
         if adopt and adopt.pushing:
             pager.start_push(again=True)
         try:
             self._loop(pager)
         except (OSError, EOFError, InjectedFault):
-            log.exception("the pager fails; the guardian holds the guest's memory")
+            log.exception("the pager has failed; the fd holders keep the guest's memory registered")
             os._exit(1)
-        for fd in self.guards:
+        for fd in self.holders:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(fd, signal.SIGKILL)
 
-    def _guard(self) -> int:
-        """Have another guardian; its pidfd."""
+    def _start_holder(self) -> int:
+        """Start another fd holder, and return its pidfd."""
         pid = fd_holder.start(self.start.keeper, self.cell)
         fd = os.pidfd_open(pid)
-        self.guards[fd] = pid
+        self.holders[fd] = pid
         return fd
 
-    def _guard_again(self, pager: Pager, fd: int) -> None:
-        """One of ours died: another at once."""
-        fresh = self._guard()
+    def _replace_holder(self, pager: Pager, fd: int) -> None:
+        """Replace the dead fd holder whose pidfd is ``fd``."""
+        fresh = self._start_holder()
         pager.poll.register(fresh, select.EPOLLIN)
         pager.poll.unregister(fd)
         os.close(fd)
-        os.waitpid(self.guards.pop(fd), 0)
-        log.warning("a guardian died; %d is another", self.guards[fresh])
-        self.say(messages.Guardians(pids=list(self.guards.values())))
+        os.waitpid(self.holders.pop(fd), 0)
+        log.warning("an fd holder died; %d replaces it", self.holders[fresh])
+        self.say(messages.Guardians(pids=list(self.holders.values())))
 
     def _first_pair(self) -> tuple[Direct, Direct]:
         return _connect(self.start.node, self._addr(), self.start.port, self.start.token)
 
     def _addr(self) -> str:
-        """Where the source's node is now."""
+        """Return the current address of the source's node."""
         return links.addresses().of(self.start.node) or self.start.addr
 
     def say(self, m: Message) -> None:
-        """To the keeper, which notices by itself when we end; that it has ended is the guardian's business."""
+        """Send a message to the keeper, ignoring errors: the fd holders deal with a dead keeper."""
         with contextlib.suppress(OSError):
             wire.send(self.control, **m.to_map())
 
@@ -141,14 +141,14 @@ class Process:
         pager.poll.register(self.control, select.EPOLLIN)
         pager.poll.register(self.bell, select.EPOLLIN)
         reported = 0.0
-        half, whole, turns = 0, pager.whole, Turns()
+        half, whole, turns = 0, pager.whole, TimeSlicer()
         while not (pager.finished() and self._released(pager)):
             fds = pager.ready(1.0 if pager.idle else turns.rest() if pager.pushing else 0)
-            if self.control.fileno() in fds and not self._obey(pager):
+            if self.control.fileno() in fds and not self._handle_command(pager):
                 fd_holder.end(self.cell)  # the keeper died: nothing may run any more when the userfaultfds are closed
                 return
-            for fd in [fd for fd in fds if fd in self.guards]:
-                self._guard_again(pager, fd)
+            for fd in [fd for fd in fds if fd in self.holders]:
+                self._replace_holder(pager, fd)
             if self.bell in fds:
                 os.read(self.bell, 64)
                 self._reconnected(pager)
@@ -167,13 +167,15 @@ class Process:
         self._linger(pager)
 
     def _released(self, pager: Pager) -> bool:
-        """Everything is in its place: whether the keeper has let go of its duplicates.  Until then new pages are served as before."""
+        """Report once that all pages are installed, and return whether the keeper has closed its userfaultfds. Faults are served until
+        then.
+        """
         if not self.placed:
             self.placed = True
             self.say(messages.Placed())
         return self.released or pager.over
 
-    def _obey(self, pager: Pager) -> bool:
+    def _handle_command(self, pager: Pager) -> bool:
         try:
             m = read(wire.recv(self.control), *messages.ORDERS)
         except (EOFError, OSError):
@@ -193,7 +195,7 @@ class Process:
         return True
 
     def _linger(self, pager: Pager) -> None:
-        """The source's last frames are read and dropped, so that our last word is not lost with a reset connection."""
+        """Read and discard the source's last frames, so that closing does not reset the connection and lose our final message."""
         s = pager.push.sock if pager.push is not None and pager.released else self._again(pager)
         if s is None:
             return
@@ -204,7 +206,7 @@ class Process:
                 pass
 
     def _again(self, pager: Pager) -> Direct | None:
-        """The connection was lost when everything had come: the source is told on another one, if it is still there."""
+        """Release the source over a new connection, if the old one was lost after all memory had arrived."""
         if pager.released:
             return None
         pair: tuple[Direct, Direct] | str = ""

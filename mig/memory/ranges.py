@@ -1,21 +1,21 @@
-"""Which pages of a guest have not arrived yet, and where in the source's address space each of them lies.
+"""Track which pages of a guest have not arrived yet, and where each lies in the source's address space. No I/O.
 
-Pure bookkeeping over what a userfaultfd tells of a guest that already runs: it unmaps, discards, moves memory and forks while its pages
-are on their way.  Addresses and lengths are bytes, multiples of the page size by the caller's word; ranges are half open.
+The guest already runs during post-copy, and may unmap, discard or move memory and fork; userfaultfd reports each of these. Addresses and
+lengths are in bytes and must be page-aligned. Ranges are half-open.
 
-The rules of the kernel that a caller has to keep (``fs/userfaultfd.c``), or a page is placed where it does not belong any more:
+A caller must follow these rules of the kernel (``fs/userfaultfd.c``), or it may install a page where it no longer belongs:
 
-* A read gives page faults *before* events that happened earlier.  While an event is unread, ``UFFDIO_COPY`` and ``UFFDIO_ZEROPAGE``
-  answer ``EAGAIN``.  So: at ``EAGAIN`` note what was placed so far, read the events, feed them in here, and **look the address up
-  again**; a fault at an address that is not missing here is a zero page only when ``UFFDIO_ZEROPAGE`` then succeeds.
-* One thread reads events and places pages, or both under one lock: between the reading of ``REMOVE`` and its entry here nothing may be
-  placed.
-* ``UFFDIO_COPY`` never overwrites (``EEXIST``): such a page counts as arrived.  ``ENOENT`` is said too early: the kernel looks for the
-  area before it looks for calls under way, and takes one area at a time.  Only for a single page, with no call under way and nothing
-  unread, it means dropped: not mapped, or mapped anew; wake whoever waits there, and he gets his signal.  ``ESRCH``: the address space has
-  ended or was left by ``execve``.
-* ``FORK`` is the copy of its parent at the moment of the reading: the kernel lets no page be placed between the fork and that.
-* Two threads' calls that overlap in time may have their events queued in the other order: :mod:`mig.memory.pager.event_order`.
+* A read returns page faults *before* events that happened earlier. While an event is unread, ``UFFDIO_COPY`` and ``UFFDIO_ZEROPAGE``
+  fail with ``EAGAIN``. On ``EAGAIN``, record what was installed so far, read and apply the events, and **look the address up again**. A
+  fault at an address that is not missing is a zero page only if ``UFFDIO_ZEROPAGE`` then succeeds.
+* One thread, or one lock, must cover both reading events and installing pages: nothing may be installed between reading a ``REMOVE`` and
+  applying it here.
+* ``UFFDIO_COPY`` never overwrites (``EEXIST``); such a page counts as arrived. ``ENOENT`` can be premature, because the kernel looks up
+  the mapping before it checks for calls in progress, and handles one mapping at a time. Only for a single page, with no call in progress
+  and no unread event, does it mean that the page was unmapped or remapped; wake the waiting thread, which then gets its signal.
+  ``ESRCH`` means that the address space has ended, by exit or ``execve``.
+* At ``FORK``, the child is a copy of its parent as of the read, because the kernel installs no page between the fork and that read.
+* Concurrent calls by two threads may have their events queued in reverse order: see :mod:`mig.memory.pager.event_order`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 
 class Piece(NamedTuple):
-    """``[start, end)`` of the guest is missing, and is to be had from ``source`` on at the source."""
+    """A missing range ``[start, end)`` of the guest, whose contents begin at address ``source`` in the source process."""
 
     start: int
     end: int
@@ -34,10 +34,10 @@ class Piece(NamedTuple):
 
 
 class PageMap:
-    """The missing pages of one address space.  Every source page is missing at one place of it at the most."""
+    """The missing pages of one address space. Each source page is missing at no more than one address."""
 
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
-        """``ranges``: missing at first, at the same addresses as at the source."""
+        """Start with ``ranges`` missing, at the same addresses as in the source."""
         joined = join(ranges)
         self._starts = [start for start, _ in joined]
         self._ends = [end for _, end in joined]
@@ -53,22 +53,22 @@ class PageMap:
         return bool(self._starts)
 
     def copy(self) -> PageMap:
-        """What a forked child has."""
+        """Return an independent copy, as a forked child needs."""
         m = PageMap()
         m._starts, m._ends, m._shifts, m._moved = self._starts[:], self._ends[:], self._shifts[:], self._moved[:]
         m.bytes = self.bytes
         return m
 
     def add(self, start: int, end: int, source: int | None = None) -> None:
-        """``[start, end)`` is missing; what was known of it before is forgotten.  ``source``: where it lies there, if not at ``start``."""
+        """Mark ``[start, end)`` as missing, replacing any earlier entry. ``source`` is its source address, if that is not ``start``."""
         if start < end:
             self.drop(start, end)
             self._put(Piece(start, end, start if source is None else source))
 
     def find(self, addr: int, limit: int = 0) -> Piece | None:
-        """The missing piece at the page of ``addr`` (any byte of a page that begins a piece or lies in one), or None: it reads as zero.
+        """Return the missing piece that begins at ``addr``, or None if that address is not missing and so reads as zero.
 
-        It begins at ``addr`` and ends where the run of pages with neighbouring sources ends, or after ``limit`` bytes (0: no limit).
+        The piece ends where its source addresses stop being contiguous, or after ``limit`` bytes (0: no limit).
         """
         i = bisect_right(self._starts, addr) - 1
         if i < 0 or self._ends[i] <= addr:
@@ -77,7 +77,7 @@ class PageMap:
         return Piece(addr, end, addr + self._shifts[i])
 
     def after(self, addr: int) -> int | None:
-        """Where the first missing piece begins that lies at ``addr`` or behind; None when there is none."""
+        """Return the start of the first missing piece at or after ``addr``, or None."""
         i = bisect_left(self._starts, addr)
         return self._starts[i] if i < len(self._starts) else None
 
@@ -90,7 +90,7 @@ class PageMap:
         return out
 
     def ahead(self, start: int, end: int, size: int, pieces: int) -> list[Piece]:
-        """The first of what is missing in ``[start, end)``: ``size`` bytes and so many pieces at the most."""
+        """Return the first missing pieces in ``[start, end)``, limited to ``size`` bytes and ``pieces`` pieces."""
         out: list[Piece] = []
         i, j = self._span(start, end)
         for k in range(i, min(j, i + pieces)):
@@ -103,7 +103,7 @@ class PageMap:
         return out
 
     def places(self, source: int, source_end: int) -> list[Piece]:
-        """Where the source's ``[source, source_end)`` is missing here."""
+        """Return the missing pieces whose contents lie in the source range ``[source, source_end)``."""
         out = [p for p in self.within(source, source_end) if p.source == p.start] if self._starts else []
         if self._moved:
             i = bisect_right(self._moved, (source, 0, 0)) - 1
@@ -116,7 +116,7 @@ class PageMap:
         return out
 
     def drop(self, start: int, end: int) -> list[Piece]:
-        """``[start, end)`` has arrived, or was unmapped or discarded; returns what of it was missing."""
+        """Remove ``[start, end)``, which has arrived or was unmapped or discarded. Return the pieces of it that were missing."""
         i, j = self._span(start, end)
         if i == j:
             return []
@@ -136,14 +136,14 @@ class PageMap:
         return gone
 
     def move(self, old: int, new: int, length: int) -> None:
-        """``mremap``: what was missing in ``[old, old + length)`` is missing from ``new`` on; what ``new`` had was unmapped by it."""
+        """Apply an ``mremap``: move the missing pages of ``[old, old + length)`` to ``new``, replacing whatever was there."""
         taken = self.drop(old, old + length)
         self.drop(new, new + length)
         for p in taken:
             self._put(Piece(p.start - old + new, p.end - old + new, p.source))
 
     def clear(self) -> None:
-        """Nothing is missing any more: the address space is gone."""
+        """Remove all missing pages, because the address space is gone."""
         self.__init__()  # type: ignore[misc]
 
     def _span(self, start: int, end: int) -> tuple[int, int]:
@@ -175,8 +175,8 @@ class PageMap:
         self._starts[i:j], self._ends[i:j], self._shifts[i:j] = [start], [end], [shift]
 
 
-class Place(NamedTuple):
-    """Where one piece of the source's memory is to be placed: into which address space, and where there."""
+class Placement(NamedTuple):
+    """A range in one address space at which a piece of the source's memory must be installed."""
 
     space: int
     start: int
@@ -185,45 +185,45 @@ class Place(NamedTuple):
 
 
 class Spaces:
-    """The address spaces of a guest and of the children that it forked meanwhile, each named by a number of the caller's (its uffd)."""
+    """The missing pages of a process and of the children that it forks during post-copy. Each address space is keyed by its userfaultfd."""
 
     def __init__(self) -> None:
         self.missing: dict[int, PageMap] = {}
 
     def open(self, space: int, ranges: Iterable[tuple[int, int]]) -> None:
-        """An address space of the images: ``ranges`` of it are missing, at the source's addresses."""
+        """Add a restored address space in which ``ranges`` are missing, at the source's addresses."""
         self.missing[space] = PageMap(ranges)
 
     def fork(self, space: int, child: int) -> None:
-        """Event FORK of ``space``: the new descriptor stands for ``child``."""
+        """Apply a FORK event: ``child`` lacks the same pages as its parent ``space``."""
         self.missing[child] = self.missing[space].copy()
 
     def remove(self, space: int, start: int, end: int) -> None:
-        """Event REMOVE or UNMAP: whatever is on its way for this range is not wanted any more."""
+        """Apply a REMOVE or UNMAP event: the pages in this range are no longer needed."""
         self.missing[space].drop(start, end)
 
     def remap(self, space: int, old: int, new: int, length: int) -> None:
-        """Event REMAP."""
+        """Apply a REMAP event: the missing pages move with their mapping."""
         self.missing[space].move(old, new, length)
 
     def close(self, space: int) -> None:
-        """The address space has ended (``ESRCH``); not an error for one that is not known."""
+        """Forget an address space that has ended (``ESRCH``). An unknown one is ignored."""
         self.missing.pop(space, None)
 
     def find(self, space: int, addr: int, limit: int = 0) -> Piece | None:
-        """See :meth:`PageMap.find`; ``addr`` is the beginning of a page."""
+        """Return the missing piece of ``space`` that begins at the page ``addr``, or None; see :meth:`PageMap.find`."""
         return self.missing[space].find(addr, limit)
 
-    def places(self, source: int, source_end: int) -> list[Place]:
-        """Everywhere that ``[source, source_end)`` of the source is still missing: its bytes are to be placed at each."""
-        return [Place(space, *p) for space, m in self.missing.items() for p in m.places(source, source_end)]
+    def places(self, source: int, source_end: int) -> list[Placement]:
+        """Return every place, in all address spaces, where the source range ``[source, source_end)`` is still missing."""
+        return [Placement(space, *p) for space, m in self.missing.items() for p in m.places(source, source_end)]
 
     def arrived(self, space: int, start: int, end: int) -> None:
-        """``[start, end)`` has been placed (or was there already, or is not mapped any more)."""
+        """Record that ``[start, end)`` has been installed, was already present, or is no longer mapped."""
         self.missing[space].drop(start, end)
 
     def left(self) -> list[tuple[int, int]]:
-        """Every source range that is missing anywhere, in order, joined."""
+        """Return the sorted, merged source ranges that are missing in any address space."""
         return join((p.source, p.source + p.end - p.start) for m in self.missing.values() for p in m)
 
     def __bool__(self) -> bool:
@@ -262,13 +262,13 @@ def subtract(ranges: Iterable[tuple[int, int]], without: Iterable[tuple[int, int
 
 
 def within(ranges: Sequence[tuple[int, int]], start: int, end: int) -> list[tuple[int, int]]:
-    """What lies between ``start`` and ``end`` of ranges that are in order and without overlaps; quick however many they are."""
+    """Clip sorted, disjoint ranges to ``[start, end)``, using binary search."""
     first, last = bisect_right(ranges, start, key=lambda r: r[1]), bisect_left(ranges, end, key=lambda r: r[0])
     return intersect(ranges[first:last], [(start, end)])
 
 
 def intersect(one: Sequence[tuple[int, int]], other: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """What is in both of two lists of ranges, each in order and without overlaps."""
+    """Return the intersection of two lists of sorted, disjoint ranges."""
     out = []
     i = j = 0
     while i < len(one) and j < len(other):

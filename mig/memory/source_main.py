@@ -1,10 +1,10 @@
-"""``python -m mig.memory.source_main CONTROL LISTENER``: the page source of one move, a helper of the agent or keeper that is its source.
+"""The page source of one move, ``python -m mig.memory.source_main CONTROL LISTENER``: a helper of the source's agent or keeper.
 
-It keeps nothing that could be lost with it: the memory is in the frozen process (read by descriptors of its /proc/PID/mem that pin the
-address space, whatever the process execs meanwhile), what has arrived is known to the pager, and the listener is its parent's, which
-starts another when this one dies.
+The helper has no state that its death could lose. The memory is in the frozen process, read through descriptors of /proc/PID/mem that
+pin the address space even across an exec. The pager knows what has arrived. The listener belongs to the parent, which restarts a dead
+helper.
 
-What it and its parent say on CONTROL is in :mod:`mig.messages.page_source`, what the pager says in :mod:`mig.messages.pages`.
+The protocol with the parent is in :mod:`mig.messages.page_source`, and that with the pager in :mod:`mig.messages.pages`.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from mig.memory import frames
 from mig.memory.frames import CHUNK, PAGE, Kind, Range
 from mig.memory.ranges import subtract
 from mig.memory.source import on_disk, precopy, tracking
-from mig.memory.source.final_copy import Copied, Room, copy, copy_ahead
+from mig.memory.source.final_copy import CopyBuffer, PageCopy, copy, copy_ahead
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.push_order import WIDEST
 from mig.memory.source.pusher import Memory, MemoryLost, Pusher, Served
-from mig.memory.source.send_queue import Todo, hot_last
+from mig.memory.source.send_queue import SendQueue, hot_last
 from mig.memory.source.sender import Sender
 from mig.memory.source.store import Store
 from mig.messages import pages
@@ -43,24 +43,25 @@ from mig.trust.direct import Connection
 log = logging.getLogger(__name__)
 
 SEND_BUFFER, EARLY_BUFFER = 64 << 10, 512 << 10
-"""Bytes that may wait in the kernel: a demanded page waits behind them; before the freeze it is the images that do."""
+"""Socket buffer sizes in bytes, after and before the freeze. Buffered data delays demanded pages, or before the freeze the images."""
 SWITCH = 0.0002
-"""Seconds for which one thread may keep the others of this process waiting: a demanded page needs its turn three times."""
+"""The interpreter's thread switch interval in seconds. It is short because a demanded page needs the GIL three times."""
 AHEAD = 512 << 10
-"""Bytes of what was written last that go beside the restore: the guest needs them at once.  More would keep the images from their way:
-these take 4 ms at 1 Gbit/s."""
+"""Bytes of the hottest pages that are sent during the restore, because the guest needs them at once. They take 4 ms at 1 Gbit/s; more
+would delay the images.
+"""
 _HANDSHAKES = 64
-"""Connections that may be about to prove who they are; each has a thread."""
+"""The maximum number of concurrent TLS handshakes, each of which has a thread."""
 _ZERO = bytes(PAGE)
 _ROOM = 1.5
-"""For a copy of what is written until a pause: times what was written before."""
+"""The size of a checkpoint's copy buffer, as a multiple of the dirty bytes in the last scan."""
 
 
 class Plan(NamedTuple):
-    """What has to be told of and to be sent after the resume: pages that hold nothing, and all that the destination has not."""
+    """The work of post-copy: the ``empty`` ranges to announce as zero, and the queue of pages to send."""
 
     empty: list[Range]
-    todo: Todo
+    todo: SendQueue
 
 
 class PageServer:
@@ -71,10 +72,10 @@ class PageServer:
         self.frozen: dict[int, Memory] = {}
         self.memories: Mapping[int, Served] = self.frozen
         self.processes: list[precopy.Process] = []
-        self.ahead: dict[int, Copied] = {}  # of a checkpoint, while CRIU dumped
-        self.copies: dict[int, Copied] = {}
+        self.ahead: dict[int, PageCopy] = {}  # of a checkpoint, while CRIU dumped
+        self.copies: dict[int, PageCopy] = {}
         self.tracker: precopy.Tracker = precopy.NoTracking()
-        self.todo = Todo(())
+        self.todo = SendQueue(())
         self.lock = threading.Lock()
         self.handshakes = threading.Semaphore(_HANDSHAKES)
         self.ready = threading.Event()
@@ -83,7 +84,7 @@ class PageServer:
         self.plan: Plan | None = None  # for the connection that filled the store
         self.filled: Store | None = None
         self.had: Fingerprints | None = None  # what home has of a checkpoint
-        self.room: Room | None = None
+        self.room: CopyBuffer | None = None
         self.push_conn: Connection | None = None
         self.sender: Sender | None = None
         self.connected = threading.Event()
@@ -92,7 +93,7 @@ class PageServer:
         self.ended = False
 
     def run(self) -> None:
-        """Until the parent closes the control socket."""
+        """Handle the parent's commands until it closes the control socket."""
         threading.Thread(target=self._accept, daemon=True).start()
         while True:
             try:
@@ -109,11 +110,11 @@ class PageServer:
                 case Saved():
                     for process, addr, page in m.pages:
                         self.frozen[int(process)].saved[int(addr)] = bytes(page)
-                    self._say(Done())
+                    self._report(Done())
                 case Rounds():
                     threading.Thread(target=self._rounds, args=(m,), daemon=True).start()
 
-    def _say(self, m: Message) -> None:
+    def _report(self, m: Message) -> None:
         with self.lock:
             wire.send(self.control, **m.to_map())
 
@@ -132,19 +133,19 @@ class PageServer:
             )
             done = self.tracker.rounds()
             if self.had is not None:
-                self.room = Room(round(_ROOM * self.tracker.last()))
+                self.room = CopyBuffer(round(_ROOM * self.tracker.last()))
         except OSError as e:
-            self._say(Failed(error=str(e)))
+            self._report(Failed(error=str(e)))
         except Exception as e:  # whoever waits for us must not wait for ever
             log.exception("pre-copy")
-            self._say(Failed(error=f"{type(e).__name__}: {e}"))
+            self._report(Failed(error=f"{type(e).__name__}: {e}"))
         else:
-            self._say(Done(rounds=done.rounds, wire=done.wire, bytes=done.bytes, why=self.tracker.why))
+            self._report(Done(rounds=done.rounds, wire=done.wire, bytes=done.bytes, why=self.tracker.why))
 
     # -- from the freeze on ----------------------------------------------------------------------------------------------------
 
     def _layout(self, m: Layout) -> None:
-        """What is hidden, with two descriptors for each process."""
+        """Handle ``layout``: receive two descriptors for each process, and start serving its hidden ranges."""
         fds: list[int] = []
         while len(fds) < 2 * len(m.processes):
             _, some, _, _ = socket.recv_fds(self.control, 1, 64)
@@ -160,33 +161,33 @@ class PageServer:
             return
         self.ready.set()
         threading.Thread(target=self._mark, daemon=True).start()
-        self._say(Done())
+        self._report(Done())
 
     def _from_disk(self, m: FromDisk) -> None:
         processes = [(int(i), int(p), [(int(a), int(b)) for a, b in ranges]) for i, p, ranges in m.processes]
         try:
             self.memories = on_disk.load(m.directory, processes)
         except MemoryLost as e:
-            self._say(Failed(error=str(e)))
+            self._report(Failed(error=str(e)))
             return
         self.ready.set()
         self.marked.set()
-        self._say(Done())
+        self._report(Done())
 
     def _copy(self) -> None:
-        """The processes run on as soon as we have answered: from then on only the copy counts."""
+        """Copy a checkpoint's dirty pages, and serve only the copy, because the processes resume as soon as we reply."""
         try:
             self.copies, self.current = copy(self.processes, self.tracker, self.memories, self.room, self.ahead)
         except OSError as e:
-            self._say(Failed(error=e.strerror or str(e)))
+            self._report(Failed(error=e.strerror or str(e)))
             return
         except MemoryLost as e:
-            self._say(Failed(error=str(e)))
+            self._report(Failed(error=str(e)))
             return
-        self._say(Done(bytes=sum(c.bytes for c in self.copies.values())))
+        self._report(Done(bytes=sum(c.bytes for c in self.copies.values())))
         for m in self.frozen.values():
             m.close()
-        self.plan = Plan([], Todo([Range(i, a, b) for i, c in self.copies.items() for a, b in c.copied()]))
+        self.plan = Plan([], SendQueue([Range(i, a, b) for i, c in self.copies.items() for a, b in c.copied()]))
         self.ready.set()
         threading.Thread(target=self._tell_current, daemon=True).start()
 
@@ -207,8 +208,10 @@ class PageServer:
         push.flush()
 
     def _mark(self) -> None:
-        """Beside the restore: what the store has is current, so that the first faults find it there; and what will be sent in which
-        order, which takes a tenth of a second where the memory is in many pieces."""
+        """During the restore, announce the current pages of the page store, so that the first faults find them there.
+
+        Also plan the push order now, which takes a tenth of a second if memory is fragmented.
+        """
         try:
             if self.filled is not None:
                 self.current = self.tracker.current(self.processes)
@@ -221,8 +224,8 @@ class PageServer:
         finally:
             self.marked.set()
 
-    def _send_ahead(self, store: Store, todo: Todo) -> bool:
-        """Some of what the store has not, or not as it is now, the hottest first; whether all that was taken could be read."""
+    def _send_ahead(self, store: Store, todo: SendQueue) -> bool:
+        """Send the hottest missing pages to the page store, up to :data:`AHEAD` bytes. Return whether all of them could be read."""
         taken = sent = 0
         push = Pusher(store.sender, self.tracker.known, self.memories)
         while taken < AHEAD and (chunk := todo.take(min(AHEAD - taken, CHUNK))):
@@ -273,7 +276,7 @@ class PageServer:
             if hello.role == "push":
                 old, self.push_conn, self.sender = self.push_conn, s, Sender(s)
                 if old is not None:
-                    _shut(old)  # its pager is dead, and its guardian holds the connection open
+                    _shut(old)  # its pager is dead, and an fd holder keeps the connection open
                 if hello.key:
                     self.had = _known(s, hello)
                 self.connected.set()
@@ -292,10 +295,10 @@ class PageServer:
     def _lost(self, why: str) -> None:
         if not self.ended:
             log.error("%s", why)
-            self._say(Lost(why=why))
+            self._report(Lost(why=why))
 
     def _demand(self, s: Connection, *, marks: bool) -> None:
-        """Pages that somebody waits for: as they are, at once, one by one."""
+        """Serve page requests on the demand connection, one at a time and uncompressed."""
         while True:
             addr, index = frames.REQUEST.unpack(wire.recv_exact(s, frames.REQUEST.size))
             self.ready.wait()
@@ -316,7 +319,7 @@ class PageServer:
                 self.sent += PAGE
 
     def _push(self, s: Connection, *, marks: bool) -> None:
-        """All the others, from the moment on that the pager wants them."""
+        """Wait for the pager's ``push`` request, then send all remaining pages."""
         while True:
             match read(wire.recv(s), pages.Push, pages.All):
                 case pages.Push(missing=missing):
@@ -347,7 +350,7 @@ class PageServer:
             raise wire.WireError("the pager says something else than that it has all")
         self._all(last)
 
-    def _push_all(self, push: Pusher, todo: Todo) -> None:
+    def _push_all(self, push: Pusher, todo: SendQueue) -> None:
         least = WIDEST if self.copies else CHUNK  # nobody demands a page of a copy
         half, size = todo.bytes // 2, least
         while chunk := self._take(todo, size):
@@ -360,12 +363,12 @@ class PageServer:
         push.note(Kind.ALL)
         push.flush()
 
-    def _take(self, todo: Todo, size: int) -> list[Range]:
+    def _take(self, todo: SendQueue, size: int) -> list[Range]:
         with self.lock:
             return todo.take(size)
 
     def _announce(self, push: Pusher, wanted: list[Range], *, filled: bool) -> None:
-        """What need not be sent: pages that hold nothing, and what the store has already.  ``filled``: on this connection."""
+        """Announce the zero pages, and set up the send queue without them. ``filled`` says that this connection filled the page store."""
         self.marked.wait()
         plan, self.plan = self.plan, None
         if plan is None or not filled or wanted != self._everything():
@@ -384,15 +387,15 @@ class PageServer:
             full = [piece for start, end in ranges for piece in m.contents(start, end)]
             empty += [Range(index, a, b) for a, b in subtract(ranges, full)]
             rest += [Range(index, a, b) for a, b in subtract(full, [(r.start, r.end) for r in current if r.process == index])]
-        return Plan(empty, Todo(rest, self.tracker.hot()))
+        return Plan(empty, SendQueue(rest, self.tracker.hot()))
 
     def _all(self, said: pages.All) -> None:
         self.ended = True
-        self._say(All(bytes=self.sent, zeros=self.zeros, faults=said.faults))
+        self._report(All(bytes=self.sent, zeros=self.zeros, faults=said.faults))
 
 
 def _known(s: Connection, hello: pages.Greeting) -> Fingerprints:
-    """What home has of a checkpoint."""
+    """Receive the fingerprints of the pages that home already has for a checkpoint."""
     known = Fingerprints(hello.key)
     for _ in range(hello.known):
         for index, number, prints in pages.Known.from_map(wire.recv(s)).blocks:
@@ -415,7 +418,7 @@ def _readable(s: Connection) -> bool:
 
 
 def main() -> None:
-    """Serve until the parent has had enough."""
+    """Run one page source until its parent closes the control socket."""
     logs.to_stderr(who="page source")
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     libc.pdeathsig()

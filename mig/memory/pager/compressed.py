@@ -1,9 +1,10 @@
-"""Packed chunks of the destination's page store: contents stay as they came until their turn, which saves a page of memory and two copies
-for each page that came, where memory packs well.
+"""The compressed chunks of the destination's page store.
 
-One process's: a memfd with the chunks one behind the other, and for every page which chunk has it.  A later chunk, or a page that is kept
-elsewhere, takes pages away from an earlier one; a chunk without pages is freed.  :meth:`Chunks.seal` writes into a second memfd what the
-first holds, so that another process finds it.
+Chunks stay compressed until they are installed, which saves a page of memory and two copies for each page if memory compresses well.
+
+Each process has a memfd with its chunks appended in order, and a map of which chunk owns each page. A later chunk or an uncompressed
+page takes pages away from an earlier chunk, and a chunk without pages is freed. :meth:`Chunks.seal` writes an index to a second memfd,
+so that a replacement pager can find the chunks.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from mig.kernel.fullio import pread_all, pwrite_all
-from mig.memory.compression import Unpacker
+from mig.memory.compression import Decompressor
 from mig.memory.frames import MAX_PAYLOAD, PAGE, Codec
 from mig.memory.ranges import PageMap
 
 _BLOCK = 256 << 10  # addresses that one list of chunks is for: as long as most chunks are
-_KEPT = 4  # chunks that stay unpacked: who reads on needs the last one again
+_KEPT = 4  # decompressed chunks to cache, because a sequential reader needs the last one again
 _FALLOC_KEEP_SIZE, _FALLOC_PUNCH_HOLE = 1, 2
 _ENTRY = struct.Struct(f"<QQIIB3x{MAX_PAYLOAD // PAGE // 8}s")  # address, offset, size, length, codec, pages
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -36,14 +37,17 @@ def punch(fd: int, start: int, end: int) -> None:
 
 
 def bits(first: int, last: int) -> int:
-    """A set of pages: ``first`` to ``last - 1``."""
+    """Return a bit mask of the pages ``first`` to ``last - 1``."""
     return (1 << last) - (1 << first)
 
 
 @dataclass(eq=False)
 class Chunk:
-    """``length`` bytes of memory at ``addr``, packed into ``size`` bytes at ``offset`` of the file.  ``pages``: those of which it has the
-    newest contents, the lowest bit for the first.  ``entry``: where the index has it, once it is sealed."""
+    """``length`` bytes of memory at ``addr``, compressed to ``size`` bytes at ``offset`` in the memfd.
+
+    ``pages`` is a bit mask of the pages whose newest contents are in this chunk, lowest bit first. ``entry`` is the chunk's position in
+    the index, once that is sealed.
+    """
 
     addr: int
     length: int
@@ -54,12 +58,12 @@ class Chunk:
     entry: int = -1
 
     def within(self, start: int, end: int) -> int:
-        """Its pages in ``[start, end)``, those that it has lost too."""
+        """Return the bit mask of the chunk's pages in ``[start, end)``, including those that it no longer owns."""
         return bits((max(start, self.addr) - self.addr) // PAGE, (min(end, self.addr + self.length) - self.addr) // PAGE)
 
 
 class Run(NamedTuple):
-    """Pages ``[start, end)`` of which ``chunk`` has the contents; None: they are kept elsewhere."""
+    """The pages ``[start, end)``, whose contents are in ``chunk``, or in the uncompressed store if that is None."""
 
     start: int
     end: int
@@ -67,23 +71,23 @@ class Run(NamedTuple):
 
 
 class Chunks:
-    """The packed chunks of one process."""
+    """The compressed chunks of one process."""
 
     def __init__(self, file: int, index: int) -> None:
-        """``file``, ``index``: memfds, which are ours from now on; chunks that are in a sealed index are found again."""
+        """Take ownership of the memfds ``file`` and ``index``, and load the chunks listed in a sealed index."""
         self.file, self.index = file, index
         self._end = os.fstat(file).st_size
         self._blocks: dict[int, list[Chunk]] = {}
         self._freed = PageMap()  # of the file
         self._unpacked: dict[Chunk, bytes | bytearray | memoryview] = {}
-        self._unpacker = Unpacker()
+        self._unpacker = Decompressor()
         entries = pread_all(index, os.fstat(index).st_size, 0)
         for n, (addr, offset, size, length, codec, pages) in enumerate(_ENTRY.iter_unpack(entries)):
             if number := int.from_bytes(pages, "little"):
                 self._list(Chunk(addr, length, offset, size, Codec(codec), number, n))
 
     def add(self, addr: int, length: int, codec: Codec, payload: memoryview) -> None:
-        """Keep a chunk as it came: ``length`` bytes of memory, at most :data:`MAX_PAYLOAD`."""
+        """Store a compressed chunk that holds ``length`` bytes of memory, at most :data:`MAX_PAYLOAD`."""
         self.drop(addr, addr + length)
         chunk = Chunk(addr, length, self._end, len(payload), codec, bits(0, length // PAGE))
         while payload:
@@ -92,14 +96,14 @@ class Chunks:
         self._list(chunk)
 
     def drop(self, start: int, end: int) -> None:
-        """These pages are where they belong, or something newer is kept elsewhere."""
+        """Discard the pages in ``[start, end)``, because they are installed or superseded."""
         for chunk in self._touched(start, end):
             chunk.pages &= ~chunk.within(start, end)
             if not chunk.pages:
                 self._free(chunk)
 
     def runs(self, start: int, end: int) -> Iterator[Run]:
-        """Who has the pages of ``[start, end)``, in order."""
+        """Yield ``[start, end)`` in order, as runs of pages that belong to one chunk or to none."""
         chunks = self._touched(start, end)
         at = start
         while at < end:
@@ -114,12 +118,12 @@ class Chunks:
             at = stop
 
     def around(self, addr: int) -> tuple[int, int] | None:
-        """The memory of the chunk that has the page at ``addr``; None: none has it."""
+        """Return the address range of the chunk that owns the page at ``addr``, or None."""
         chunk = self._owner(self._touched(addr, addr + PAGE), addr)
         return (chunk.addr, chunk.addr + chunk.length) if chunk else None
 
     def read(self, run: Run) -> memoryview:
-        """The contents of a run that a chunk has.  Raises :class:`mig.memory.compression.PackingError`."""
+        """Decompress and return the contents of a run that belongs to a chunk. Raises :class:`DecompressionError`."""
         chunk = run.chunk
         assert chunk is not None
         whole = self._unpacked.get(chunk)
@@ -132,7 +136,7 @@ class Chunks:
         return memoryview(whole)[run.start - chunk.addr : run.end - chunk.addr]
 
     def seal(self, current: PageMap) -> None:
-        """Only these pages count from now on, and the index has what there is; nothing is added any more."""
+        """Discard all pages outside ``current``, and write the index. No chunk may be added afterwards."""
         for chunk in self._all():
             kept = 0
             for p in current.within(chunk.addr, chunk.addr + chunk.length):
@@ -147,7 +151,7 @@ class Chunks:
         pwrite_all(self.index, entries, 0)
 
     def held(self) -> Iterator[tuple[int, int]]:
-        """The pages of all chunks, as ranges, in no order."""
+        """Yield the page ranges that the chunks own, in no particular order."""
         for chunk in self._all():
             first, rest = 0, chunk.pages
             while rest:

@@ -1,14 +1,14 @@
-"""In which order a guest's overlapping calls really happened, when the kernel tells of them in another.  Pure.
+"""Reconstruct the true order of a guest's overlapping memory calls when userfaultfd reports them out of order. No I/O.
 
-``munmap``, ``mremap`` and ``fork`` queue their event after they have let go of the address space.  A thread that is held up in between can
-have the address that it freed given to another thread's ``mremap``, whose event then comes first; taken as they come, the late
-``UNMAP`` would throw away pages that are still wanted (seen: zeros where data was, after some hundred thousand calls of four threads).
+``munmap``, ``mremap`` and ``fork`` queue their event after releasing the address space's lock. If a thread is delayed in between,
+another thread's ``mremap`` can reuse the freed address and queue its event first. Applied in that order, the late ``UNMAP`` would
+discard pages that are still needed (observed as zeros in place of data, after some hundred thousand calls by four threads).
 
-The kernel lets no page be placed while such a call is between the two, so a pager waits for a moment at which none is, and what it has read
-by then is a complete batch.  Calls whose ranges do not meet are looked at apart.  Of the orders in which those that meet can have happened,
-those are out that leave pages missing where nothing is registered now, or that move something onto what was still there; of the others,
-the one that gives up the fewest pages.  Where in that order a child was born is asked afterwards, of the child: its address space is its
-own from that moment on, and may have ended by now, so it must not say anything about its parent's.
+The kernel lets no page be installed while such a call is in progress. So the pager waits until none is, and the events read by then form
+a complete batch. Calls with disjoint ranges are ordered independently. Among the possible orders of overlapping calls, those are
+rejected that leave pages missing where nothing is registered now, or that move a mapping onto pages that were still there. Of the rest,
+the order that discards the fewest pages wins. A fork's position is then determined by probing the child alone: its address space is
+independent from the fork on, and may be gone by now, so it must not influence the parent's order.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from mig.kernel.uffd import Event
 from mig.memory.ranges import PageMap
 
 MOST = 5
-"""Overlapping events of which all orders are tried; of more, only those with one event out of its place."""
+"""The largest group of overlapping events for which all orders are tried. In larger groups, only one event may be out of place."""
 
 Registered = Callable[[int, int], bool]
-"""Whether an address (second) of a space (first) can have missing pages now."""
+"""A predicate: whether an address (second argument) in an address space (first argument) can have missing pages now."""
 
 
 def touches(e: Event) -> list[tuple[int, int]]:
-    """The ranges that an event is about; a fork is about everything."""
+    """Return the address ranges that an event affects; a fork affects all."""
     match e.kind:
         case uffd.EVENT_REMOVE | uffd.EVENT_UNMAP:
             return [(e.a, e.b)]
@@ -39,12 +39,12 @@ def touches(e: Event) -> list[tuple[int, int]]:
 
 
 def overlap(one: Event, other: Event) -> bool:
-    """Whether the order of the two makes a difference."""
+    """Return whether two events affect common addresses, so that their order matters."""
     return any(a < d and c < b for a, b in touches(one) for c, d in touches(other))
 
 
 def settle(missing: PageMap, space: int, events: Sequence[Event], registered: Registered) -> list[Event]:
-    """A complete batch of one space's events, in the order in which they happened."""
+    """Sort a complete batch of one address space's events into the order in which they happened."""
     if len(events) < 2 or not any(overlap(a, b) for a, b in combinations(events, 2)):
         return list(events)
     ask = cache(registered)
@@ -66,7 +66,7 @@ def settle(missing: PageMap, space: int, events: Sequence[Event], registered: Re
 
 
 def _groups(events: Sequence[Event]) -> list[list[int]]:
-    """The indices of what meets, directly or by way of others, in the order of its first; forks are in none."""
+    """Group the indices of events that overlap, directly or transitively, ordered by first event. Forks are in no group."""
     groups: list[list[int]] = []
     for i, e in enumerate(events):
         if e.kind != uffd.EVENT_FORK:
@@ -76,7 +76,7 @@ def _groups(events: Sequence[Event]) -> list[list[int]]:
 
 
 def _part(missing: PageMap, events: Iterable[Event]) -> PageMap:
-    """What is missing where these events were."""
+    """Return the missing pages in the ranges that these events affect."""
     part = PageMap()
     for p in (p for e in events for start, end in touches(e) for p in missing.within(start, end)):
         part.add(*p)
@@ -106,8 +106,10 @@ def _happen(missing: PageMap, e: Event) -> None:
         missing.drop(e.a, e.b)
 
 
-def _cost(missing: PageMap, space: int, order: Sequence[Event], told: Sequence[int], registered: Registered) -> tuple[int, int, int, int]:
-    """Contradictions to what is, doubts, bytes given up, events out of their place: the least is the likeliest."""
+def _cost(
+    missing: PageMap, space: int, order: Sequence[Event], reported: Sequence[int], registered: Registered
+) -> tuple[int, int, int, int]:
+    """Score a candidate order by contradictions, doubts, discarded bytes and displaced events. The lowest score is the likeliest."""
     here = missing.copy()
     contradictions = doubts = 0
     for k, e in enumerate(order):
@@ -116,21 +118,21 @@ def _cost(missing: PageMap, space: int, order: Sequence[Event], told: Sequence[i
             later = any(x.kind == uffd.EVENT_REMAP and x.b < e.a + e.n and e.a < x.b + x.n for x in order[k + 1 :])
             doubts += not later and registered(space, e.a)  # but for MREMAP_DONTUNMAP nothing is there any more
         _happen(here, e)
-    return contradictions + _impossible(here, order, space, registered), doubts, -here.bytes, _displaced(told)
+    return contradictions + _impossible(here, order, space, registered), doubts, -here.bytes, _displaced(reported)
 
 
 def _impossible(left: PageMap, events: Sequence[Event], space: int, registered: Registered) -> int:
-    """How much would be missing where nothing can be: asked at every end of a range that an event was about."""
+    """Count the probed addresses that would be missing although they are not registered. Each event's range boundaries are probed."""
     ends = {x for e in events for r in touches(e) for x in r}
     return sum(not registered(space, x) for p in left for x in {p.start, *(x for x in ends if p.start < x < p.end)})
 
 
-def _displaced(told: Sequence[int]) -> int:
-    return sum(a > b for a, b in combinations(told, 2))
+def _displaced(reported: Sequence[int]) -> int:
+    return sum(a > b for a, b in combinations(reported, 2))
 
 
 def _born(missing: PageMap, events: Sequence[Event], order: Sequence[int], fork: int, earliest: int, registered: Registered) -> int:
-    """After how many of ``order`` the child of the event with index ``fork`` was born."""
+    """Return how many events of ``order`` happened before the fork event with index ``fork``."""
     removals = [(n, i) for n, i in enumerate(order) if events[i].kind == uffd.EVENT_REMOVE]  # these are told of before they happen
     first = max([earliest, *(n + 1 for n, i in removals if i < fork)])
     last = max(first, min([len(order), *(n for n, i in removals if i > fork)]))

@@ -1,10 +1,10 @@
-"""What a pager has learnt of a guest, where it outlives the pager: another one goes on from it, exactly.
+"""A log of a guest's userfaultfd events that outlives the pager, so that a replacement can continue exactly where it died.
 
-A memfd that is mapped, and that the guardian holds as well.  The kernel copies messages from a userfaultfd straight into it (``readv``), so
-there is no moment at which a message has been taken from the kernel and is not here.  What has *arrived* is not noted: pages that are
-placed a second time are refused by the kernel.
+The log is a mapped memfd that the fd holders have open too. The kernel copies messages from a userfaultfd directly into it (``readv``),
+so no message is ever consumed without being logged. Installed pages are not logged, because the kernel refuses to install a page twice.
 
-Layout: ``u64`` bytes used, then records ``u32 kind or descriptor, u32 count`` followed, for messages, by that many ``struct uffd_msg``.
+Layout: ``u64`` bytes used, then records of ``u32 kind or descriptor, u32 count``, followed for messages by that many ``struct
+uffd_msg``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from mig.kernel import uffd
 
 SIZE = 64 << 20
-"""Bytes: room for two million unmaps.  A guest that makes more while its memory arrives has a pager that cannot be replaced."""
+"""The log's size in bytes, enough for two million unmaps. If a guest makes more during post-copy, its pager cannot be replaced."""
 BATCH = 64
 _HEAD, _USED = struct.Struct("<iI"), struct.Struct("<Q")
 _READING = 0xFFFFFFFF
@@ -26,33 +26,33 @@ _OPENED, _CLOSED = 0xFFFFFFFE, 0xFFFFFFFD  # in place of a count
 
 
 class Opened(NamedTuple):
-    """Descriptor ``fd`` is that of the process with index ``process``."""
+    """A log record: userfaultfd ``fd`` belongs to the process with index ``process``."""
 
     fd: int
     process: int
 
 
 class Closed(NamedTuple):
-    """Descriptor ``fd`` is closed: its number may come again."""
+    """A log record: descriptor ``fd`` was closed, and its number may be reused."""
 
     fd: int
 
 
-class Told(NamedTuple):
-    """What the kernel said by ``fd``."""
+class LoggedEvent(NamedTuple):
+    """A log record: an event that was read from userfaultfd ``fd``."""
 
     fd: int
     event: uffd.Event
 
 
-Note = Opened | Closed | Told
+Note = Opened | Closed | LoggedEvent
 
 
 class EventLog:
-    """One guest's."""
+    """The userfaultfd event log of one guest."""
 
     def __init__(self, fd: int = -1) -> None:
-        """A new one, or the one in the memfd ``fd`` (which is then ours)."""
+        """Create a new log, or take ownership of the existing one in the memfd ``fd``."""
         self.fd = fd if fd >= 0 else os.memfd_create("mig-events", os.MFD_CLOEXEC)
         if fd < 0:
             os.ftruncate(self.fd, SIZE)
@@ -63,7 +63,7 @@ class EventLog:
 
     @property
     def used(self) -> int:
-        """Bytes used."""
+        """Bytes of the log that are in use."""
         return int(_USED.unpack_from(self._view)[0])
 
     def _set_used(self, n: int) -> None:
@@ -71,7 +71,7 @@ class EventLog:
 
     @property
     def full(self) -> bool:
-        """No more can be noted, so nobody can go on from here."""
+        """Whether the log has no space left, so that no replacement pager could continue from it."""
         return self.used + _HEAD.size + BATCH * uffd.MESSAGE > SIZE - uffd.MESSAGE
 
     def opened(self, fd: int, index: int) -> None:
@@ -82,8 +82,8 @@ class EventLog:
         """Note that a descriptor is about to be closed."""
         self._note(fd, _CLOSED, 0)
 
-    def told(self, fd: int, event: uffd.Event) -> None:
-        """Note an event that another log had."""
+    def append(self, fd: int, event: uffd.Event) -> None:
+        """Append an event, for example one copied from a dead pager's log."""
         if self.full:
             return
         at = self.used
@@ -92,15 +92,16 @@ class EventLog:
         self._set_used(at + _HEAD.size + uffd.MESSAGE)
 
     def rewrite(self, mark: int, fd: int, events: list[uffd.Event]) -> None:
-        """What was read since ``used`` was ``mark`` happened in this order: a pager that goes on from here cannot find out any more.
+        """Replace the records after offset ``mark`` with ``events`` in their true order, which a replacement could not reconstruct.
 
-        One that dies in the microseconds of this loses the batch; it is done about once in a hundred thousand calls of a guest.
+        A pager that dies during these microseconds loses the batch. A rewrite is needed about once in a hundred thousand calls of a
+        guest.
         """
         if self.full:
             return
         self._set_used(mark)
         for e in events:
-            self.told(fd, e)
+            self.append(fd, e)
 
     def _note(self, fd: int, what: int, index: int) -> None:
         if self.full:
@@ -111,7 +112,7 @@ class EventLog:
         self._set_used(at + _HEAD.size + _USED.size)
 
     def read(self, fd: int) -> list[uffd.Event]:
-        """What there is now of a userfaultfd, noted.  Raises ``OSError``."""
+        """Read the pending messages of a userfaultfd into the log, and return them. Raises ``OSError``."""
         if self.full:
             return uffd.read(fd, BATCH)
         at = self.used
@@ -122,7 +123,7 @@ class EventLog:
         except BlockingIOError:
             n = 0
         events = uffd.parse(self._view[begin : begin + n])
-        if all(e.kind == uffd.EVENT_PAGEFAULT for e in events):  # whoever waits faults again when it is woken
+        if all(e.kind == uffd.EVENT_PAGEFAULT for e in events):  # faults are not kept: a woken thread faults again
             self._view[at : begin + n] = bytes(begin + n - at)
         else:
             _HEAD.pack_into(self._view, at, fd, n // uffd.MESSAGE)
@@ -130,7 +131,7 @@ class EventLog:
         return events
 
     def replay(self) -> Iterator[Note]:
-        """Everything that was noted, in order, with what was just being read."""
+        """Yield all records in order, including those of a read that was interrupted by the pager's death."""
         at, end = _USED.size, self.used
         while at < end:
             fd, count = _HEAD.unpack_from(self._view, at)
@@ -141,7 +142,7 @@ class EventLog:
                 yield Closed(fd) if count == _CLOSED else Opened(fd, index - (1 << 32) if index >> 31 else index)
                 continue
             for e in uffd.parse(self._view[at : at + count * uffd.MESSAGE]):
-                yield Told(fd, e)
+                yield LoggedEvent(fd, e)
             at += count * uffd.MESSAGE
         fd, count = _HEAD.unpack_from(self._view, at)
         if count == _READING:
@@ -150,4 +151,4 @@ class EventLog:
             while n < BATCH and self._view[at + n * uffd.MESSAGE]:
                 n += 1
             for e in uffd.parse(self._view[at : at + n * uffd.MESSAGE]):
-                yield Told(fd, e)
+                yield LoggedEvent(fd, e)

@@ -1,14 +1,14 @@
-"""Guardians: processes that share the pager's descriptors, so that no crash of the pager closes a userfaultfd.
+"""fd holders: processes that share the pager's descriptor table, so that a crash of the pager never closes a userfaultfd.
 
-A userfaultfd that nobody holds any more lets go of its memory, and pages that have not arrived read as zeros: silent corruption.  A
-guardian is made by ``clone(CLONE_FILES)``: every descriptor of the pager, those that the kernel makes for a forked child too, is its own
-as well.  While one of them lives, threads that need a missing page wait.
+When a userfaultfd's last descriptor closes, its memory is unregistered and missing pages read as zeros: silent corruption. An fd holder
+(``mig-guardian`` in ``ps``) is created with ``clone(CLONE_FILES)``, so it shares every descriptor of the pager, including those that the
+kernel creates when the guest forks. While one holder lives, threads that touch a missing page wait.
 
-It does one thing: when the keeper is gone (whose cell must end with it) it kills the cell, waits until nothing is left of it, and ends.
-Whether a dead pager is replaced is the keeper's decision.
+A holder has one task: when the keeper dies, it kills the cell, waits until the cell is empty, and exits. The keeper decides whether a
+dead pager is replaced.
 
-There are two (:data:`COUNT`), each in a session of its own: pager, keeper and one of them may die in the same instant, by hand or by a
-signal to their process group, and the other still ends the guest before it can read a page that has not come.
+There are two holders (:data:`COUNT`), each in its own session. Even if the pager, the keeper and one holder are killed at the same
+instant, the other still kills the guest before it can read a missing page.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ COUNT = 2
 
 
 def start(keeper: int, cell: Path) -> int:
-    """Fork a guardian of the calling process, which has one thread; returns its pid.  ``cell``: a cgroup; ``keeper``: a pid."""
+    """Fork an fd holder of the calling, single-threaded process, and return its PID. ``keeper`` is a PID, ``cell`` a cgroup."""
     pid = int(_libc.syscall(_NR_CLONE, _CLONE_FILES | signal.SIGCHLD, 0, 0, 0, 0))
     if pid < 0:
         raise OSError(ctypes.get_errno(), "clone")
@@ -47,7 +47,7 @@ def start(keeper: int, cell: Path) -> int:
 
 
 def guard(keeper: int, cell: Path) -> None:
-    """A guardian's life."""
+    """Run an fd holder: wait until the keeper exits, then kill the cell."""
     libc.set_name("mig-guardian")
     os.setsid()
     with contextlib.suppress(OSError):  # it has no memory to speak of, and must not be chosen for lack of it

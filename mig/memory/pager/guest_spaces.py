@@ -1,8 +1,7 @@
-"""What a pager knows of its guest's address spaces: their userfaultfds, and where in each of them memory is missing.
+"""The pager's model of its guest's address spaces: their userfaultfds, and the pages that are missing in each.
 
-It follows what the guest does to its memory (unmap, discard, mremap, fork): events are read into the log, put into the order in which they
-happened, and counted at once; faults wait until the pager serves them.  A pager that takes over learns all of it from the log of the one
-that died.
+The model follows the guest's munmap, discards, mremap and fork. Events are read into the log, sorted into their true order and applied
+at once; faults are queued until the pager serves them. A replacement pager rebuilds the model from the dead pager's log.
 """
 
 from __future__ import annotations
@@ -18,24 +17,27 @@ from collections.abc import Callable
 from mig.kernel import libc, uffd
 from mig.memory.frames import PAGE
 from mig.memory.pager import event_order as order
-from mig.memory.pager.eventlog import Closed, EventLog, Note, Opened, Told
+from mig.memory.pager.eventlog import Closed, EventLog, LoggedEvent, Note, Opened
 from mig.memory.ranges import Spaces
 
 log = logging.getLogger(__name__)
 
 _LOWEST, _HIGHEST = 1 << 16, (1 << 47) - PAGE
-_PATIENCE = 10.0
-"""Seconds to wait for the calls under way in a guest to have told of themselves: of one's own time they take microseconds, but a guest may
-have to wait for its turn on a busy machine, and a fork copies the tables of all of its memory."""
+_EVENT_TIMEOUT = 10.0
+"""Seconds to wait for a guest's in-progress calls to queue their events. They need only microseconds of CPU, but the guest may wait for
+a CPU on a busy machine, and a fork copies all page tables.
+"""
 _RETRY = 0.0003
 """Seconds to wait when the kernel says EAGAIN and has no event: the thread whose call is under way has to run first."""
 
 
 class GuestSpaces:
-    """One guest's.  ``poll`` watches the userfaultfds; ``forked`` is called when there is another one.
+    """The address spaces of one guest. ``poll`` watches their userfaultfds, and ``forked`` is called when one is added.
 
-    ``owner``: the index of a process in the layout, by userfaultfd (a process and its later children have one index); ``spaces``: what is
-    missing, by index; ``ranges``: what was missing at first; ``faults``: userfaultfd and address, in the order in which they came.
+    * ``owner``: the process index of each userfaultfd. A process and its later children share one index.
+    * ``spaces``: the pages that are missing now, by process index.
+    * ``ranges``: the pages that were missing initially, by process index.
+    * ``faults``: the pending faults as userfaultfd and address, in order of arrival.
     """
 
     def __init__(self, log: EventLog, poll: select.epoll, forked: Callable[[], None]) -> None:
@@ -50,14 +52,14 @@ class GuestSpaces:
     # -- which there are -------------------------------------------------------------------------------------------------------
 
     def layout(self, processes: list[tuple[int, int, list[tuple[int, int]]]]) -> None:
-        """What the images do not hold: index, pid in the images, ranges.  Before the restore begins."""
+        """Record the memory that the images omit, as (index, PID in the images, ranges). Call this before the restore."""
         for index, pid, ranges in processes:
             self._index_of[pid] = index
             self.ranges[index] = ranges
             self.spaces[index] = Spaces()
 
     def adopt(self, fd: int, pid: int) -> None:
-        """The userfaultfd, now ours, of the process that has this number in the images."""
+        """Take ownership of the userfaultfd of the process that has this PID in the images."""
         index = self._index_of.get(pid, -1)
         os.set_inheritable(fd, False)
         os.set_blocking(fd, False)
@@ -68,7 +70,7 @@ class GuestSpaces:
         self.poll.register(fd, select.EPOLLIN)
 
     def close(self, fd: int) -> None:
-        """An address space has ended, or nothing is missing in it any more; idempotent."""
+        """Close the userfaultfd of an address space that has ended or is complete; idempotent."""
         index = self.owner.pop(fd, None)
         if index is not None:
             self.spaces[index].close(fd)
@@ -79,37 +81,37 @@ class GuestSpaces:
 
     # -- from a pager that died ------------------------------------------------------------------------------------------------
 
-    def take_over(self, guardian: int, old: EventLog) -> None:
-        """Go on where a pager died: its descriptors are the guardian's, and ``old`` tells what it had learnt."""
+    def take_over(self, holder: int, old: EventLog) -> None:
+        """Rebuild the state of a dead pager from its log ``old``, copying its descriptors from the fd holder ``holder``."""
         notes = list(old.replay())
         ours: dict[int, int] = {}  # by number there
         for at, note in enumerate(notes):
             match note:
                 case Opened(fd, index):
-                    ours[fd] = self._take_over_one(guardian, fd, index, notes[at:])
+                    ours[fd] = self._take_over_one(holder, fd, index, notes[at:])
                     self.spaces.setdefault(index, Spaces()).open(ours[fd], self.ranges.get(index, ()))
                 case Closed(fd):
                     space = ours.pop(fd)
                     self.spaces[self.owner.pop(space)].close(space)
-                case Told(fd, event):
+                case LoggedEvent(fd, event):
                     if event.kind == uffd.EVENT_FORK:
-                        child = self._take_over_one(guardian, event.a, self.owner[ours[fd]], notes[at:], noted=False)
+                        child = self._take_over_one(holder, event.a, self.owner[ours[fd]], notes[at:], noted=False)
                         ours[event.a] = child
                         event = uffd.Event(event.kind, child)
                     if ours[fd] >= 0 and (event.kind != uffd.EVENT_FORK or event.a >= 0):
-                        self.log.told(ours[fd], event)
-                    self._heard(ours[fd], event)
+                        self.log.append(ours[fd], event)
+                    self._apply(ours[fd], event)
         for fd in ours.values():
             self.poll.register(fd, select.EPOLLIN)
             uffd.wake(fd, _LOWEST, _HIGHEST - _LOWEST)  # who waits for the dead pager's answer asks again
 
-    def _take_over_one(self, guardian: int, fd: int, index: int, later: list[Note], *, noted: bool = True) -> int:
-        """Our duplicate of a descriptor of the guardian's; a number below 0 for one that was closed in the meantime."""
+    def _take_over_one(self, holder: int, fd: int, index: int, later: list[Note], *, noted: bool = True) -> int:
+        """Duplicate one of the fd holder's descriptors; return a negative placeholder if the log shows that it was closed later."""
         if any(isinstance(n, Closed) and n.fd == fd for n in later):
             self._closed_before -= 1
             space = self._closed_before
         else:
-            space = libc.pidfd_getfd(guardian, fd)
+            space = libc.pidfd_getfd(holder, fd)
             if noted:
                 self.log.opened(space, index)
         self.owner[space] = index
@@ -118,7 +120,7 @@ class GuestSpaces:
     # -- what happens in them --------------------------------------------------------------------------------------------------
 
     def drain(self, fd: int) -> bool:
-        """Read what the kernel tells of one address space, if anything; events count at once, faults wait until all of them are read."""
+        """Read one userfaultfd, apply its events and queue its faults. Return whether there were any messages."""
         mark = self.log.used
         try:
             events = self.log.read(fd)
@@ -126,22 +128,22 @@ class GuestSpaces:
             log.info("userfaultfd %d: %s", fd, e)
             return False
         if any(e.kind != uffd.EVENT_PAGEFAULT for e in events):
-            self._heard_all(fd, events, mark)
+            self._apply_batch(fd, events, mark)
         else:
             for event in events:
-                self._heard(fd, event)
+                self._apply(fd, event)
         return bool(events)
 
     def let_change(self, fd: int) -> None:
-        """The kernel places nothing while the address space is being changed: read what it tells of that, or wait a moment."""
+        """Wait out a change of the address space, during which the kernel installs no pages: read its events, or sleep briefly."""
         if not self.drain(fd):
             time.sleep(_RETRY)
 
-    def _heard_all(self, fd: int, events: list[uffd.Event], mark: int) -> None:
-        """Events and faults: when no call is under way any more they are complete, and put into the order in which they happened."""
+    def _apply_batch(self, fd: int, events: list[uffd.Event], mark: int) -> None:
+        """Read until no call is in progress, sort the then complete batch of events into its true order, and apply it."""
         index, began = self.owner[fd], time.monotonic()
         while True:
-            while uffd.changing(fd) and time.monotonic() - began < _PATIENCE:  # no page can be placed anyway
+            while uffd.changing(fd) and time.monotonic() - began < _EVENT_TIMEOUT:  # no page can be placed anyway
                 try:
                     more = self.log.read(fd)
                 except OSError:
@@ -149,24 +151,24 @@ class GuestSpaces:
                 events += more
                 if not more:
                     time.sleep(_RETRY)
-            told = happened = [e for e in events if e.kind != uffd.EVENT_PAGEFAULT]
-            if time.monotonic() - began >= _PATIENCE:
-                log.warning("a call of the guest has been under way for %.0f s: what it did may be taken in the wrong order", _PATIENCE)
+            reported = happened = [e for e in events if e.kind != uffd.EVENT_PAGEFAULT]
+            if time.monotonic() - began >= _EVENT_TIMEOUT:
+                log.warning("a call of the guest has been in progress for %.0f s: its events may be applied out of order", _EVENT_TIMEOUT)
                 break  # what is registered cannot be asked
-            happened = order.settle(self.spaces[index].missing[fd], fd, told, uffd.registered)
+            happened = order.settle(self.spaces[index].missing[fd], fd, reported, uffd.registered)
             if not uffd.changing(fd):
                 break  # nothing has changed for as long as we looked
-        for event in told:
+        for event in reported:
             if event.kind == uffd.EVENT_FORK:
                 self.owner[event.a] = index
                 self.poll.register(event.a, select.EPOLLIN)
                 self.forked()
-        if happened != told:
+        if happened != reported:
             self.log.rewrite(mark, fd, happened)
         for event in [*happened, *(e for e in events if e.kind == uffd.EVENT_PAGEFAULT)]:
-            self._heard(fd, event)
+            self._apply(fd, event)
 
-    def _heard(self, fd: int, event: uffd.Event) -> None:
+    def _apply(self, fd: int, event: uffd.Event) -> None:
         spaces = self.spaces[self.owner[fd]]
         match event.kind:
             case uffd.EVENT_PAGEFAULT:

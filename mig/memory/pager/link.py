@@ -1,4 +1,4 @@
-"""The keeper's side of its pager: start it, give it the layout, hear what becomes of the guest's memory."""
+"""The keeper's handle on its pager: starts it, sends it the layout, follows its progress, and replaces it if it dies."""
 
 from __future__ import annotations
 
@@ -25,18 +25,23 @@ from mig.tasks import Tasks
 log = logging.getLogger(__name__)
 
 SOCKET = "lazy-pages.socket"
-"""CRIU's name for it, in the directory of the images."""
+"""CRIU's name for the pager's socket, in the images directory."""
 REPLACEMENTS = 20
-"""Pagers that may die before the guest is given up: one that dies again and again has a reason."""
+"""How many pagers may die before the guest is declared lost. Repeated deaths have a cause that a restart does not cure."""
 
 
 class PagerLink:
-    """One pager.  ``whole`` is set when all memory is on this node, if not in its place: the source is not needed any more; ``arrived``
-    when all is in its place.  ``missing``: bytes that are on their way; ``silent``: seconds for which the source has not said anything,
-    0 while it is well; ``report``: figures of the transfer, for an event."""
+    """The keeper's connection to one guest's pager.
+
+    * ``whole``: set when all memory has reached this node, so that the source is no longer needed.
+    * ``arrived``: set when all memory is also installed in the guest.
+    * ``missing``: bytes that have not arrived.
+    * ``silent``: seconds for which the source has not responded; 0 while it is healthy.
+    * ``report``: the transfer's statistics, for an event.
+    """
 
     def __init__(self, first: pager.Begin) -> None:
-        """Start the process; ``first``: what it is told first."""
+        """Spawn the pager process. ``first`` is the first message that it will be sent."""
         self._first = first
         self._log = -1
         self._processes: list[Any] = []
@@ -55,9 +60,9 @@ class PagerLink:
 
     @classmethod
     def start(cls, source: MemorySource, images: Path, cell: Path) -> PagerLink:
-        """Start it and wait until it is connected to the page source; blocking.
+        """Start a pager, and block until it is connected to the page source.
 
-        Raises :class:`MigError` when it is not; then the move can do without.
+        Raises :class:`MigError` on failure; the move can then fall back to a full dump.
         """
         first = pager.Begin(
             socket=str(images / SOCKET), cell=str(cell), keeper=os.getpid(),
@@ -82,7 +87,7 @@ class PagerLink:
         with theirs:
             self._process = spawn.start("mig.memory.pager_main", str(theirs.fileno()), fds=[theirs.fileno()])
 
-    async def _say(self, m: Message) -> None:
+    async def _send(self, m: Message) -> None:
         await wire.asend(self._sock, **m.to_map())
 
     def _connected(self, answer: wire.Map) -> None:
@@ -92,7 +97,7 @@ class PagerLink:
         self.guardians, self._log = connected.guardians, connected.log
 
     async def _replace(self) -> None:
-        """Start another pager, which takes over from a guardian of the one that died.  Raises :class:`MigError`, ``OSError``."""
+        """Start a new pager that takes over from one of the dead pager's fd holders. Raises :class:`MigError` or ``OSError``."""
         old = self.guardians
         if self._reader is not None:
             self._reader.cancel()
@@ -108,51 +113,54 @@ class PagerLink:
             answer = await asyncio.wait_for(wire.arecv(self._sock), timeouts.PAGER())
             if read(answer, pager.Connected) or await _stays(guardian) or not any(map(_lives, old)):
                 break
-            self._process.wait()  # that guardian died meanwhile, too: another has all that it had
+            self._process.wait()  # that fd holder died too; another has the same descriptors
         self._connected(answer)
         _end(old)  # the new one has every descriptor by now
         log.warning("the pager died; another has taken over")
 
     async def layout(self, processes: list[Any], lost: Callable[[str], None], changed: Callable[[], None]) -> None:
-        """Tell what will be missing; from now on ``lost`` is called, once, when it can never arrive, ``changed`` with news of it."""
+        """Tell the pager which memory the images omit.
+
+        From now on, ``changed`` is called on progress, and ``lost`` is called once if the memory can never arrive.
+        """
         self._processes = processes
         self._reader = self._tasks.spawn(self._read(lost, changed))
         self._tasks.spawn(self._watch(lost, changed))
-        await self._say(pager.Layout(processes=processes))  # it reads this before it listens to CRIU
+        await self._send(pager.Layout(processes=processes))  # it reads this before it listens to CRIU
 
     async def restored(self) -> None:
-        """Wait until every process's userfaultfd is in safe hands; a moment after the restore has reached its end."""
+        """Wait until the pager has every process's userfaultfd, which is shortly after the restore completes."""
         if not self._restored.is_set():
             await asyncio.wait_for(self._restored.wait(), timeouts.PAGER_READY())
 
     async def push(self) -> None:
-        """The guest runs: all of its memory is wanted now."""
+        """Request all remaining memory, because the guest is running now."""
         self._pushing = True
-        await self._say(pager.Push())
+        await self._send(pager.Push())
 
     async def _read(self, lost: Callable[[str], None], changed: Callable[[], None]) -> None:
         with contextlib.suppress(EOFError, OSError):
             while True:
                 match m := read(await wire.arecv(self._sock), *pager.NEWS):
                     case pager.Restored():
-                        self._hold()
+                        self._hold_userfaultfds()
                         self._restored.set()
                     case pager.Forked() if not self._placed:
-                        self._hold()
+                        self._hold_userfaultfds()
                     case pager.Missing():
                         self.missing, self.silent = m.bytes, m.silent if m.silent >= timeouts.SOURCE_SILENT() else 0.0
                         changed()
                     case pager.Whole():
                         self._all_here(m, changed)
-                        await self._say(pager.KnownWhole())
+                        await self._send(pager.KnownWhole())
                     case pager.Guardians():
                         self.guardians = m.pids
                     case pager.Lost():
                         lost(m.why)
                     case pager.Placed():
                         self._placed = True  # a child that is born from now on lacks nothing, and nobody would close its userfaultfd
-                        self._let_go()
-                        await self._say(pager.LetGo())
+                        self._release_userfaultfds()
+                        await self._send(pager.LetGo())
                     case pager.All():
                         log.info("all memory is in its place: %s", m)
                         self.arrived.set()
@@ -164,27 +172,29 @@ class PagerLink:
         self.whole.set()
         changed()
 
-    def _hold(self) -> bool:
-        """Duplicates of every userfaultfd that the guest has now: should the pager and all guardians die in the same instant, its threads
-        wait for what has not come until the guest is ended.  False: there is no guardian to have them of."""
+    def _hold_userfaultfds(self) -> bool:
+        """Duplicate all the guest's current userfaultfds from an fd holder; return False if no holder is left.
+
+        If the pager and all holders die at once, threads that touch missing pages then wait until the guest is killed.
+        """
         found = next((fds for p in self.guardians if (fds := _userfaultfds(p))), [])
         if found:
-            self._let_go()
+            self._release_userfaultfds()
             self._held = found
         return bool(found)
 
-    def _let_go(self) -> None:
-        """Everything is in its place, or nobody is left: a userfaultfd that somebody holds and nobody reads would stop the guest."""
+    def _release_userfaultfds(self) -> None:
+        """Close the duplicated userfaultfds, because one that stays open without a reader would block the guest."""
         held, self._held = self._held, []
         for fd in held:
             os.close(fd)
 
     async def _watch(self, lost: Callable[[str], None], changed: Callable[[], None]) -> None:
-        """A pager that dies with pages missing is replaced, a guardian too; threads that need a page wait meanwhile."""
+        """Replace the pager whenever it dies while pages are missing. Threads that need a page wait meanwhile."""
         while True:
             await spawn.ended(self._process.pid)
-            guarded = self._hold()  # at once: the guardians may die as well
-            await asyncio.sleep(0.02)  # its last words
+            guarded = self._hold_userfaultfds()  # at once, because the fd holders may die too
+            await asyncio.sleep(0.02)  # let its final messages arrive
             if self.arrived.is_set():
                 return
             self._process.wait()
@@ -193,7 +203,7 @@ class PagerLink:
             if guarded and self._restored.is_set() and self._replaced <= REPLACEMENTS:
                 try:
                     await self._replace()
-                    self._hold()
+                    self._hold_userfaultfds()
                     why = ""
                 except (MigError, OSError, EOFError, TimeoutError) as e:
                     why = f"its pager died, and no other could take over: {e or type(e).__name__}"
@@ -203,12 +213,12 @@ class PagerLink:
             self._reader = self._tasks.spawn(self._read(lost, changed))
 
     async def end(self) -> None:
-        """The guest has ended, or will never run: the source may forget its memory.  The cell must have been killed."""
+        """Tell the pager that the guest has exited or will never run, so the source may free its memory. The cell must have been killed."""
         with contextlib.suppress(OSError):
-            await self._say(pager.End())
+            await self._send(pager.End())
 
     def close(self) -> None:
-        """End the pager; nothing of the cell may be left.  Idempotent."""
+        """Stop the pager and its fd holders; idempotent. The cell must be empty."""
         self._tasks.cancel()
         with contextlib.suppress(OSError):
             self._sock.setblocking(True)
@@ -220,7 +230,7 @@ class PagerLink:
             self._process.kill()
             self._process.wait()
         _end(self.guardians)
-        self._let_go()
+        self._release_userfaultfds()
 
 
 def _lives(pid: int) -> bool:
@@ -228,7 +238,7 @@ def _lives(pid: int) -> bool:
 
 
 async def _stays(pid: int) -> bool:
-    """Whether it lives, and is not just ending: on a busy machine that takes a while, in which nothing can be had of it any more."""
+    """Return whether a process stays alive for a second. On a busy machine, an exiting one lingers after its descriptors are gone."""
     for _ in range(50):
         if not _lives(pid):
             return False
@@ -237,7 +247,7 @@ async def _stays(pid: int) -> bool:
 
 
 def _end(guardians: list[int]) -> None:
-    """End guardians that have served; one is ours only while it bears the name."""
+    """Kill fd holders that are no longer needed, checking each one's name in case its PID was reused."""
     for pid in guardians:
         with contextlib.suppress(ProcessLookupError):
             if procfs.comm(pid) == "mig-guardian":
@@ -245,7 +255,7 @@ def _end(guardians: list[int]) -> None:
 
 
 def _userfaultfds(guardian: int) -> list[int]:
-    """Duplicates of every userfaultfd that it holds; empty when it is gone."""
+    """Duplicate every userfaultfd of an fd holder; return none if it is gone."""
     held = []
     try:
         for fd in os.listdir(f"/proc/{guardian}/fd"):

@@ -1,10 +1,10 @@
-"""The pager: it serves the page faults of a guest whose memory has not all arrived, and places what arrives.
+"""The pager, which serves the page faults of a guest during post-copy and installs the pages that arrive.
 
-One thread, one loop: the order of a guest's events (:mod:`mig.memory.pager.guest_spaces`) and of the pages placed is then the order in
-which we do it, which the rules in :mod:`mig.memory.ranges` rely on.
+It is one loop in one thread, so the guest's events (:mod:`mig.memory.pager.guest_spaces`) and the installation of pages are strictly
+ordered, as the rules in :mod:`mig.memory.ranges` require.
 
-A page is placed once, and never over anything: ``UFFDIO_COPY`` refuses a page that is there.  A fault at an address that is not missing
-is a page that never held anything, or was discarded: it reads as zero.
+A page is installed once and never overwrites anything, because ``UFFDIO_COPY`` refuses a page that is present. A fault at an address
+that is not missing concerns a page that was never written or was discarded, and gets a zero page.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections.abc import Callable
 from mig import wire
 from mig.kernel import uffd
 from mig.memory import frames
-from mig.memory.compression import PackingError
+from mig.memory.compression import DecompressionError
 from mig.memory.frames import CHUNK, PAGE, RAW_LENGTH, Codec, Kind
 from mig.memory.pager.eventlog import EventLog
 from mig.memory.pager.guest_spaces import GuestSpaces
@@ -38,17 +38,17 @@ from mig.trust.direct import Connection
 log = logging.getLogger(__name__)
 
 FIN = 0x52535446
-"""CRIU's last word on its socket: every process has handed over its userfaultfd."""
+"""CRIU's final message on its socket, sent after every process has handed over its userfaultfd."""
 FEED = 256 << 10
-"""Bytes that are taken from the page store at a time, between two looks for faults."""
+"""Bytes that are installed from the page store between two checks for faults."""
 FRAMES = 32
-"""Frames between two looks for what is urgent: a read may give thousands that are notes of a few bytes."""
+"""Frames handled between two checks for faults, because one read may return thousands of tiny frames."""
 MANY = 100_000
-"""Ranges that one message names."""
+"""The maximum number of ranges in one message."""
 
 
 class Pager:
-    """One guest's pager.  ``say`` tells the keeper; ``connect`` begins to make the connections to the source again."""
+    """The pager of one guest. ``say`` sends a message to the keeper, and ``reconnect`` starts reconnecting to the page source."""
 
     def __init__(
         self, listener: socket.socket | None, say: Callable[[Message], None], reconnect: Callable[[], None], log: EventLog
@@ -72,7 +72,7 @@ class Pager:
         self.counts = {"faults": 0, "demanded": 0, "zeros": 0, "bytes": 0, "stored": 0}
         self.latencies: list[float] = []
         self._took_over_whole = False
-        self._heard_at = time.monotonic()
+        self._last_received = time.monotonic()
         self._unpacked = Unpacked()
         self._page = mmap.mmap(-1, FEED)
         self._page_address = ctypes.addressof(ctypes.c_char.from_buffer(self._page))
@@ -80,17 +80,17 @@ class Pager:
     # -- the loop --------------------------------------------------------------------------------------------------------------
 
     def ready(self, seconds: float) -> list[int]:
-        """Descriptors that are ready, at the latest after that time."""
+        """Wait up to ``seconds``, and return the descriptors that are ready."""
         more = {s.sock.fileno() for s in (self.demand, self.push) if s is not None and s.more and not self.whole}
         return list(more.union(fd for fd, _ in self.poll.poll(0 if more else seconds)))
 
     def step(self, fds: list[int]) -> None:
-        """Serve what is ready."""
+        """Handle the ready descriptors, faults first, then install some pages from the store."""
         if self.listener is not None and self.listener.fileno() in fds:
             self.criu, _ = self.listener.accept()
             self.poll.register(self.criu, select.EPOLLIN)
         if self.criu is not None and self.criu.fileno() in fds:
-            self._criu_says(self.criu)
+            self._read_criu(self.criu)
         # faults and events first: somebody waits
         for fd in fds:
             if fd in self.guest.owner:
@@ -101,20 +101,20 @@ class Pager:
                 self._receive(stream)
                 self._serve_faults()
         if self.complete and not self.asked and not self.whole:
-            self._look_whether_whole()
-        if self.placing and (self.push is None or self.push.sock.fileno() not in fds):  # the line comes first
+            self._check_whole()
+        if self.placing and (self.push is None or self.push.sock.fileno() not in fds):  # network input has priority
             self._feed()
             if not self.pushing:
                 os.sched_yield()  # CRIU and the keeper, for whom the guest waits, may have been woken on this CPU
 
     @property
     def idle(self) -> bool:
-        """Nothing is to be done before a descriptor is ready."""
+        """Whether the pager has no work until a descriptor becomes ready."""
         return not (self.placing and any(True for _ in self.store.chunks(PAGE)))
 
     # -- CRIU ------------------------------------------------------------------------------------------------------------------
 
-    def _criu_says(self, s: socket.socket) -> None:
+    def _read_criu(self, s: socket.socket) -> None:
         word = s.recv(4, socket.MSG_WAITALL)
         if len(word) < 4:
             self.poll.unregister(s)
@@ -129,12 +129,12 @@ class Pager:
             _, fds, _, _ = socket.recv_fds(s, 1, 1)
             self.guest.adopt(fds[0], pid)
 
-    def take_over(self, guardian: int, old: EventLog, *, whole: bool) -> None:
-        """Go on where a pager died; ``whole``: its store has what is not in its place yet."""
-        self.guest.take_over(guardian, old)
+    def take_over(self, holder: int, old: EventLog, *, whole: bool) -> None:
+        """Continue the work of a dead pager. With ``whole``, its page store has all pages that are not installed yet."""
+        self.guest.take_over(holder, old)
         if whole:
             self.whole = self.complete = self._took_over_whole = True
-            self.store.adopt(guardian)
+            self.store.adopt(holder)
 
     # -- the guest's faults ----------------------------------------------------------------------------------------------------
 
@@ -177,11 +177,11 @@ class Pager:
             self.counts["zeros"] += 1
 
     def _place(self, index: int, source: int, where: int, length: int) -> None:
-        """Put pages of the source, which lie at ``where`` in our memory, wherever they are missing."""
+        """Install the source's pages at ``source``, buffered at our address ``where``, in every address space that lacks them."""
         self._put(index, source, length, lambda space, start, at, size: uffd.copy(space, start, where + at - source, size))
 
     def _put(self, index: int, source: int, length: int, put: Callable[[int, int, int, int], tuple[int, int]]) -> None:
-        """Have ``put(userfaultfd, address there, address at the source, bytes)`` fill all places where these pages are missing."""
+        """Call ``put(userfaultfd, guest address, source address, bytes)`` for every place where these source pages are missing."""
         spaces = self.guest.spaces.get(index)
         if spaces is None:
             raise wire.WireError(f"pages of process {index}, which we do not have")
@@ -210,33 +210,33 @@ class Pager:
     # -- the source ------------------------------------------------------------------------------------------------------------
 
     def connected(self, demand: Connection, push: Connection) -> None:
-        """Connections to the source, the first ones or new ones; what was asked for on the old ones is asked for again."""
+        """Start using new connections to the page source, and repeat the requests that were pending on any earlier ones."""
         for s in (demand, push):
             s.setblocking(False)
             self.poll.register(s, select.EPOLLIN)
         self.demand, self.push = Stream(demand), Stream(push)
-        self._heard_at = time.monotonic()
+        self._last_received = time.monotonic()
         if self.pushing:
-            self._tell(push, pages.Push(missing=self.missing_ranges()))
+            self._send(push, pages.Push(missing=self.missing_ranges()))
             self.asked = dict.fromkeys((k for k in self.asked if self.guest.spaces[k[0]].places(k[1], k[1] + PAGE)), time.monotonic())
         for index, source in self.asked:
             self._request(index, source)
 
     def start_push(self, *, again: bool = False) -> None:
-        """The guest runs: everything is wanted.  ``again``: by a pager that took over, so the source is told what that is."""
+        """Request all memory, because the guest is running. A replacement pager passes ``again``, which lists the missing ranges."""
         self.placing = self.pushing = True
-        self._heard_at = time.monotonic()
+        self._last_received = time.monotonic()
         if self.push is not None and not self.whole:
-            self._tell(self.push.sock, pages.Push(missing=self.missing_ranges() if again else None))
+            self._send(self.push.sock, pages.Push(missing=self.missing_ranges() if again else None))
 
     def missing_ranges(self) -> list[tuple[int, int, int]]:
-        """What has to be sent again to a source that has forgotten; pages in the store are here."""
+        """Return the ranges that are neither installed nor in the page store, as (process index, start, end)."""
         out = [(i, a, b) for i, spaces in self.guest.spaces.items() for a, b in subtract(spaces.left(), self.store.current(i))]
         if len(out) > MANY:  # more than a message holds: what comes twice is dropped
             return [(i, a, b) for i, ranges in self.guest.ranges.items() for a, b in ranges]
         return out
 
-    def _tell(self, s: Connection, m: pages.Push) -> None:
+    def _send(self, s: Connection, m: pages.Push) -> None:
         try:
             s.setblocking(True)
             wire.send(s, **m.to_map())
@@ -259,18 +259,18 @@ class Pager:
         try:
             if stream is self.push and not self.pushing and (kept := stream.keep(self.store.plain())):
                 self.store.bytes += kept
-                self._heard_at = time.monotonic()
+                self._last_received = time.monotonic()
             for n, f in enumerate(stream.frames(), 1):
-                self._heard_at = time.monotonic()
+                self._last_received = time.monotonic()
                 self._frame(f)
                 if n % FRAMES == 0 and stream is self.push:
-                    self._look_between()
+                    self._serve_urgent()
         except (OSError, EOFError) as e:
             if not self.over:
                 self._disconnected(e)
 
-    def _look_between(self) -> None:
-        """Somebody may wait for a page, or for one that has come on the other connection."""
+    def _serve_urgent(self) -> None:
+        """Serve new faults and demanded pages in the middle of a long run of pushed frames."""
         for fd in list(self.guest.owner):
             self.guest.drain(fd)
         self._serve_faults()
@@ -278,7 +278,7 @@ class Pager:
             self._receive(self.demand)
 
     def _disconnected(self, why: BaseException) -> None:
-        """Threads that need pages wait; the connections are made again."""
+        """Drop the broken connections and start reconnecting. Threads that need pages wait meanwhile."""
         if self.demand is None or self.whole:
             return
         log.warning("the connection to the page source broke: %s", why or type(why).__name__)
@@ -318,7 +318,7 @@ class Pager:
                 self.complete = True
 
     def _are_zero(self, index: int, start: int, end: int) -> None:
-        """Nothing is missing there any more: who waits there, or comes later, gets a zero page."""
+        """Mark a range as no longer missing, so that present and future faults in it get a zero page."""
         spaces = self.guest.spaces[index]
         waiting = [k for k in self.asked if k[0] == index and start <= k[1] < end]
         for k in waiting:
@@ -332,7 +332,7 @@ class Pager:
     def _place_stored(self, index: int, addr: int, length: int) -> None:
         try:
             self.store.read(index, addr, memoryview(self._page)[:length])
-        except PackingError as e:
+        except DecompressionError as e:
             self.say(Lost(why=f"the pages at {addr:#x} cannot be read: {e}"))
             raise wire.WireError(str(e)) from e
         self._place(index, addr, self._page_address, length)
@@ -345,7 +345,7 @@ class Pager:
             del self.asked[asked]
 
     def _feed(self) -> None:
-        """Some of what is in the store, where it belongs."""
+        """Install one chunk from the page store."""
         for r in self.store.chunks(FEED):
             self._place_stored(r.process, r.start, r.end - r.start)
             return
@@ -359,9 +359,11 @@ class Pager:
             return 0
         return max(0, sum(m.bytes for s in self.guest.spaces.values() for m in s.missing.values()) - self.store.held)
 
-    def _look_whether_whole(self) -> None:
-        """The source has sent everything: if all that is not in its place is in the store, it may forget its own.  Nothing depends on it
-        any more, nor on this process: another finds the store with the guardians."""
+    def _check_whole(self) -> None:
+        """After the source has sent everything, check that each page is installed or stored, and if so report ``whole``.
+
+        From then on the guest depends neither on the source nor on this process, because the fd holders keep the page store.
+        """
         if rest := self.missing_ranges()[:16]:  # none, if the source has done its work
             for index, start, _ in rest:
                 self.asked[index, start] = time.monotonic()
@@ -372,10 +374,10 @@ class Pager:
         for stream in (self.demand, self.push):
             if stream is not None:
                 self.poll.unregister(stream.sock)  # nothing more comes on them
-        self.say(Whole(**self._figures()))  # the keeper knows it before the source: it answers, and then the source is told
+        self.say(Whole(**self._figures()))  # the source is released only after the keeper has acknowledged this
 
     def release_source(self, s: Connection | None = None) -> bool:
-        """Tell the source that its memory is not needed any more, on ``s`` or the connection that there is; whether it could be told."""
+        """Tell the source, on ``s`` or the push connection, that its memory is no longer needed. Return whether that succeeded."""
         if s is None:
             if self.push is None:
                 return False
@@ -395,12 +397,12 @@ class Pager:
 
     @property
     def silent(self) -> float:
-        """Seconds for which a source that owes us something has said nothing."""
+        """Seconds since the last data from the source, or 0 if no data is expected."""
         owes = self.pushing and not self.whole
-        return time.monotonic() - self._heard_at if owes else 0.0
+        return time.monotonic() - self._last_received if owes else 0.0
 
     def finished(self) -> bool:
-        """Whether nothing is missing, or nobody is left who could miss it."""
+        """Return whether all pages are installed, or no address space is left."""
         if not self.pushing or self.over:
             return self.over
         if not self.guest.owner:
@@ -408,7 +410,7 @@ class Pager:
         return self.whole and not self.asked and self.idle and not self.guest.faults
 
     def finish(self) -> None:
-        """Let the memory be ordinary memory, and tell the source, if it does not know yet, that it may forget its own."""
+        """Close the userfaultfds, release the source if that has not happened yet, and report the statistics."""
         self.over = True
         for fd in list(self.guest.owner):
             self.guest.close(fd)

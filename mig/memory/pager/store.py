@@ -1,9 +1,7 @@
-"""The page store at the destination: pages that came before the freeze, until it is known whether they are current.
+"""The destination's page store, which holds pre-copied pages until it is known whether they are still current.
 
-For each process a sparse memfd, in which a page lies at its own address, and the packed chunks (:mod:`mig.memory.pager.compressed`), each
-as it
-came.  Only one process writes and reads them: the pager.  Its guardians have them open too, so that another pager finds them where one has
-died.
+Each process has a sparse memfd in which a page's offset is its address, and its compressed chunks (:mod:`mig.memory.pager.compressed`).
+Only the pager reads and writes them. Its fd holders keep them open too, so that a replacement pager can adopt them.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ def _files_of(pid: int) -> dict[tuple[str, int], int]:
 
 
 class PageStore:
-    """Pages by (index of the process, address)."""
+    """Pre-copied pages, by process index and address."""
 
     def __init__(self) -> None:
         self._files: dict[int, int] = {}
@@ -46,7 +44,7 @@ class PageStore:
         self._current: dict[int, PageMap] = {}
         self._marked: list[Range] = []  # as it came; what of it is current no more has had its turn
         self.bytes = 0
-        """Bytes that were put in, each time counted."""
+        """Total bytes stored, counting a page again each time that it is replaced."""
 
     def put(self, index: int, addr: int, contents: memoryview) -> None:
         """Keep some pages; later ones replace earlier ones."""
@@ -61,11 +59,11 @@ class PageStore:
             contents, addr = contents[n:], addr + n
 
     def plain(self) -> dict[int, int]:
-        """The files into which pages may be written at their addresses, by process: those of which nothing is here packed."""
+        """Return the memfds into which pages may be written directly, by process index: those of processes without compressed chunks."""
         return {index: fd for index, fd in self._files.items() if index not in self._chunks}
 
     def put_packed(self, index: int, addr: int, length: int, codec: Codec, payload: memoryview) -> None:
-        """As :meth:`put`, packed: they are unpacked when they are read."""
+        """Store a compressed chunk of pages, which is decompressed when it is read. Later pages replace earlier ones."""
         chunks = self._chunks.get(index)
         if chunks is None:
             chunks = self._chunks[index] = Chunks(_create(_PACKED, index), _create(_INDEX, index))
@@ -73,29 +71,29 @@ class PageStore:
         chunks.add(addr, length, codec, payload)
 
     def mark(self, index: int, start: int, end: int) -> None:
-        """The pages ``[start, end)`` are current: they may be used."""
+        """Mark the stored pages ``[start, end)`` as current, so that they may be installed."""
         self._current.setdefault(index, PageMap()).add(start, end)
         self._marked.append(Range(index, start, end))
 
     def find(self, index: int, addr: int, limit: int = 0) -> int:
-        """How many bytes from ``addr`` on are here and current, at most ``limit``; 0 for none."""
+        """Return how many bytes from ``addr`` on are stored and current, at most ``limit``."""
         known = self._current.get(index)
         piece = known.find(addr, limit) if known is not None else None
         return piece.end - piece.start if piece is not None else 0
 
     def current(self, index: int) -> list[tuple[int, int]]:
-        """All that is here and current of one process."""
+        """Return the ranges of one process that are stored and current."""
         return [(p.start, p.end) for p in self._current.get(index, ())]
 
     def around(self, index: int, addr: int) -> list[tuple[int, int]]:
-        """Which pages that are here and current it pays to read with the one at ``addr``."""
+        """Return the current pages near ``addr`` that are cheap to read along with it."""
         chunks, known = self._chunks.get(index), self._current.get(index)
         start = addr // CHUNK * CHUNK
         near = (chunks and chunks.around(addr)) or (start, start + CHUNK)
         return [(p.start, p.end) for p in known.within(*near)] if known is not None else []
 
     def read(self, index: int, addr: int, into: memoryview) -> None:
-        """Contents of current pages.  Raises :class:`mig.memory.compression.PackingError`."""
+        """Copy current pages from ``addr`` on into the buffer ``into``. Raises :class:`mig.memory.compression.DecompressionError`."""
         if (chunks := self._chunks.get(index)) is None:
             self._read_file(index, addr, into)
             return
@@ -112,7 +110,7 @@ class PageStore:
             into[got:] = bytes(len(into) - got)
 
     def forget(self, index: int, addr: int, length: int) -> None:
-        """These pages are where they belong: free them here."""
+        """Free pages that have been installed."""
         if (known := self._current.get(index)) is not None:
             known.drop(addr, addr + length)
         if (chunks := self._chunks.get(index)) is not None:
@@ -122,12 +120,11 @@ class PageStore:
 
     @property
     def held(self) -> int:
-        """Bytes that are here and current."""
+        """Bytes that are stored and current."""
         return sum(known.bytes for known in self._current.values())
 
     def chunks(self, size: int) -> Iterator[Range]:
-        """Current pages, ``size`` bytes at the most: first what was marked last.  The next one is looked up anew each time; to be forgotten
-        by the caller."""
+        """Yield current ranges of at most ``size`` bytes, the most recently marked first. The caller must :meth:`forget` each one."""
         while self._marked:
             index, start, end = self._marked[-1]
             if first := self._current[index].ahead(start, end, size, 1):
@@ -136,7 +133,7 @@ class PageStore:
                 self._marked.pop()
 
     def keep_current(self) -> None:
-        """Free what is not current: from now on whatever the files hold is, so that they can be :meth:`adopt`ed."""
+        """Free all stale pages, so that a replacement pager can :meth:`adopt` the files and trust all their contents."""
         for index, chunks in self._chunks.items():
             chunks.seal(self._current.get(index, PageMap()))
         for index, fd in self._files.items():
@@ -147,8 +144,7 @@ class PageStore:
                 at = end
 
     def adopt(self, pid: int) -> None:
-        """Take over the files of a store that died, which held nothing but what was current: those that process ``pid`` has open.
-        Raises ``OSError``."""
+        """Take over a dead pager's store from the fd holder ``pid``. It must contain only current pages. Raises ``OSError``."""
         files = {key: libc.pidfd_getfd(pid, number) for key, number in _files_of(pid).items()}
         for (kind, index), fd in files.items():
             if kind == _PAGES:

@@ -1,4 +1,4 @@
-"""Frames as they come out of a socket, without copying: the payload lies in a buffer of ours at a known address."""
+"""Zero-copy reception of page frames: each payload stays in the receive buffer, at a known address."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from mig import native, wire
-from mig.memory.compression import PackingError, Unpacker
+from mig.memory.compression import DecompressionError, Decompressor
 from mig.memory.frames import HEAD, MAX_PAYLOAD, PAGE, RAW_LENGTH, Codec, Kind
 from mig.trust.direct import Connection, Direct
 
 _SIZE = 2 * MAX_PAYLOAD
 _AT_ONCE = (256 << 10) + HEAD.size
-"""Bytes of one read: what a page fault waits behind; as long as most frames that come before the freeze, which then need not be moved."""
+"""Bytes of one read, which may delay a page fault. It equals the size of most pre-copy frames, so they need not be moved in the buffer."""
 _KEPT = 8 << 20
-"""Bytes of memory that are kept without looking for anything else."""
+"""Bytes of memory that :meth:`Stream.keep` stores before it returns to the event loop."""
 _WITH_PAYLOAD = (Kind.DATA, Kind.STORE)
 
 
@@ -53,16 +53,15 @@ class Stream:
 
     @property
     def more(self) -> bool:
-        """Whether something may have come of which no poll tells."""
+        """Whether more data may be buffered that poll would not report."""
         return isinstance(self.sock, Direct) and self.sock.more
 
     def keep(self, files: Mapping[int, int], *, window: int = 0, known: int | None = None) -> int:
-        """Write what comes for the page store into these files (by process), without an interpreter, until something else comes, nothing,
-        or much has; returns bytes of memory.  Raises as :meth:`frames`, which goes on from there.
+        """Write incoming STORE frames straight into ``files`` (by process index) in C, and return the bytes of memory written.
 
-        ``window``: files are by process and window of ``2 ** window`` bytes, see :mod:`mig.memory.checkpoint_pages`; ``known``: handle of
-        the
-        fingerprints that are kept of it.
+        It stops at any other frame, when no data is available, or after :data:`_KEPT` bytes; :meth:`frames` continues from there and
+        raises the same errors. With ``window``, each file covers ``2 ** window`` bytes of a process
+        (:mod:`mig.memory.checkpoint_pages`). ``known`` is the handle of a fingerprint table in which the pages are recorded.
         """
         if not isinstance(self.sock, Direct) or not files:
             return 0
@@ -77,7 +76,7 @@ class Stream:
         return int(done.bytes)
 
     def frames(self) -> Iterator[Frame]:
-        """What one read gives; raises ``EOFError``, ``OSError``, or :class:`wire.WireError` for what no source of ours sends."""
+        """Read once and yield the complete frames. Raises ``EOFError``, ``OSError``, or :class:`wire.WireError` for an invalid frame."""
         try:
             n = self.sock.recv_into(self._view[self._have : self._have + (min(self._lacks, _AT_ONCE) or _AT_ONCE)])
         except BlockingIOError:
@@ -114,7 +113,7 @@ class Stream:
 
 
 def raw_length(f: Frame) -> int:
-    """Bytes of memory in a packed frame; raises :class:`wire.WireError` for what no source of ours sends."""
+    """Return the uncompressed length of a compressed frame; raise :class:`wire.WireError` if it is invalid."""
     length = int(RAW_LENGTH.unpack_from(f.payload)[0]) if f.length >= RAW_LENGTH.size else MAX_PAYLOAD + 1
     if not 0 < length <= MAX_PAYLOAD or length % PAGE or f.addr % PAGE:
         raise wire.WireError(f"a packed frame of {length} bytes at {f.addr:#x}")
@@ -122,18 +121,18 @@ def raw_length(f: Frame) -> int:
 
 
 class Unpacked:
-    """Unpacks frames into a buffer of its own at a known address."""
+    """A decompressor for frames, with its own output buffer at a known address."""
 
     def __init__(self) -> None:
-        self._unpacker = Unpacker()
+        self._unpacker = Decompressor()
         self._room = mmap.mmap(-1, MAX_PAYLOAD)
         self._view = memoryview(self._room)
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(self._room))
 
     def unpack(self, f: Frame, length: int) -> Frame:
-        """The frame with ``length`` bytes of contents, valid until the next call; raises :class:`wire.WireError`."""
+        """Return the frame decompressed to ``length`` bytes, valid until the next call. Raises :class:`wire.WireError`."""
         try:
             self._view[:length] = self._unpacker.unpack(f.payload[RAW_LENGTH.size :], f.codec, length)
-        except PackingError as e:
+        except DecompressionError as e:
             raise wire.WireError(str(e)) from e
         return f._replace(length=length, codec=Codec.RAW, where=self._address, payload=self._view[:length])

@@ -1,7 +1,7 @@
-"""Turns of work that nobody waits for, by a helper that has precedence over the process for which it works.
+"""Time slicing for the pager's background work, because the pager has a higher priority than its guest.
 
-The pager must have the CPU at once when the guest misses a page.  With that precedence it also puts a gigabyte where it belongs, half a
-second of work: on a machine where all CPUs are taken the guest stood still for 100 ms at a time meanwhile.
+The pager must get a CPU at once when the guest faults. At that priority it also installs pre-copied pages, half a second of work for
+each gigabyte. Without breaks, that stalls the guest for 100 ms at a time when all CPUs are busy.
 """
 
 from __future__ import annotations
@@ -11,31 +11,31 @@ import time
 from collections.abc import Callable
 
 TURN = 0.001
-"""Seconds of work without a break, and of a break; epoll counts in milliseconds."""
+"""The length in seconds of a time slice, and of the break after it. epoll's resolution is one millisecond."""
 
 
-class Crowd:
-    """Whether more threads of this machine want to run than it has CPUs."""
+class CpuContention:
+    """A callable that checks whether this machine has more runnable threads than CPUs."""
 
     def __init__(self) -> None:
         self._fd = os.open("/proc/loadavg", os.O_RDONLY | os.O_CLOEXEC)
         self._cpus = os.cpu_count() or 1
 
     def __call__(self) -> bool:
-        """As of now; costs 2 us."""
+        """Return whether the CPUs are oversubscribed right now. Costs 2 us."""
         running = os.pread(self._fd, 128, 0).split()[3].partition(b"/")[0]
         return int(running) > self._cpus
 
 
-class Turns:
-    """``rest`` says before each piece of work how long to let others run.  ``crowded``, ``clock``: for tests."""
+class TimeSlicer:
+    """A pacer that inserts breaks between slices of work while the CPUs are oversubscribed. ``crowded`` and ``clock`` are for tests."""
 
     def __init__(self, crowded: Callable[[], bool] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        self._crowded, self._clock = crowded or Crowd(), clock
+        self._crowded, self._clock = crowded or CpuContention(), clock
         self._since = 0.0
 
     def rest(self) -> float:
-        """Seconds to wait, 0 where the turn is not over or a CPU is free."""
+        """Return the seconds to pause before more work: 0 if the time slice is not over or a CPU is free."""
         now = self._clock()
         if now - self._since < TURN:
             return 0.0

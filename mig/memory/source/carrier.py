@@ -1,9 +1,8 @@
-"""How the memory of a process travels: the interface that a migration knows, and the full dump.
+"""The interface through which a move transfers a process's memory (a *carrier*), and its simplest implementation, the full dump.
 
-The places where other carriers do their work: while the move is prepared (``prepare``), before the freeze (``precopy``: rounds of pages
-while the process runs), at the freeze (``frozen``), in the dump (``dump_options``: what CRIU is to leave out; ``dumped``), with the
-images (``head``), and after the resume (``serve``: answer page faults, push the rest).  A full dump has nothing to do in any of them:
-all memory is in the images, so the pause grows with it.
+A carrier has hooks in each phase of a move: preparation (``prepare``), before the freeze (``precopy``), at the freeze (``frozen``),
+around the dump (``dump_options``, ``dumped``), with the images (``lacking``) and after the resume (``serve``). A full dump does nothing
+in any of them: all memory is in the images, so the pause grows with its size.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from mig.messages.migration import MemorySource
 
 @dataclass
 class Moved:
-    """What a carrier moved: bytes on the wire, and rounds before the freeze."""
+    """The bytes that a carrier has sent over the network, and its number of pre-copy rounds."""
 
     bytes: int = 0
     rounds: int = 0
 
 
 class Carrier(Protocol):
-    """One move's way of carrying memory.  ``mode`` is the rung of the ladder (:mod:`mig.memory.modes`), ``why`` the reason for it."""
+    """The memory transfer strategy of one move. ``mode`` is its mode (:mod:`mig.memory.modes`), and ``why`` the reason for that."""
 
     mode: str
     why: str
@@ -34,70 +33,70 @@ class Carrier(Protocol):
         """Whether the destination must have fetched everything before the commit."""
 
     async def prepare(self) -> MemorySource | None:
-        """Start what this side needs; returns what the destination must know."""
+        """Start the source's helpers, and return where the destination can fetch memory, if anywhere."""
 
     async def precopy(self) -> Moved:
         """Send pages while the process runs; returns what was sent."""
 
     def ahead(self) -> float:
-        """A number that grows as long as :meth:`precopy` gets on."""
+        """Return a progress counter that increases as long as :meth:`precopy` advances."""
 
     async def frozen(self) -> None:
-        """The processes stand still."""
+        """Handle the freeze of the processes, before the dump."""
 
     def dump_options(self) -> Memory:
-        """For :meth:`mig.criu.dumper.Dumper.dump`: what CRIU has to leave out of its images."""
+        """Return the memory that CRIU must omit from its images, for :meth:`mig.criu.dumper.Dumper.dump`."""
 
     async def dumped(self, result: Dumped) -> None:
-        """CRIU has dumped."""
+        """Handle the completion of CRIU's dump."""
 
     def lacking(self) -> list[Any] | None:
         """The memory that the images lack, by process; None: they hold everything."""
 
     async def serve(self) -> Moved:
-        """The destination's copy runs: returns when it has all of the memory."""
+        """Serve post-copy until the resumed process at the destination has all its memory."""
 
     async def close(self) -> None:
         """Free everything on this side; idempotent."""
 
 
 class FullDump:
-    """All memory in CRIU's images, carried inside the freeze."""
+    """The carrier that leaves all memory in CRIU's images, which are transferred during the pause."""
 
     mode = "full"
     to_the_end = False
-    """The images hold everything."""
+    """False, because the destination has nothing to fetch beyond the images."""
 
     def __init__(self, why: str = "") -> None:
         self.why = why
 
     async def prepare(self) -> None:
-        """The destination needs to know nothing."""
+        """Start nothing, because a full dump needs no page source."""
 
     async def precopy(self) -> Moved:
-        """Nothing goes before the freeze."""
+        """Send nothing, because a full dump has no pre-copy."""
         return Moved()
 
     def ahead(self) -> float:
-        """Nothing grows."""
+        """Return a constant, because there is no pre-copy to make progress."""
         return 0.0
 
     async def frozen(self) -> None:
-        """Nothing to do."""
+        """Do nothing at the freeze."""
 
     def dump_options(self) -> Memory:
-        """CRIU dumps everything."""
+        """Let CRIU dump all memory."""
         return Memory()
 
     async def dumped(self, result: Dumped) -> None:
-        """Nothing to do."""
+        """Do nothing after the dump."""
 
     def lacking(self) -> None:
-        """The images hold everything."""
+        """Return None, because the images contain all memory."""
 
     async def serve(self) -> Moved:
-        """The images held everything."""
+        """Return at once, because the images contained all memory."""
         return Moved()
 
     async def close(self) -> None:
-        """Nothing to free."""
+        """Do nothing, because a full dump holds no resources."""

@@ -1,8 +1,8 @@
-"""Pre-copy by reading and comparing, for kernels that do not tell what was written (before Linux 6.7), and where that cannot be asked.
+"""Dirty page detection by comparison, for kernels without write tracking (before Linux 6.7) and processes that cannot be tracked.
 
-Each round reads all memory and sends what has another fingerprint than what the store holds.  Whether a page has changed since it was read
-is not known at the freeze, so nothing is called current: the page source compares every page once more when it is its turn after the
-resume, and tells the destination to take its own where it is the same.
+Each round reads all memory, and sends the pages whose fingerprint differs from the page store's. At the freeze it is unknown whether a
+page has changed since it was read, so no stored page counts as current. The page source compares each page again after the resume, and
+tells the destination to use its stored copy if they match.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from mig.kernel import pagemap
 from mig.memory.ranges import join
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.precopy import Process, Sink
-from mig.memory.source.precopy_rounds import CannotTrack, Copier
+from mig.memory.source.precopy_rounds import CannotTrack, PrecopyLoop
 from mig.memory.source.reader import Reader, batches
 from mig.memory.source.rounds import Policy
 
 
-class Compared:
-    """The memory of one process, read again and again."""
+class CompareWatch:
+    """A watch that finds one process's dirty pages by rereading its memory and comparing fingerprints."""
 
     def __init__(self, p: Process, known: Fingerprints) -> None:
-        """Raises ``OSError``."""
+        """Open the process's pagemap. Raises ``OSError``."""
         self._process, self._known = p, known
         self._pagemap = os.open(f"/proc/{p.pid}/pagemap", os.O_RDONLY | os.O_CLOEXEC)
         self._reader = Reader()
         self._first = True
 
     def written(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """``(data, zero)``: what does not read as the store has it (at the first call: all that is there), and what reads as zero."""
+        """Return ``(data, zero)``: the pages that differ from the page store (at first: all populated pages), and the zero pages."""
         there = [r for start, end in join(self._process.ranges) for r in self.still(start, end)]
         if self._first:
             self._first = False
@@ -46,18 +46,18 @@ class Compared:
         return join(data), zero
 
     def still(self, start: int, end: int) -> list[tuple[int, int]]:
-        """All that is there."""
+        """Return all populated pages in ``[start, end)``, because this watch cannot tell which were dirtied since the scan."""
         return list(pagemap.contents(self._pagemap, start, end))
 
     def close(self) -> None:
-        """Nothing of it is in the process; idempotent."""
+        """Close the pagemap; idempotent."""
         if self._pagemap >= 0:
             os.close(self._pagemap)
         self._pagemap = -1
 
 
-class Comparer(Copier[Compared]):
-    """Pre-copy of some processes.  Raises :class:`mig.memory.source.precopy_rounds.CannotTrack` when none of them can be read."""
+class CompareTracker(PrecopyLoop[CompareWatch]):
+    """A pre-copy tracker based on comparison. Raises :class:`mig.memory.source.precopy_rounds.CannotTrack` if no process can be read."""
 
     def __init__(
         self, processes: Sequence[Process], sink: Sink, policy: Policy, bytes_per_s: float = 0.0, known: Fingerprints | None = None
@@ -67,7 +67,7 @@ class Comparer(Copier[Compared]):
             if not p.ranges:
                 continue
             try:
-                self._add(p, Compared(p, self.known))
+                self._add(p, CompareWatch(p, self.known))
             except OSError as e:
                 self.why = f"process {p.pid}: {e.strerror}"
         if not self._watches:

@@ -1,4 +1,4 @@
-"""Pages that are read and packed on several CPUs, where one would be slower than the line."""
+"""Read and compress pages on several CPUs, for links that are faster than one CPU can compress."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import NamedTuple
 
-from mig.memory.compression import WORTH, Chooser, Packer
+from mig.memory.compression import WORTH, CodecChooser, Compressor
 from mig.memory.frames import Codec
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.reader import Reader, batches
 
 MOST = 4
-"""Threads: so many batches are asked for at a time."""
+"""The maximum number of compression threads."""
 
 
 class Piece(NamedTuple):
-    """Pages that are not zero.  Without ``payload`` the store has them already.  ``seconds``: of CPU for packing."""
+    """A run of non-zero pages. ``payload`` is empty if the page store already has them; ``seconds`` is the CPU time of compression."""
 
     start: int
     end: int
@@ -30,19 +30,19 @@ class Piece(NamedTuple):
 
 class _Tools(threading.local):
     def __init__(self) -> None:
-        self.reader, self.packer = Reader(), Packer()
+        self.reader, self.packer = Reader(), Compressor()
 
 
-class Packers:
-    """To be used by one thread at a time."""
+class CompressorPool:
+    """A thread pool that reads and compresses pages. Only one thread at a time may call it."""
 
-    def __init__(self, chooser: Chooser) -> None:
+    def __init__(self, chooser: CodecChooser) -> None:
         self._chooser = chooser
         self._pool = ThreadPoolExecutor(min(MOST, len(os.sched_getaffinity(0))), "packer")
         self._tools, self._lock = _Tools(), threading.Lock()
 
     def pieces(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Iterator[Piece]:
-        """These ranges of a process, in order; ``known`` has them from now on, so each payload must be sent."""
+        """Yield these ranges of a process in order, compressed. They are recorded in ``known``, so the caller must send every payload."""
         work = [(batch, self._chooser.next()) for batch in batches(ranges)]
         jobs = [self._pool.submit(self._pack, known, pid, index, *part) for part in work]
         try:

@@ -1,11 +1,11 @@
-"""Which pages of a running process were written: tracked from outside, by a userfaultfd in its asynchronous write-protect mode.
+"""Dirty page tracking for a running process, from outside, with a userfaultfd in asynchronous write-protect mode (Linux 6.7).
 
-The process gets no message and no signal, and stops for a moment only at the start, when it makes the userfaultfd for us (see
-:mod:`mig.memory.inject`).  Afterwards the kernel clears a bit in the page table at the first write to a page (Linux 6.7).  When the
-descriptor is closed, by us or by our death, the kernel takes the bits away: the process is left as it was.
+The process gets no message or signal. It stops only briefly at the start, to create the userfaultfd (:mod:`mig.memory.inject`). From
+then on the kernel clears a page table bit at the first write to a page. When the descriptor is closed, even by our death, the kernel
+removes the bits and leaves the process as it was.
 
-What is trusted is only the positive answer "mapped as it was when we began, there, and not written": new, moved and remapped areas are not
-registered, so they never give it; discarded pages are not there; the zero page is not counted as there.
+A page counts as clean only on positive evidence: its mapping is registered, and it is present and unwritten. New, moved and remapped
+mappings are not registered, discarded pages are not present, and the zero page does not count as present.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from mig.kernel.libc import oserror, userfaultfd
 from mig.memory.ranges import join
 
 UFFD_USER_MODE_ONLY = 1
-"""Enough for us, and allowed to every process: asynchronous write faults never wait for anybody, wherever they happen."""
+"""The userfaultfd flag that needs no privilege. It suffices, because the kernel resolves asynchronous write faults itself."""
 FLAGS = os.O_CLOEXEC | os.O_NONBLOCK | UFFD_USER_MODE_ONLY
 FEATURES = uffd.UFFD_FEATURE_PAGEFAULT_FLAG_WP | uffd.UFFD_FEATURE_WP_UNPOPULATED | uffd.UFFD_FEATURE_WP_ASYNC
 
@@ -34,7 +34,7 @@ _ZERO = pagemap.PAGE_IS_PFNZERO
 
 
 def available() -> bool:
-    """Whether this kernel can track writes like that."""
+    """Return whether this kernel supports asynchronous write protection and PAGEMAP_SCAN."""
     try:
         fd = userfaultfd(FLAGS)
     except OSError:
@@ -54,32 +54,33 @@ def available() -> bool:
 
 
 def enable(fd: int, features: int = FEATURES) -> None:
-    """UFFDIO_API with what tracking needs (or other features); raises ``OSError`` (``EINVAL``) where the kernel is too old."""
+    """Enable a userfaultfd with UFFDIO_API and these features. Raises ``OSError`` (``EINVAL``) if the kernel is too old."""
     request = (ctypes.c_uint64 * 3)(uffd.UFFD_API, features, 0)
     if libc.ioctl(fd, uffd.UFFDIO_API, ctypes.addressof(request)) < 0:
         oserror("ioctl(UFFDIO_API)")
 
 
 def register(fd: int, ranges: Iterable[tuple[int, int]], mode: int = uffd.UFFDIO_REGISTER_MODE_WP) -> list[tuple[int, int]]:
-    """Track these ranges, which must be whole areas of a process that stands still; returns those that could be.
+    """Register whole mappings of a stopped process with the userfaultfd, and return those that the kernel accepted.
 
-    A range that is a part of an area would cut it in two, and the process could not ``mremap`` it as one any more.  Raises ``OSError``.
+    Registering part of a mapping would split it, and the process could no longer ``mremap`` it as one. Raises ``OSError``.
     """
     out = []
     for start, end in ranges:
         request = (ctypes.c_uint64 * 4)(start, end - start, mode, 0)
         if libc.ioctl(fd, uffd.UFFDIO_REGISTER, ctypes.addressof(request)) == 0:
             out.append((start, end))
-        elif (e := ctypes.get_errno()) not in (errno.EINVAL, errno.EBUSY, errno.EPERM):  # of a kind that cannot be; another's
+        # unsupported kind of mapping, or already registered
+        elif (e := ctypes.get_errno()) not in (errno.EINVAL, errno.EBUSY, errno.EPERM):
             raise OSError(e, f"ioctl(UFFDIO_REGISTER): {os.strerror(e)}")
     return out
 
 
-class Writes:
-    """The tracked ranges of one process.  Takes over ``fd``, an enabled userfaultfd with which ``ranges`` are registered."""
+class DirtyPages:
+    """The dirty page tracking of one process. Takes ownership of ``fd``, an enabled userfaultfd with which ``ranges`` are registered."""
 
     def __init__(self, pid: int, fd: int, ranges: Sequence[tuple[int, int]]) -> None:
-        """Raises ``OSError``."""
+        """Open the process's pagemap. Raises ``OSError``, after closing ``fd``."""
         self.fd = fd
         self.ranges = ranges
         self._pagemap = -1
@@ -90,9 +91,9 @@ class Writes:
             raise
 
     def written(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """What was written since the last call (at the first: all that is there), protecting it again in the same moment.
+        """Return the pages dirtied since the last call (at first: all populated pages), and atomically write-protect them again.
 
-        Returns ``(data, zero)``: pages that hold data, and those that were written but read as the zero page now.
+        The result is ``(data, zero)``: dirty pages with data, and dirty pages that now map the zero page.
         """
         data: list[tuple[int, int]] = []
         zero: list[tuple[int, int]] = []
@@ -107,7 +108,7 @@ class Writes:
         return data, zero
 
     def unwritten(self) -> list[tuple[int, int]]:
-        """The pages that hold data and were not written since they were protected; nothing is changed."""
+        """Return the clean pages that hold data, without changing any protection."""
         out: list[tuple[int, int]] = []
         without = _WRITTEN | _ZERO | pagemap.guard()
         for start, end in self.ranges:
@@ -116,13 +117,13 @@ class Writes:
         return join(out)
 
     def still(self, start: int, end: int) -> list[tuple[int, int]]:
-        """The pages of ``[start, end)`` that are there and were not written since they were protected, zero pages too."""
+        """Return the populated pages of ``[start, end)`` that are still clean, including zero pages."""
         without = _WRITTEN | pagemap.guard()
         found = pagemap.scan(self._pagemap, start, end, inverted=without, mask=_TRACKED | without, anyof=_THERE, returned=0)
         return [(a, b) for a, b, _ in found]
 
     def close(self) -> None:
-        """Stop tracking: the kernel clears its bits, 20-39 ms/GiB, in which the process runs on.  Idempotent."""
+        """Stop tracking; idempotent. The kernel needs 20-39 ms/GiB to clear its bits, during which the process keeps running."""
         for fd in (self._pagemap, self.fd):
             if fd >= 0:
                 os.close(fd)

@@ -1,4 +1,4 @@
-"""What a checkpoint still lacks when its guest stands still, copied then, and sent while the guest runs on."""
+"""The last step of an incremental checkpoint: copy the remaining dirty pages while the guest is frozen, to send them after it resumes."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from mig.memory.source.reader import Reader, batches
 _PIECES = 1024
 """Ranges read at a time (IOV_MAX)."""
 _MOST_BYTES = 8 << 20
-"""Read at a time."""
-_HANDS = 4
-"""Threads that read."""
+"""The maximum number of bytes read at a time."""
+_THREADS = 4
+"""The maximum number of reader threads."""
 _GAPS = 256
-"""From so many on it is quicker to look at all memory than at each of them."""
-_AGAIN = 16 << 20
-"""Bytes for which there is room at least, when there was not enough."""
+"""The number of gaps from which one scan of all memory is faster than a scan of each gap."""
+_GROWTH = 16 << 20
+"""The granularity, in bytes, with which the copy buffer grows."""
 _PART = 0.5
-"""Of the memory that is free on this node, for copies."""
+"""The fraction of this node's available memory that copies may use."""
 _MADV_POPULATE_WRITE = 23
 
 
@@ -42,18 +42,18 @@ def available() -> int:
     return int(int(line.split()[1]) * 1024 * _PART)
 
 
-class Room:
-    """Memory for copies.  What is there from the start costs the guest no time."""
+class CopyBuffer:
+    """A buffer for page copies. It is allocated in advance, so that the frozen guest does not wait for that."""
 
     def __init__(self, size: int) -> None:
-        """``size``: bytes that will be wanted, about."""
+        """Preallocate about ``size`` bytes."""
         self._spare = available()
         self._parts: list[mmap.mmap] = []
         self._used = 0
         self._grow(min(size, self._spare))
 
     def _grow(self, size: int) -> None:
-        size = -(-max(size, _AGAIN) // _AGAIN) * _AGAIN
+        size = -(-max(size, _GROWTH) // _GROWTH) * _GROWTH
         if size > self._spare:
             raise OSError(errno.ENOMEM, f"no memory for a copy of {size >> 20} MiB that were just written")
         self._spare -= size
@@ -64,22 +64,22 @@ class Room:
         self._used = 0
 
     def has(self, size: int) -> bool:
-        """Whether so many bytes are there already."""
+        """Return whether ``size`` contiguous bytes are already allocated."""
         return bool(self._parts) and len(self._parts[-1]) - self._used >= size
 
     def take(self, size: int) -> memoryview:
-        """So many bytes in one piece.  Raises ``OSError`` where there is no more."""
+        """Return ``size`` contiguous bytes, growing the buffer if needed. Raises ``OSError`` if the node cannot spare them."""
         if not self.has(size):
             self._grow(size)
         self._used += size
         return memoryview(self._parts[-1])[self._used - size : self._used]
 
 
-class Copied:
-    """Pages of one process, as :class:`mig.memory.source.pusher.Memory` has them.  ``bytes``: of them."""
+class PageCopy:
+    """A copy of some pages of one process, readable like :class:`mig.memory.source.pusher.Memory`. ``bytes`` is their total size."""
 
     def __init__(self, ranges: list[tuple[int, int]]) -> None:
-        """``ranges``: all that is hidden."""
+        """Start empty. ``ranges`` is all of the process's memory that is hidden from CRIU."""
         self.ranges = ranges
         self.bytes = 0
         self._starts: list[int] = []
@@ -90,12 +90,12 @@ class Copied:
         self._pieces.append((start, contents))
         self.bytes += len(contents)
 
-    def copy(self, pid: int, ranges: list[tuple[int, int]], room: Room) -> None:
-        """Take these pages too, of a process that stands still.  Raises ``OSError`` where one cannot be read."""
+    def copy(self, pid: int, ranges: list[tuple[int, int]], room: CopyBuffer) -> None:
+        """Add copies of these pages of a frozen process. Raises ``OSError`` if a page cannot be read."""
         work = [(batch, room.take(sum(end - start for start, end in batch))) for batch in _wide(join(ranges))]
         if len(work) > 1:
-            with ThreadPoolExecutor(min(_HANDS, len(os.sched_getaffinity(0)))) as hands:  # the guest's own CPUs are free
-                list(hands.map(lambda part: _read(pid, *part), work))
+            with ThreadPoolExecutor(min(_THREADS, len(os.sched_getaffinity(0)))) as pool:  # the guest's own CPUs are free
+                list(pool.map(lambda part: _read(pid, *part), work))
         elif work:
             _read(pid, *work[0])
         for batch, to in work:
@@ -106,15 +106,15 @@ class Copied:
         self._pieces.sort(key=lambda piece: piece[0])
         self._starts.sort()
 
-    def take_over(self, other: Copied, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        """Begin with what ``other`` has of these pages; returns which that are."""
+    def take_over(self, other: PageCopy, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Adopt the copies that ``other`` has of the pages in ``ranges``, and return the ranges adopted."""
         for start, end in intersect(other.copied(), ranges):
             for at, contents in other.read(start, end - start):
                 self._add(at, contents)
         return self.copied()
 
-    def compare(self, pid: int, index: int, ranges: list[tuple[int, int]], room: Room, known: Fingerprints) -> list[tuple[int, int]]:
-        """As :meth:`copy`, but for what is as it is known, and for zeros; returns the pages that are."""
+    def compare(self, pid: int, index: int, ranges: list[tuple[int, int]], room: CopyBuffer, known: Fingerprints) -> list[tuple[int, int]]:
+        """Copy these pages, except zero pages and those that match their fingerprint in ``known``. Return the matching ranges."""
         same, reader = [], Reader()
         for batch in batches(join(ranges)):
             read = 0
@@ -132,16 +132,16 @@ class Copied:
         return join(same)
 
     def copied(self) -> list[tuple[int, int]]:
-        """The pages that there are, in order."""
+        """Return the copied ranges, in order."""
         return [(start, start + len(contents)) for start, contents in self._pieces]
 
     def has(self, start: int, end: int) -> bool:
-        """Whether ``[start, end)`` is here, in one piece."""
+        """Return whether ``[start, end)`` was copied as one contiguous piece."""
         i = bisect_right(self._starts, start) - 1
         return i >= 0 and end <= self._starts[i] + len(self._pieces[i][1])
 
     def read(self, addr: int, length: int) -> Iterator[tuple[int, memoryview]]:
-        """Address and contents of what is here of it, in order."""
+        """Yield address and contents of the copied parts of this range, in order."""
         end = addr + length
         i = max(0, bisect_right(self._starts, addr) - 1)
         while i < len(self._pieces) and self._starts[i] < end:
@@ -175,32 +175,33 @@ def _wide(ranges: list[tuple[int, int]]) -> Iterator[list[tuple[int, int]]]:
         yield out
 
 
-def copy_ahead(tracker: Tracker, room: Room) -> dict[int, Copied]:
-    """The processes stand still, and CRIU is at work on them: what the store lacks as far as that is known, by their indices.
+def copy_ahead(tracker: Tracker, room: CopyBuffer) -> dict[int, PageCopy]:
+    """Copy the known dirty pages of the frozen processes while CRIU dumps them; return the copies by process index.
 
-    What CRIU or a signal writes meanwhile is seen, and left to :func:`copy`, as is all that fails here.
+    Pages that CRIU or a signal dirties meanwhile are tracked and left to :func:`copy`, as is anything that fails here.
     """
     out = {}
     with contextlib.suppress(OSError):
         for p in tracker.behind():
             if room.has(sum(end - start for start, end in p.ranges)):
-                copied = Copied([])
+                copied = PageCopy([])
                 copied.copy(p.pid, p.ranges, room)
                 out[p.index] = copied
     return out
 
 
 def copy(
-    processes: Sequence[Process], tracker: Tracker, memories: Mapping[int, Served], room: Room | None, ahead: Mapping[int, Copied]
-) -> tuple[dict[int, Copied], list[Range]]:
-    """The processes stand still: what the store lacks of them, by their indices, and what it has as it is now.  Raises ``OSError``.
+    processes: Sequence[Process], tracker: Tracker, memories: Mapping[int, Served], room: CopyBuffer | None, ahead: Mapping[int, PageCopy]
+) -> tuple[dict[int, PageCopy], list[Range]]:
+    """Copy all pages of the frozen processes that the page store lacks. Raises ``OSError``.
 
-    ``ahead``: what :func:`copy_ahead` has taken in the same pause.
+    Returns the copies by process index, and the ranges that are current in the store. ``ahead`` is the result of :func:`copy_ahead` in
+    the same pause.
     """
-    room, current = room or Room(0), list[Range]()
+    room, current = room or CopyBuffer(0), list[Range]()
     out = {}
     for p in processes:
-        memory, copied = memories[p.index], Copied(p.ranges)
+        memory, copied = memories[p.index], PageCopy(p.ranges)
         unwritten = tracker.unwritten(p)  # once: each look at a GiB takes milliseconds
         had = intersect(unwritten, tracker.stored(p.index))
         current += (Range(p.index, a, b) for a, b in had)
@@ -210,7 +211,7 @@ def copy(
         full = [piece for start, end in (gaps if len(gaps) < _GAPS else p.ranges) for piece in memory.contents(start, end)]
         if had or room.has(sum(end - start for start, end in full)):
             copied.copy(p.pid, subtract(full, had), room)
-        else:  # nobody has watched it, or all of it is written all the time
+        else:  # the process was not tracked, or it dirties all its memory constantly
             current += (Range(p.index, a, b) for a, b in copied.compare(p.pid, p.index, full, room, tracker.known))
         out[p.index] = copied
     return out, current

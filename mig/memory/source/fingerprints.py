@@ -1,10 +1,10 @@
-"""What the destination's page store holds, remembered by fingerprints: a page that reads as it was sent need not be sent again.
+"""Fingerprints of the pages in the destination's page store, so that a page with unchanged contents is not sent again.
 
-Many a page that was written holds what it held before: a program that counts references puts every count back, one that locks unlocks.
-And where the kernel cannot tell which pages were written (Linux before 6.7) comparing them is the only way.
+Many dirty pages hold what they held before, because reference counts are restored and locks are released. And on kernels without write
+tracking (before Linux 6.7), comparison is the only way to find dirty pages.
 
-A fingerprint is 128 bits under a secret key of this store (``fingerprints.c``): two different pages have the same one with a probability of
-2^-95, and nobody can choose pages that do.  It costs 0.2 µs a page and 16 bytes of memory (1/256 of what was sent).
+A fingerprint is a 128-bit hash under the store's secret key (``fingerprints.c``). Two different pages collide with a probability of
+2^-95, and collisions cannot be constructed. Each page costs 0.2 µs and 16 bytes of memory (1/256 of its size).
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ class Part(Enum):
 SIZE = 16
 """Bytes of a fingerprint."""
 BLOCK = 512
-"""Pages whose fingerprints lie together."""
+"""The number of pages whose fingerprints form one block."""
 
 
 class Fingerprints:
-    """Of one page store.  Not safe for threads, but for looking while nobody keeps."""
+    """The fingerprint table of one page store. Concurrent lookups are safe, but not while any thread records pages."""
 
     def __init__(self, key: bytes = b"") -> None:
-        """``key``: of the store whose fingerprints will be :meth:`put` here; without one it is new.  Raises ``ValueError``."""
+        """Create an empty table with a new random key, or with the ``key`` of the store to be mirrored. Raises ``ValueError``."""
         self._lib = native.library()
         self.handle = self._lib.known_new()
-        """For the functions of the library."""
+        """The ``struct known`` pointer for the C library's functions."""
         if not self.handle:
             raise MemoryError
         if key:
@@ -56,16 +56,16 @@ class Fingerprints:
 
     @property
     def key(self) -> bytes:
-        """What the fingerprints depend on, beside the pages."""
+        """The secret hash key."""
         return ctypes.string_at(*self._key())
 
     def get(self, index: int, number: int) -> bytes:
-        """The fingerprints of the pages from ``number * BLOCK`` on, :data:`BLOCK` of them; zeros where there is none."""
+        """Return the :data:`BLOCK` fingerprints of process ``index`` from page ``number * BLOCK`` on, with zeros for unknown pages."""
         where = self._lib.known_block(self.handle, index, number, False)
         return ctypes.string_at(where, SIZE * BLOCK) if where else bytes(SIZE * BLOCK)
 
     def put(self, index: int, number: int, prints: bytes) -> None:
-        """The inverse of :meth:`get`.  Raises ``ValueError``."""
+        """Store a block of fingerprints as :meth:`get` returns it. Raises ``ValueError`` on a wrong length."""
         if len(prints) != SIZE * BLOCK:
             raise ValueError(f"{len(prints)} bytes of fingerprints")
         if where := self._lib.known_block(self.handle, index, number, True):
@@ -76,7 +76,7 @@ class Fingerprints:
             self._lib.known_free(self.handle)
 
     def all(self, index: int) -> dict[int, bytes]:
-        """What :meth:`get` gives of each block of a process that has any."""
+        """Return all fingerprint blocks of one process, by block number."""
         n = self._lib.known_names(self.handle, None, 0)
         names = (ctypes.c_uint64 * n)()
         self._lib.known_names(self.handle, names, n)
@@ -84,9 +84,10 @@ class Fingerprints:
         return {number: self.get(index, number) for number in numbers}
 
     def split(self, index: int, addr: int, contents: bytes | memoryview, *, keep: bool = False) -> list[tuple[Part, int, int]]:
-        """Runs ``(part, from, to)`` of whole pages of process ``index`` at ``addr``; offsets into the contents.
+        """Classify the pages ``contents`` at ``addr`` of process ``index``. Return runs ``(part, from, to)``, as offsets into
+        ``contents``.
 
-        ``keep``: what is to be sent goes into the store, and is remembered.
+        With ``keep``, the pages to send are recorded as being in the store.
         """
         pages = len(contents) // PAGE
         runs = (_Run * pages)()
@@ -94,7 +95,7 @@ class Fingerprints:
         return [(Part(r.part), r.start * PAGE, r.end * PAGE) for r in runs[:n]]
 
     def compare(self, index: int, addr: int, contents: bytes | memoryview) -> list[bool | None]:
-        """Whether each page is what was sent of it; None: none was."""
+        """Return for each page whether it matches what was sent of it, or None if it was never sent."""
         answers = ctypes.create_string_buffer(len(contents) // PAGE)
         self._lib.compare(self.handle, index, addr, native.address(contents), len(answers), answers)
         return [(False, True, None)[a] for a in answers.raw]

@@ -1,7 +1,7 @@
-"""The carrier that keeps memory out of the pause: hidden from the dump, served and pushed by a page source after the resume.
+"""The carrier that keeps memory out of the pause: it is hidden from the dump, and a page source sends it after the resume (post-copy).
 
-With ``mode`` ``pre-copy`` and ``pre-copy-only`` pages are also sent before the freeze; with the second the rest is fetched in the pause
-(:attr:`LazyMemory.to_the_end`), by the same page source and pager.
+In the modes ``pre-copy`` and ``pre-copy-only``, pages are also sent before the freeze. In the latter, the same page source and pager
+transfer the rest during the pause (:attr:`LazyMemory.to_the_end`).
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ Members = Callable[[], dict[int, int]]
 
 
 class LazyMemory:
-    """One move's.  ``members``: gives the processes whose memory is hidden, as this node sees them, to their numbers in the images."""
+    """The pre-copy and post-copy carrier of one move.
+
+    ``members`` returns the processes whose memory is hidden, as a map from their PIDs on this node to their PIDs in the images.
+    """
 
     runs_on = False
-    """Whether the processes go on here."""
+    """Whether the processes resume on this node after the dump, as they do for a checkpoint."""
 
     def __init__(self, node: NodeInfo, members: Members, *, mode: str = "post-copy", why: str = "", limit_bps: int = 0) -> None:
         self.mode, self.why = mode, why
@@ -50,7 +53,7 @@ class LazyMemory:
         return self.source.told(self.node.name, self.mode)
 
     async def precopy(self) -> Moved:
-        """Rounds of pages into the destination's store."""
+        """Send pre-copy rounds to the destination's page store, unless the mode is post-copy."""
         assert self.source is not None
         if self.mode != "post-copy":
             ranges = await asyncio.gather(*(asyncio.to_thread(_hideable, p) for p in self.pids))
@@ -67,12 +70,12 @@ class LazyMemory:
         return self.moved
 
     def ahead(self) -> float:
-        """CPU seconds of the page source; where somebody has set a low limit, time passes as it should."""
+        """Return a progress counter: the page source's CPU seconds, or the wall clock if a rate limit makes it idle."""
         assert self.source is not None
         return time.monotonic() if self.limit_bps else progress.used(self.source.pid)
 
     async def frozen(self) -> None:
-        """Hold on to the address spaces: members that have ended meanwhile are left out, those born meanwhile are there."""
+        """Pin the address spaces of the frozen processes, dropping members that have exited and adding new ones."""
         assert self.source is not None
         self.pids |= self.members()
         self.places = self.source.open(list(self.pids))
@@ -82,7 +85,7 @@ class LazyMemory:
         return Memory(mode="hidden", pids=[inside for pid, inside in self.pids.items() if self.places is None or pid in self.places])
 
     async def dumped(self, result: Dumped) -> None:
-        """From now on it is served: the restore may touch pages already."""
+        """Give the page source the layout of the hidden memory, because the restore may already touch pages."""
         assert self.source is not None
         hidden = dict(result.hidden)
         assert self.places is not None
@@ -90,11 +93,11 @@ class LazyMemory:
         await self.source.layout({pid: hidden[self.pids[pid]] for pid in self.places}, runs_on=self.runs_on)
 
     def lacking(self) -> list[Any]:
-        """As :meth:`Carrier.lacking`."""
+        """Return index, PID in the images and hidden ranges of each process."""
         return self.processes
 
     async def serve(self) -> Moved:
-        """Until the destination has everything; returns what was sent after the freeze.
+        """Wait until the destination has all memory, and return what was sent after the freeze.
 
         Raises :class:`mig.memory.source.page_source.SourceLost`.
         """
@@ -108,7 +111,7 @@ class LazyMemory:
 
 
 class Checkpointed(LazyMemory):
-    """That of a checkpoint: what was written since the last round is copied in the pause."""
+    """The carrier of a checkpoint: pages dirtied since the last pre-copy round are copied locally during the pause."""
 
     runs_on = True
 
@@ -116,7 +119,7 @@ class Checkpointed(LazyMemory):
         super().__init__(node, members, mode="pre-copy", why=why, limit_bps=limit_bps)
 
     async def frozen(self) -> None:
-        """As :meth:`LazyMemory.frozen`; the copying begins."""
+        """Pin the address spaces, and start copying the dirty pages."""
         await super().frozen()
         assert self.source is not None
         await self.source.standing()

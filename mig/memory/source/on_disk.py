@@ -1,4 +1,4 @@
-"""The memory of a guest that is started again, served from its checkpoint as if a frozen process held it."""
+"""Serve a restarted guest's memory from its checkpoint on disk, as if a frozen process held it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Ranges = list[tuple[int, int]]
 
 
 class OnDisk:
-    """Of process ``pid``, as the guest numbers it; ``ranges``: what its images lack.  What the checkpoint has not of them is zero."""
+    """The checkpointed memory of process ``pid`` (its PID in the guest). ``ranges`` is what its images omit; absent pages read as zero."""
 
     def __init__(self, memory: checkpoint_pages.Memory, pid: int, ranges: Ranges) -> None:
-        """Raises ``OSError``."""
+        """Open the process's memory files. Raises ``OSError``."""
         self.ranges, self._memory, self._pid = ranges, memory, pid
         self._there = memory.ranges.get(pid, [])
         for window in {w for r in self._there for w, _, _ in checkpoint_pages.windows(*r)}:
@@ -27,11 +27,11 @@ class OnDisk:
         return any(a <= start and end <= b for a, b in self.ranges)
 
     def contents(self, start: int, end: int) -> Ranges:
-        """The pages there that hold something."""
+        """Return the ranges in ``[start, end)`` for which the checkpoint has data."""
         return within(self._there, start, end)
 
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes]]:
-        """Address and contents of all that is there, in order.  Raises :class:`MemoryLost`."""
+        """Yield address and contents of the whole range in order, with zeros for absent pages. Raises :class:`MemoryLost`."""
         end = addr + length
         try:
             for a, b in [*self.contents(addr, end), (end, end)]:
@@ -44,7 +44,7 @@ class OnDisk:
 
 
 def load(directory: str, processes: list[tuple[int, int, Ranges]]) -> dict[int, OnDisk]:
-    """By index, of processes given by index, pid and ranges.  Raises :class:`MemoryLost`."""
+    """Open a checkpoint's memory for processes given as (index, PID, ranges); return it by index. Raises :class:`MemoryLost`."""
     try:
         memory = checkpoint_pages.Memory.load(Path(directory))
         return {index: OnDisk(memory, pid, ranges) for index, pid, ranges in processes}

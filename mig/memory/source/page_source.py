@@ -1,4 +1,4 @@
-"""The agent's or keeper's side of its page source: start it, tell it what is hidden, start another when it dies."""
+"""The agent's or keeper's handle on its page source: starts the helper, sends it the layout, and restarts it if it dies."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from mig.trust import links, listening
 log = logging.getLogger(__name__)
 
 RESTARTS = 20
-"""A helper that dies more often has a reason that another will have too."""
+"""How often a dead helper is restarted. Repeated deaths have a cause that a restart does not cure."""
 _FOLLOW_S = 2.0
-"""Seconds between two looks whether this node has another address."""
+"""Seconds between checks whether this node's address has changed."""
 Ranges = list[tuple[int, int]]
 
 
@@ -34,10 +34,10 @@ class SourceLost(MigError):
 
 
 class PageSource:
-    """One page source and the listener that it serves.  ``addr``, ``port``, ``token``: what the destination's pager needs."""
+    """One page source helper and its listening socket. The destination's pager needs ``addr``, ``port`` and ``token``."""
 
     def __init__(self, addr: str, node: int = 0) -> None:
-        """Start it on ``addr``; blocking for a moment.  ``node``: our id; should the pool see us elsewhere, it serves there."""
+        """Start the helper on ``addr``; blocks briefly. ``node`` is this node's ID, by which address changes are followed."""
         self.token = os.urandom(32)
         self.addr, self.node = addr, node
         self._listener = listening.open_at(addr, backlog=16)
@@ -56,7 +56,7 @@ class PageSource:
         self._tasks.spawn(self._follow())
 
     async def _follow(self) -> None:
-        """This node has another address: another helper serves there, on the same port."""
+        """Restart the helper on the new address, with the same port, whenever this node's address changes."""
         while True:
             await asyncio.sleep(_FOLLOW_S)
             addr = links.addresses().of(self.node)
@@ -75,12 +75,12 @@ class PageSource:
             self._process.kill()  # whoever reads from it notices, and starts the next
 
     def told(self, name: str, mode: str) -> MemorySource:
-        """What the destination's pager must know of it; ``name``: of this node."""
+        """Describe this page source for the destination's pager. ``name`` is this node's name."""
         return MemorySource(mode=mode, node=self.node, name=name, addr=self.addr, port=self.port, token=self.token)
 
     @property
     def pid(self) -> int:
-        """Of the process that sends."""
+        """The PID of the helper."""
         return self._process.pid
 
     def _start(self) -> None:
@@ -133,11 +133,11 @@ class PageSource:
         return answer
 
     async def rounds(self, wanted: Rounds) -> Done:
-        """Pre-copy.  Raises :class:`SourceLost`."""
+        """Run the pre-copy rounds, and return their statistics. Raises :class:`SourceLost`."""
         return await self._ask(wanted)
 
     def open(self, pids: list[int]) -> dict[int, int]:
-        """The processes stand frozen: hold on to their address spaces, whatever becomes of them.  Returns the index of each that lives."""
+        """Pin the address spaces of the frozen processes by opening their ``mem`` files. Return the index of each live process, by PID."""
         for index, pid in enumerate(pids):
             try:
                 mem = os.open(f"/proc/{pid}/mem", os.O_RDONLY | os.O_CLOEXEC)
@@ -148,16 +148,18 @@ class PageSource:
         return dict(self._places)
 
     async def layout(self, hidden: dict[int, Ranges], *, runs_on: bool = False) -> int:
-        """What is hidden of each process given to :meth:`open`; from now on it is served.  ``runs_on``: as it is now, though the processes
-        go on; returns the bytes that were copied for that.  Raises :class:`SourceLost`."""
+        """Start serving the hidden ranges of the processes given to :meth:`open`. Raises :class:`SourceLost`.
+
+        With ``runs_on``, the processes resume afterwards, so their dirty pages are copied first; the bytes copied are returned.
+        """
         processes = [(self._places[pid], ranges) for pid, ranges in hidden.items()]
         layout = Layout(processes=processes, pids=[(self._places[pid], pid) for pid in hidden], runs_on=runs_on)
-        if not runs_on:  # else another helper would read what they hold by then
+        if not runs_on:  # otherwise a restarted helper would read memory that has changed since
             self._layout = layout
         return (await self._send(layout)).bytes
 
     async def standing(self) -> None:
-        """As :class:`Standing`; :meth:`layout` tells what has come of it."""
+        """Tell the helper that the processes are frozen for a checkpoint, so that it starts copying. :meth:`layout` has the result."""
         with contextlib.suppress(OSError):
             await wire.asend(self._sock, **Standing().to_map())
 
@@ -184,7 +186,7 @@ class PageSource:
         return data
 
     async def save(self, index: int, pages: dict[int, bytes]) -> None:
-        """These pages are served with these contents, whatever happens to them in the memory."""
+        """Make the helper serve these contents for these pages, even if the process's memory changes afterwards."""
         self._saved.setdefault(index, {}).update(pages)
         await self._ask(Saved(pages=[(index, a, p) for a, p in pages.items()]))
 
@@ -193,7 +195,7 @@ class PageSource:
         return await asyncio.shield(self._all)
 
     def close(self) -> None:
-        """End it; idempotent."""
+        """Kill the helper, and release the address spaces; idempotent."""
         if self._closed:
             return
         self._closed = True

@@ -1,6 +1,6 @@
-"""Memory that goes before the freeze: what the page source asks of whoever tracks writes, and the tracker that does nothing.
+"""The interfaces of pre-copy: what the page source needs from a dirty page tracker, and a tracker that does nothing.
 
-It runs in the page source's process (:mod:`mig.memory.source_main`), in a thread of its own, blocking.
+Pre-copy runs in a blocking thread of the page source's process (:mod:`mig.memory.source_main`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ class Process:
 
 
 class Carried(NamedTuple):
-    """What was sent, in bytes on the wire and of memory, and all that the store has of these ranges as it was read."""
+    """The result of sending some ranges: bytes on the wire, bytes of memory, and the parts that the page store now has as they were
+    read.
+    """
 
     wire: int
     bytes: int
@@ -34,18 +36,18 @@ class Sink(Protocol):
     """The push connection, for pages that go into the destination's store."""
 
     def store(self, index: int, addr: int, contents: memoryview) -> int:
-        """Send the contents of some pages, packed if that pays; blocking; returns bytes on the wire.  Raises ``OSError``."""
+        """Send pages to the page store, compressed if worthwhile; return the bytes on the wire. Blocking. Raises ``OSError``."""
 
     def carry(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Carried | None:
-        """Read these ranges of process ``pid`` and send what is neither known nor zero, at once; blocking.
+        """Read these ranges of process ``pid`` and send the pages that are neither known nor zero, in one fast call. Blocking.
 
-        None: it is to be read, looked at and stored one by one.  Raises ``OSError``.
+        Returns None if the caller must read, compare and :meth:`store` the pages itself. Raises ``OSError``.
         """
 
 
 @dataclass(frozen=True)
 class Rounds:
-    """What pre-copying came to: rounds, bytes on the wire, bytes of memory."""
+    """The statistics of a pre-copy: rounds, bytes on the wire and bytes of memory."""
 
     rounds: int = 0
     wire: int = 0
@@ -53,7 +55,7 @@ class Rounds:
 
 
 class Tracker(Protocol):
-    """One move's pre-copy.  ``known``: what the store has got; ``why``: what was left out."""
+    """The pre-copy of one move. ``known`` has the page store's fingerprints, and ``why`` explains any memory that was skipped."""
 
     known: Fingerprints
     why: str
@@ -62,67 +64,67 @@ class Tracker(Protocol):
         """Send pages while the processes run, until another round does not pay or :meth:`stop` was called."""
 
     def stop(self) -> None:
-        """End :meth:`rounds` soon; from another thread."""
+        """Make :meth:`rounds` return soon. Called from another thread."""
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
-        """The processes stand frozen: of their ranges (which may differ from those at the start) what the store has as it is now."""
+        """Return the pages of the frozen processes that are current in the page store. Their ranges may have changed since the start."""
 
     def behind(self) -> list[Process]:
-        """The processes stand frozen: those whose writes are seen, with the pages that the store lacks, which are watched from now on."""
+        """Scan the frozen processes once more, and return each tracked one with the pages that the page store lacks."""
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
-        """The pages of its ranges that are known to be as at the last look for writes, which may be that of :meth:`behind`."""
+        """Return the pages of ``p`` that are known to be clean since the last scan, which may be that of :meth:`behind`."""
 
     def stored(self, index: int) -> list[tuple[int, int]]:
-        """The pages of a process that the store has as they were at the last look for writes."""
+        """Return the pages of a process that the page store has as they were at the last scan."""
 
     def hot(self) -> list[Range]:
-        """What was written last, the hottest first: it is pushed first."""
+        """Return the recently dirtied ranges, hottest first, so that they can be pushed first."""
 
     def last(self) -> int:
-        """Bytes that were found written last, and were not sent since."""
+        """Return the bytes that the last scan found dirty and that were not sent since."""
 
     def close(self) -> None:
         """Stop tracking; after the move (it costs 20-39 ms/GiB).  Idempotent."""
 
 
 class NoTracking:
-    """No pre-copy: everything is fetched after the resume."""
+    """The tracker for moves without pre-copy, in which all memory is fetched after the resume."""
 
     def __init__(self, why: str = "", known: Fingerprints | None = None) -> None:
         self.why = why
         self.known = known or Fingerprints()
 
     def rounds(self) -> Rounds:
-        """Nothing is sent."""
+        """Send no pages, and return empty statistics."""
         return Rounds()
 
     def stop(self) -> None:
-        """Nothing to stop."""
+        """Do nothing, because no rounds run."""
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
-        """The store is empty."""
+        """Return no ranges, because the page store is empty."""
         return []
 
     def behind(self) -> list[Process]:
-        """Nobody's writes are seen."""
+        """Return no processes, because none is tracked."""
         return []
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
-        """Not known."""
+        """Return no ranges, because no page is known to be clean."""
         return []
 
     def stored(self, index: int) -> list[tuple[int, int]]:
-        """The store is empty."""
+        """Return no ranges, because the page store is empty."""
         return []
 
     def hot(self) -> list[Range]:
-        """Not known."""
+        """Return no ranges, because dirty pages are not tracked."""
         return []
 
     def last(self) -> int:
-        """Not known."""
+        """Return 0, because dirty pages are not tracked."""
         return 0
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing, because there is no tracking to stop."""

@@ -1,7 +1,7 @@
-"""The rounds of a pre-copy: pages go while the processes run, and whatever was written meanwhile goes again or is left for later.
+"""The rounds of pre-copy: pages are sent while the processes run, and pages dirtied meanwhile are sent again or left for later.
 
-Runs in the page source's process, blocking.  How it is found out what was written is the business of those who are built on this:
-:mod:`mig.memory.source.tracker` asks the kernel, :mod:`mig.memory.source.compare_tracker` reads and compares.
+This runs in the page source's process, and blocks. Subclasses supply the dirty page detection: :mod:`mig.memory.source.tracker` asks the
+kernel, and :mod:`mig.memory.source.compare_tracker` compares contents.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from mig.memory.ranges import PageMap, intersect, join, subtract
 from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.precopy import Carried, Process, Rounds, Sink
 from mig.memory.source.reader import BATCH, Reader, batches
-from mig.memory.source.rounds import Bucket, Policy
+from mig.memory.source.rounds import Policy, TokenBucket
 
 NEAR = 8
-"""Ranges that lie within so many times their size are asked about in one call."""
+"""A batch whose ranges span at most this many times the batch size is scanned with one call."""
 SAMPLE = 256
-"""Pages of those found written that are compared, to know how many of them changed."""
+"""The number of dirty pages that are compared to estimate how many really changed."""
 WORTH_READING = 0.02
-"""Part of the pages found written that must be wanted for a round: reading and comparing the others costs more than it saves."""
+"""The fraction of dirty pages that must have changed to justify a round. Below it, comparing the others costs more than it saves."""
 CHANGING = 0.5
-"""Part of the pages written again that must have changed for such a page to be taken for one in steady use, which is not sent."""
+"""If at least this fraction of redirtied pages really change, a redirtied page counts as hot and is skipped."""
 WIDE = 1 << 20
 """Bytes that are sent at a time."""
-LOOK_EVERY, BEHIND, NEWS = 1 << 20, 4 << 20, 0.2
-"""After each so many bytes a batch is looked at again, when so many more bytes have had their turn, and counts with this weight."""
+LOOK_EVERY, BEHIND, SMOOTHING = 1 << 20, 4 << 20, 0.2
+"""One batch in every LOOK_EVERY bytes is rechecked BEHIND bytes later, and enters the moving average with weight SMOOTHING."""
 
 
 class CannotTrack(OSError):
-    """Writes cannot be found out here, or not for these processes; nothing was changed."""
+    """Dirty pages cannot be tracked on this kernel or for these processes. Nothing was changed."""
 
 
 class Watch(Protocol):
-    """One process's writes.  All methods raise ``ProcessLookupError`` when it has ended."""
+    """The dirty page detection for one process. All methods raise ``ProcessLookupError`` once it has exited."""
 
     def written(self) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-        """``(data, zero)``: what may have been written since the last call (at the first: all that is there), and reads as zero."""
+        """Return ``(data, zero)``: the pages possibly dirtied since the last call (at first: all populated), split into data and zeros."""
 
     def still(self, start: int, end: int) -> list[tuple[int, int]]:
-        """The pages of ``[start, end)`` that it pays to send now: those known to have been written again meanwhile are left out."""
+        """Return the pages of ``[start, end)`` that are worth sending now, omitting those known to be dirty again."""
 
     def close(self) -> None:
         """Stop watching; idempotent."""
@@ -55,16 +55,16 @@ log = logging.getLogger(__name__)
 W = TypeVar("W", bound=Watch)
 
 
-class Copier(Generic[W]):
-    """Pre-copy of some processes.  ``known``: what the store holds; ``why``: what was left out."""
+class PrecopyLoop(Generic[W]):
+    """The base class of pre-copy trackers. ``known`` has the page store's fingerprints, and ``why`` explains any skipped memory."""
 
     def __init__(self, sink: Sink, policy: Policy, bytes_per_s: float = 0.0, known: Fingerprints | None = None) -> None:
-        """Who derives fills in the watches and pids by index."""
+        """Start without processes; the subclass adds a watch for each."""
         self.policy = policy
         self.known = known or Fingerprints()
         self.why = ""
         self._sink = sink
-        self._bucket = Bucket(bytes_per_s)
+        self._bucket = TokenBucket(bytes_per_s)
         self._stop = threading.Event()
         self._reader = Reader()
         self._watches: dict[int, W] = {}
@@ -78,10 +78,10 @@ class Copier(Generic[W]):
         self._watches[p.index], self._pids[p.index], self._sent[p.index] = watch, p.pid, PageMap()
 
     def rounds(self) -> Rounds:
-        """See :meth:`mig.memory.source.precopy.Tracker.rounds`.  Raises ``OSError`` of the connection.
+        """Send rounds of dirty pages until the policy ends them or :meth:`stop` is called. Raises the connection's ``OSError``.
 
-        Sizes, by which rounds are judged, are what was found written and the store has not, which a sample tells; what was written again
-        before its turn came is not sent where writing changes pages, and a page that holds what the store has of it never.
+        The policy judges a round by the dirty bytes that differ from the page store, estimated from a sample. A page that matches the
+        store is never sent. A page that is dirtied again before its turn is skipped if such writes usually change contents.
         """
         began = time.monotonic()
         while not self._stop.is_set():
@@ -96,7 +96,7 @@ class Copier(Generic[W]):
         return Rounds(len(self.policy.sent), self._wire, self._bytes)
 
     def stop(self) -> None:
-        """See :meth:`mig.memory.source.precopy.Tracker.stop`."""
+        """Make :meth:`rounds` return soon. Called from another thread."""
         self._stop.set()
 
     def _scan(self) -> list[Range]:
@@ -114,7 +114,7 @@ class Copier(Generic[W]):
         return found
 
     def _wanted(self, found: list[Range]) -> float:
-        """The part of the pages found written that the store does not hold as they are."""
+        """Estimate from a sample which fraction of the dirty pages differs from the page store."""
         total = sum(r.end - r.start for r in found) // PAGE
         some: dict[int, list[tuple[int, int]]] = {}
         before = taken = 0
@@ -129,13 +129,13 @@ class Copier(Generic[W]):
         return wanted if wanted >= WORTH_READING else 0.0
 
     def _compare(self, index: int, ranges: list[tuple[int, int]]) -> list[bool | None]:
-        """Whether each page that can be read is as it was sent; None: it was not."""
+        """Return for each readable page whether it matches what was sent of it, or None if it was never sent."""
         pid = self._pids[index]
         pieces = (piece for batch in batches(ranges) for piece in self._reader.read(pid, batch))
         return [same for addr, contents in pieces for same in self.known.compare(index, addr, contents)]
 
     def _ended(self, index: int) -> None:
-        """A process of the tree has ended meanwhile: it will not be there when all stand still."""
+        """Stop watching a process, normally because it has exited and will not be part of the dump."""
         self._watches.pop(index).close()
 
     def _send(self, index: int, ranges: list[tuple[int, int]]) -> None:
@@ -165,7 +165,7 @@ class Copier(Generic[W]):
             at += sum(end - start for start, end in batch)
 
     def _carry(self, pid: int, index: int, ranges: list[tuple[int, int]]) -> Carried:
-        """As :meth:`mig.memory.source.precopy.Sink.carry`."""
+        """Read, compare and send these ranges in Python, if the sink's fast path declines them."""
         wire = size = 0
         there = []
         for batch in batches(ranges):
@@ -181,44 +181,44 @@ class Copier(Generic[W]):
         return Carried(wire, size, there)
 
     def _look_back(self, index: int, batch: list[tuple[int, int]]) -> None:
-        """At what was sent a moment ago and written since: whether writing changes what pages hold here."""
+        """Recheck a recently sent batch, to estimate how often redirtied pages really change."""
         same = self._compare(index, subtract(batch, self._still(index, batch)))
         yes, no = same.count(True), same.count(False)
         if yes + no:
             now = no / (yes + no)
-            self._changing = now if self._changing is None else self._changing + NEWS * (now - self._changing)
+            self._changing = now if self._changing is None else self._changing + SMOOTHING * (now - self._changing)
 
     def _still(self, index: int, batch: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        """Without what was written since the scan: it has to go once more anyway, so that a page in steady use is never sent here."""
+        """Remove from ``batch`` the pages dirtied since the scan. They must be sent later anyway, so hot pages are never pre-copied."""
         spans = [(batch[0][0], batch[-1][1])] if batch[-1][1] - batch[0][0] <= NEAR * BATCH else batch
         return intersect(batch, [piece for start, end in spans for piece in self._watches[index].still(start, end)])
 
     def current(self, processes: Sequence[Process]) -> list[Range]:
-        """See :meth:`mig.memory.source.precopy.Tracker.current`."""
+        """Return the pages of the frozen processes that are both clean and in the page store."""
         return [Range(p.index, a, b) for p in processes for a, b in intersect(self.unwritten(p), self.stored(p.index))]
 
     def behind(self) -> list[Process]:
-        """See :meth:`mig.memory.source.precopy.Tracker.behind`: nobody, where nobody has watched without a gap."""
+        """Return no processes; only a subclass that tracks writes without gaps knows which pages the store lacks."""
         return []
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
-        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`: nothing, likewise."""
+        """Return no ranges; only a subclass that tracks writes without gaps knows which pages are clean."""
         return []
 
     def stored(self, index: int) -> list[tuple[int, int]]:
-        """See :meth:`mig.memory.source.precopy.Tracker.stored`."""
+        """Return the pages of a process that the page store has as they were at the last scan."""
         return [(piece.start, piece.end) for piece in self._sent.get(index, ())]
 
     def hot(self) -> list[Range]:
-        """See :meth:`mig.memory.source.precopy.Tracker.hot`: the scans after the first, the last one first."""
+        """Return the dirty ranges of all scans after the first, the latest scan first."""
         return [r for found in reversed(self._rounds[1:]) for r in found]
 
     def last(self) -> int:
-        """See :meth:`mig.memory.source.precopy.Tracker.last`."""
+        """Return the bytes that the last scan found dirty."""
         return sum(r.end - r.start for found in self._rounds[-1:] for r in found)
 
     def close(self) -> None:
-        """See :meth:`mig.memory.source.precopy.Tracker.close`."""
+        """Stop the rounds and all watches; idempotent."""
         self._stop.set()
         for w in self._watches.values():
             w.close()

@@ -1,14 +1,14 @@
-"""In which order pages are pushed after the resume.  Pure: told of faults, it answers with the next chunk.
+"""The order in which post-copy pushes pages, adapted to the guest's page faults. No I/O.
 
-Three rules, each worth an order of magnitude in what a guest gets done in its first second (1 GiB, 64 MiB of it hot, 1 Gbit/s: pushing by
-address 800 steps/s, following the faults 73 000):
+There are three rules, each worth an order of magnitude in a guest's progress during its first second. (With 1 GiB, 64 MiB of it hot, at
+1 Gbit/s: 800 steps/s when pushing by address, 73 000 when following the faults.)
 
-1. *behind a fault*: the guest is there now, so the next chunk begins right behind the page that it demanded.  A fault that continues
-   such a chunk doubles what is sent behind the next one (a sequential reader), up to :data:`WIDEST`;
-2. *hot pages first*: those written in the last rounds before the freeze, the last round's first;
-3. *then the rest*, from the last fault on, round the corner to the beginning.
+* Readahead: the next chunk starts right after the last demanded page. A fault that continues such a window doubles the next one, up to
+  :data:`WIDEST`.
+* Hot pages next: those dirtied in the last pre-copy rounds, the latest round first.
+* Then the rest, starting at the last fault and wrapping around.
 
-Addresses are the source's, in bytes.  Ranges are of one process; whoever has several keeps an order for each.
+Addresses are the source's, in bytes. Each process has its own order.
 """
 
 from __future__ import annotations
@@ -20,19 +20,21 @@ from mig.memory.frames import CHUNK, PAGE
 from mig.memory.ranges import PageMap, intersect, join, subtract
 
 WIDEST = 512 << 10
-"""Bytes sent at the most behind one fault."""
+"""The largest readahead window after one fault, in bytes."""
 STREAMS = 4
-"""Faults that are followed at the same time; each thread of the guest makes a stream of its own."""
+"""The number of readahead streams followed at once; each thread of the guest makes its own."""
 PIECES = 64
 """Ranges in one chunk at the most: scattered pages cost a header each."""
 _TOP = 1 << 64
 
 
 class PushOrder:
-    """What is still to be pushed of one process, and in which order."""
+    """The pages of one process that remain to be pushed, and their order."""
 
     def __init__(self, left: Iterable[tuple[int, int]], hot: Sequence[Iterable[tuple[int, int]]] = (), chunk: int = CHUNK) -> None:
-        """``left``: all that the destination lacks.  ``hot``: sets of ranges, the hottest first; only what is in ``left`` counts."""
+        """``left`` is all that the destination lacks. ``hot`` lists sets of ranges to prefer, hottest first, as far as they are in
+        ``left``.
+        """
         rest = join(left)
         self.chunk = chunk
         self.tiers: list[PageMap] = []
@@ -48,11 +50,11 @@ class PushOrder:
 
     @property
     def bytes(self) -> int:
-        """Still to be pushed."""
+        """Bytes that remain to be pushed."""
         return sum(t.bytes for t in self.tiers)
 
     def demanded(self, addr: int) -> None:
-        """The guest waits for the page at ``addr``, which is on its way by itself."""
+        """Record a fault on the page at ``addr``, which is sent separately, and plan readahead after it."""
         self.drop(addr, addr + PAGE)
         width = self.chunk
         for start, end, before in self._windows:
@@ -63,12 +65,12 @@ class PushOrder:
         self._cursor = addr + PAGE
 
     def drop(self, start: int, end: int) -> None:
-        """``[start, end)`` was sent otherwise, or is not wanted any more."""
+        """Remove ``[start, end)``, which was sent another way or is no longer needed."""
         for t in self.tiers:
             t.drop(start, end)
 
     def next(self, size: int = 0) -> list[tuple[int, int]]:
-        """The next chunk: ranges in order, ``size`` bytes (0: ``chunk``) in all at the most; empty when everything was given out."""
+        """Remove and return the next chunk, as sorted ranges of at most ``size`` bytes in total (0: ``chunk``); empty when done."""
         size = size or self.chunk
         while self._behind:
             start, end = self._behind.pop()  # the last fault first
@@ -85,7 +87,7 @@ class PushOrder:
         return taken
 
     def _take(self, tiers: list[PageMap], start: int, end: int, size: int) -> list[tuple[int, int]]:
-        """Out of the tiers: the first chunk of what they have in ``[start, end)``."""
+        """Remove and return the first ``size`` bytes that these tiers have in ``[start, end)``."""
         left, out = size, []
         for a, b in join((p.start, p.end) for t in tiers for p in t.ahead(start, end, size, PIECES))[:PIECES]:
             b = min(b, a + left)

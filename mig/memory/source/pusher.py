@@ -1,4 +1,4 @@
-"""What goes over one push connection: chunks of a frozen tree's memory, each page sent, or only told of where that is enough."""
+"""Send a frozen process tree's memory over one push connection. Zero pages and pages in the page store are only announced."""
 
 from __future__ import annotations
 
@@ -17,34 +17,36 @@ from mig.memory.source.fingerprints import Fingerprints, Part
 from mig.memory.source.sender import Sender
 
 SPARSE = 2
-"""A chunk that lies within so many times its size is read as one: pages in between are compared as well, which costs less than a read for
-each piece."""
+"""A chunk whose pieces span at most this many times its size is read as one range, which is cheaper than one read for each piece."""
 _NOTES = 16 << 10
 """Bytes of frames without contents that are sent together."""
 
 
 class MemoryLost(Exception):
-    """The process whose memory we serve is gone."""
+    """The memory being served can no longer be read, usually because its process is gone."""
 
 
 class Readable(Protocol):
-    """One process's memory, or some of it."""
+    """Readable memory of one process, whole or in part."""
 
     def has(self, start: int, end: int) -> bool: ...
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes | memoryview]]: ...
 
 
 class Served(Readable, Protocol):
-    """All that the images of one process lack: ``ranges``."""
+    """The memory of one process that its images omit, namely ``ranges``."""
 
     ranges: list[tuple[int, int]]
 
     def contents(self, start: int, end: int) -> Iterable[tuple[int, int]]:
-        """The pages there that hold something, in order."""
+        """Return the populated ranges in ``[start, end)``, in order."""
 
 
 class Memory:
-    """One process's: descriptors of its mem and pagemap, the hidden ranges, and pages as they were before its exit changed them."""
+    """The hidden memory of one frozen process, read through descriptors of its ``mem`` and ``pagemap``.
+
+    ``saved`` overrides pages with the contents that they had before the process's exit changed them.
+    """
 
     def __init__(self, mem: int, maps: int, ranges: list[tuple[int, int]], saved: dict[int, bytes]) -> None:
         self.mem, self.maps, self.ranges, self.saved = mem, maps, ranges, saved
@@ -54,7 +56,7 @@ class Memory:
         return any(a <= start and end <= b for a, b in self.ranges)
 
     def contents(self, start: int, end: int) -> Iterable[tuple[int, int]]:
-        """As :meth:`Served.contents`.  Raises :class:`MemoryLost`."""
+        """Return the populated ranges in ``[start, end)``, in order. Raises :class:`MemoryLost`."""
         with contextlib.suppress(ProcessLookupError):
             found = list(pagemap.contents(self.maps, start, end))
             if os.pread(self.maps, 8, 0):  # afterwards: without PAGEMAP_SCAN an address space that is gone looks empty
@@ -62,9 +64,9 @@ class Memory:
         raise MemoryLost(f"its memory is gone ({end - start} bytes at {start:#x})")
 
     def read(self, addr: int, length: int) -> Iterator[tuple[int, bytes]]:
-        """Address and contents of all that can be read there, in order.  Raises :class:`MemoryLost`.
+        """Yield address and contents of the readable parts of this range, in order. Raises :class:`MemoryLost`.
 
-        Left out are guard pages, and pages that are damaged: whoever touches one is sent a signal, here as on the other node.
+        Guard pages and poisoned pages are skipped: touching one raises a signal, on this node as on the other.
         """
         end = addr + length
         while addr < end:
@@ -84,19 +86,22 @@ class Memory:
             addr += len(b)
 
     def _marked(self, addr: int) -> bool:
-        """Whether a mark stands there for a page, or one in swap cannot be had back.  In memory that is lost there is neither."""
+        """Return whether the page has a guard or poison marker or an unreadable swap entry. A vanished address space has none of these."""
         entry = os.pread(self.maps, 8, addr // PAGE * 8)
         return len(entry) == 8 and bool(int.from_bytes(entry, sys.byteorder) & pagemap.IN_SWAP)
 
     def close(self) -> None:
-        """Let go."""
+        """Close both descriptors, which releases the address space."""
         os.close(self.mem)
         os.close(self.maps)
 
 
 class Pusher:
-    """``known``: what was sent to the destination's store on this connection.  ``bytes``, ``zeros``: sent, and told to hold nothing.
-    ``marks``: the destination can make a page as damaged as it is here."""
+    """The sender of post-copy pages on one connection.
+
+    ``known`` has the fingerprints of what this connection put in the page store. ``marks`` says whether the destination can poison
+    pages. ``bytes`` counts memory sent, and ``zeros`` memory announced as zero.
+    """
 
     def __init__(self, sender: Sender, known: Fingerprints, memories: Mapping[int, Readable], *, marks: bool = False) -> None:
         self.sender, self.known, self.memories, self.marks = sender, known, memories, marks
@@ -104,7 +109,7 @@ class Pusher:
         self._notes = bytearray()
 
     def note(self, kind: Kind, index: int = 0, start: int = 0, end: int = 0) -> None:
-        """Tell of pages without their contents, at the next :meth:`flush` or soon.  Raises ``OSError``."""
+        """Queue a payload-free frame about these pages, to be sent by the next :meth:`flush` at the latest. Raises ``OSError``."""
         if kind is Kind.ZERO:
             self.zeros += end - start
         self._notes += frames.note(kind, index, start, end)
@@ -112,13 +117,15 @@ class Pusher:
             self.flush()
 
     def flush(self) -> None:
-        """Send what was noted.  Raises ``OSError``."""
+        """Send the queued payload-free frames. Raises ``OSError``."""
         if self._notes:
             self.sender.sock.sendall(self._notes)
             self._notes.clear()
 
     def send(self, chunk: Sequence[Range]) -> bool:
-        """Pages of one process, in order; whether any contents had to be sent.  Raises ``OSError``, :class:`MemoryLost`."""
+        """Send a chunk of sorted ranges of one process; return whether any contents were needed. Raises ``OSError``,
+        :class:`MemoryLost`.
+        """
         index, pieces = chunk[0].process, [(r.start, r.end) for r in chunk]
         memory = self.memories[index]
         start, end = pieces[0][0], pieces[-1][1]

@@ -10,20 +10,20 @@ from mig.kernel.libc import _libc as libc
 from mig.memory.frames import PAGE
 
 BATCH = 256 << 10
-"""Bytes read from the process at a time: the unit of packing."""
+"""Bytes read from the process at a time, and the unit of compression."""
 PIECES = 256
 """Ranges read at a time (IOV_MAX is 1024)."""
 
 
 class Reader:
-    """One buffer of :data:`BATCH` bytes.  One thread at a time."""
+    """A reader of another process's memory, with one buffer of :data:`BATCH` bytes. Not thread-safe."""
 
     def __init__(self) -> None:
         self._buffer = (ctypes.c_char * BATCH)()
         self._view = memoryview(self._buffer).cast("B")
 
     def read(self, pid: int, batch: list[tuple[int, int]]) -> Iterator[tuple[int, memoryview]]:
-        """Address and contents of each range of a batch; valid until the next call.  What is unmapped meanwhile is left out."""
+        """Yield address and contents of each range of a batch, valid until the next call. Memory unmapped meanwhile is skipped."""
         total = sum(end - start for start, end in batch)
         if not total:
             return

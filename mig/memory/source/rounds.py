@@ -1,8 +1,8 @@
-"""How many rounds of pre-copy are worth it.  Pure: told how much was written since the last round, it says what to do.
+"""Decide how many pre-copy rounds are worthwhile, from the amount of memory dirtied since the last round. No I/O.
 
-A round sends what was written during the one before.  Rounds shrink for as long as the link is faster than the process writes; when one
-is not at least a fifth smaller, the process has a working set that no further round gets rid of: it is left for after the resume (or, for
-a process that must leave nothing behind, for the freeze).
+Each round sends the pages dirtied during the previous one. Rounds shrink as long as the link is faster than the process dirties memory.
+When a round is not at least a fifth smaller, pre-copy has reached the working set. That is left for post-copy, or for the pause if no
+memory may stay behind.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from dataclasses import dataclass, field
 from mig import timeouts
 
 MAX_ROUNDS = 8
-"""Rounds before the freeze at the most; as a rule one that shrinks by less than a fifth is the last."""
+"""The maximum number of pre-copy rounds. Usually they end earlier, when they stop shrinking."""
 
 SHRINK = 0.8
-"""A round over this part of the one before is not sent: the next ones would not be smaller either."""
+"""A round larger than this fraction of the previous one is not sent, because later ones would not be smaller either."""
 SMALL = 1 << 20
 """Bytes that are not worth a round: 9 ms at 1 Gbit/s."""
 
 
 @dataclass
 class Policy:
-    """Bounds, and what the rounds came to.
+    """The limits of one pre-copy, and the sizes of its rounds so far.
 
-    ``max_seconds`` bounds the beginning of a round: at 1 Gbit/s the default is enough to send 70 GB once.  ``to_the_end``: the process
-    leaves a node that goes down, so whatever stays behind travels inside the freeze: rounds go on while they shrink at all.
+    No round starts after ``max_seconds``; at 1 Gbit/s the default suffices to send 70 GB once. With ``to_the_end``, all remaining memory
+    must be sent during the pause, so rounds continue as long as they shrink at all.
     """
 
     max_rounds: int = MAX_ROUNDS
@@ -53,12 +53,12 @@ class Policy:
 
 
 @dataclass
-class Bucket:
-    """A bound on bytes a second.  Pure: it says how long to wait."""
+class TokenBucket:
+    """A token bucket that limits the bytes sent per second. It only computes delays."""
 
     bytes_per_s: float
     burst: float = 0.05
-    """Seconds' worth that may be sent at once after a pause."""
+    """Seconds' worth of data that may be sent at once after an idle period."""
     _full_at: float = 0.0
 
     def delay(self, size: int, now: float) -> float:

@@ -1,4 +1,4 @@
-"""What the page source has still to send of several processes, and in which order (see :mod:`mig.memory.source.push_order`)."""
+"""The queue of pages that the page source has yet to send, for several processes (ordered by :mod:`mig.memory.source.push_order`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mig.memory.source.push_order import PushOrder
 
 
 def hot_last(ranges: Iterable[Range], hot: Iterable[Range]) -> list[Range]:
-    """These ranges: at the end what of them is hot as well."""
+    """Reorder ``ranges`` so that the parts that are also in ``hot`` come last."""
     known, warm = _by_process(ranges), _by_process(hot)
     first, last = [], []
     for process, all_of_it in known.items():
@@ -27,28 +27,28 @@ def _by_process(ranges: Iterable[Range]) -> dict[int, list[tuple[int, int]]]:
     return found
 
 
-class Todo:
-    """Ranges of several processes' memory.  Not safe for threads."""
+class SendQueue:
+    """The unsent memory ranges of several processes. Not thread-safe."""
 
     def __init__(self, ranges: Iterable[Range], hot: Iterable[Range] = ()) -> None:
-        """``hot``: written lately, the last first."""
+        """Queue ``ranges``. The recently dirtied ranges ``hot`` are sent first."""
         left, warm = _by_process(ranges), _by_process(hot)
         self._orders = {process: PushOrder(known, [warm.get(process, ())]) for process, known in left.items()}
         self._last = next(iter(self._orders), -1)
 
     @property
     def bytes(self) -> int:
-        """Bytes left."""
+        """Bytes that remain to be sent."""
         return sum(o.bytes for o in self._orders.values())
 
     def fault(self, process: int, addr: int) -> None:
-        """A page was asked for and is sent: the next ones are those behind."""
+        """Record that a page was sent on demand, so that the pages after it come next."""
         if process in self._orders:
             self._orders[process].demanded(addr)
             self._last = process
 
     def take(self, size: int = 0) -> list[Range]:
-        """The next pages of one process, in order, ``size`` bytes (0: a chunk) at the most; they are taken for sent.  Empty: all are."""
+        """Remove and return the next sorted ranges of one process, at most ``size`` bytes (0: one chunk). Empty when nothing is left."""
         for process in (self._last, *self._orders):
             if process in self._orders and (chunk := self._orders[process].next(size)):
                 return [Range(process, a, b) for a, b in chunk]

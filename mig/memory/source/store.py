@@ -1,4 +1,4 @@
-"""The destination's page store, as the source sees it: pages that go before the freeze."""
+"""The source's writer for the destination's page store, which receives pages before the freeze."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from mig import native
 from mig.memory.frames import PAGE, Kind
-from mig.memory.source.compressors import Packers
+from mig.memory.source.compressors import CompressorPool
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import Carried
 from mig.memory.source.reader import BATCH
@@ -26,21 +26,22 @@ class _Carried(ctypes.Structure):
 
 
 class Store:
-    """As one connection fills it.  What is known of it is true of this connection alone: what was sent on one that broke may never have
-    come."""
+    """The page store as one connection fills it. Knowledge of its contents is valid only for that connection: a broken one may lose
+    data.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self.sender = sender
         self._lib = native.library()
         self._buffer = ctypes.create_string_buffer(BATCH)
-        self._packers = Packers(sender.chooser)
+        self._packers = CompressorPool(sender.chooser)
 
     def store(self, index: int, addr: int, contents: memoryview) -> int:
-        """As :class:`mig.memory.source.precopy.Sink`."""
+        """Send pages to the page store, compressed if worthwhile; return the bytes on the wire."""
         return self.sender.send(Kind.STORE, index, addr, contents)
 
     def carry(self, known: Fingerprints, pid: int, index: int, ranges: Sequence[tuple[int, int]]) -> Carried | None:
-        """As :class:`mig.memory.source.precopy.Sink`."""
+        """Read and send these ranges by a fast path: in C if uncompressed, else on several CPUs. Return None if neither applies."""
         size, line = sum(end - start for start, end in ranges), self.sender.sock
         if not isinstance(line, Direct):
             return None

@@ -1,7 +1,7 @@
-"""Pre-copy where the kernel tells what was written (Linux 6.7).
+"""Pre-copy with the kernel's dirty page tracking (Linux 6.7).
 
-Between the scan of a round, which protects in the same moment, and the freeze a page that does not show as written has not changed; as it
-was read after that scan, what the destination's store has of it is current.
+Each round's scan atomically write-protects the pages that it reports. A page that is still clean at the freeze has not changed since
+that scan. It was read after the scan, so its copy in the destination's page store is current.
 """
 
 from __future__ import annotations
@@ -17,14 +17,16 @@ from mig.memory.ranges import intersect, join, subtract
 from mig.memory.source import dirty_pages
 from mig.memory.source.fingerprints import Fingerprints
 from mig.memory.source.precopy import Process, Sink
-from mig.memory.source.precopy_rounds import CannotTrack, Copier
+from mig.memory.source.precopy_rounds import CannotTrack, PrecopyLoop
 from mig.memory.source.rounds import Policy
 
 O_DIRECT = 0o40000
 
 
-class WriteTracker(Copier[dirty_pages.Writes]):
-    """Pre-copy of some processes.  Raises :class:`CannotTrack` when none of them can be tracked; ``why`` says what was left out."""
+class WriteTracker(PrecopyLoop[dirty_pages.DirtyPages]):
+    """A pre-copy tracker based on write protection. Raises :class:`CannotTrack` if no process can be tracked; ``why`` explains skipped
+    ones.
+    """
 
     def __init__(
         self, processes: Sequence[Process], sink: Sink, policy: Policy, bytes_per_s: float = 0.0, known: Fingerprints | None = None
@@ -42,14 +44,14 @@ class WriteTracker(Copier[dirty_pages.Writes]):
                 self.why = f"process {pid}: {begun}"
                 continue
             try:
-                self._add(wanted[pid], dirty_pages.Writes(pid, *begun))
+                self._add(wanted[pid], dirty_pages.DirtyPages(pid, *begun))
             except OSError as e:
                 self.why = f"process {pid}: {e}"
         if not self._watches:
             raise CannotTrack(errno.ENOTSUP, self.why or "there is no memory to track")
 
     def _direct(self, pid: int) -> bool:
-        """Direct I/O writes into memory past the page tables, so that it does not show as written."""
+        """Return whether the process has a file open for direct I/O, whose writes bypass the page tables and so escape tracking."""
         for fd, target in procfs.targets([pid]).get(pid, {}).items():
             with contextlib.suppress(OSError):  # it ends, or that descriptor was closed
                 if target.startswith("/") and procfs.descriptor(pid, fd).flags & O_DIRECT:
@@ -66,12 +68,12 @@ class WriteTracker(Copier[dirty_pages.Writes]):
         return found
 
     def behind(self) -> list[Process]:
-        """See :meth:`mig.memory.source.precopy.Tracker.behind`.  Raises ``OSError``."""
+        """Scan the frozen processes once more, and return each with the pages that the page store lacks. Raises ``OSError``."""
         self._scan()
         return [Process(i, self._pids[i], subtract(w.unwritten(), self.stored(i))) for i, w in self._watches.items()]
 
     def unwritten(self, p: Process) -> list[tuple[int, int]]:
-        """See :meth:`mig.memory.source.precopy.Tracker.unwritten`.  Never raises: what cannot be looked at counts as written."""
+        """Return the pages of ``p`` that are clean since the last scan. Never raises: pages that cannot be checked count as dirty."""
         w = self._watches.get(p.index)
         if w is None or self._pids[p.index] != p.pid or self._direct(p.pid):
             return []

@@ -1,4 +1,4 @@
-"""Which tracker finds out what a process writes during pre-copy: the best one that this kernel has."""
+"""Select the best dirty page tracker that this kernel supports for pre-copy."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ from mig.memory.source.rounds import Policy
 log = logging.getLogger(__name__)
 
 WATCHING = "MIG_TRACKING"
-"""Environment of omdiscd: ``compare`` finds out what was written as on a kernel that does not tell."""
+"""A variable in omdiscd's environment. The value ``compare`` forces tracking by comparison, as on older kernels."""
 
 
 def start(
     processes: Sequence[Process], sink: Sink, *,
     limit_bps: int = 0, max_rounds: int = 0, to_the_end: bool = False, known: Fingerprints | None = None,
 ) -> Tracker:  # fmt: skip
-    """Begin to track ``processes``.  ``limit_bps``: bits a second at the most, 0 without bound; ``max_rounds``: 0 for no pre-copy;
-    ``to_the_end``: what stays behind travels inside the freeze; ``known``: what the store has already.
+    """Start tracking the dirty pages of ``processes``, and return the tracker.
 
-    Never fails for lack of a trick: where the kernel does not tell what was written, memory is read and compared; where that is impossible
-    too there is no pre-copy, and the log says why.
+    ``limit_bps`` is the rate limit in bits per second (0: none). ``max_rounds`` 0 disables pre-copy. With ``to_the_end``, the remaining
+    memory is sent during the pause. ``known`` has the fingerprints of pages that the store already has.
+
+    A missing kernel feature is no error: without write tracking, memory is compared; if that fails too, there is no pre-copy and the log
+    says why.
     """
     if not max_rounds:
         return NoTracking(known=known)
@@ -38,7 +40,7 @@ def start(
         why = str(e.strerror)
     log.info("pre-copy by comparing: %s", why)
     try:
-        return compare_tracker.Comparer(processes, sink, policy, limit_bps / 8, known)
+        return compare_tracker.CompareTracker(processes, sink, policy, limit_bps / 8, known)
     except precopy_rounds.CannotTrack as e:
         log.info("no pre-copy: %s", e.strerror)
         return NoTracking(str(e.strerror), known)

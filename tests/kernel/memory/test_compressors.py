@@ -7,9 +7,9 @@ import mmap
 import os
 import random
 
-from mig.memory.compression import Chooser, Unpacker
+from mig.memory.compression import CodecChooser, Decompressor
 from mig.memory.frames import PAGE, Codec
-from mig.memory.source.compressors import Packers
+from mig.memory.source.compressors import CompressorPool
 from mig.memory.source.fingerprints import Fingerprints
 
 
@@ -20,12 +20,12 @@ def test_each_page_comes_once_and_again_when_it_has_changed() -> None:
     memory, there = mmap.mmap(-1, len(contents)), bytearray(len(contents))
     memory[:] = contents
     at = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-    packers, known = Packers(Chooser(free_core=True, limit=1e6)), Fingerprints()
+    packers, known = CompressorPool(CodecChooser(free_core=True, limit=1e6)), Fingerprints()
 
     def sent() -> list:
         pieces = [p for p in packers.pieces(known, os.getpid(), 0, [(at, at + len(memory))]) if p.payload]
         for p in pieces:
-            there[p.start - at : p.end - at] = Unpacker().unpack(p.payload, p.codec, p.end - p.start)
+            there[p.start - at : p.end - at] = Decompressor().unpack(p.payload, p.codec, p.end - p.start)
         assert there == memory[:]
         return pieces
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from mig.kernel import libc, uffd
-from mig.memory.pager.eventlog import Closed, EventLog, Opened, Told
+from mig.memory.pager.eventlog import Closed, EventLog, LoggedEvent, Opened
 from tests.support.waiting import PATIENCE, until
 
 PAGE = 4096
@@ -74,14 +74,14 @@ def test_another_log_over_the_same_memfd_knows_everything(memory: Registered) ->
     t = memory.meanwhile("munmap", at + 8 * PAGE, PAGE)
     assert [e.kind for e in read(log, memory.fd)] == [uffd.EVENT_UNMAP]
     t.join()
-    log.told(memory.fd, uffd.Event(uffd.EVENT_REMAP, 1 << 20, 1 << 21, 1 << 16))
+    log.append(memory.fd, uffd.Event(uffd.EVENT_REMAP, 1 << 20, 1 << 21, 1 << 16))
     log.closed(memory.fd)
     again = list(EventLog(os.dup(log.fd)).replay())
     assert again == [
         Opened(memory.fd, 3),
-        Told(memory.fd, uffd.Event(uffd.EVENT_REMOVE, at, at + 2 * PAGE)),
-        Told(memory.fd, uffd.Event(uffd.EVENT_UNMAP, at + 8 * PAGE, at + 9 * PAGE)),
-        Told(memory.fd, uffd.Event(uffd.EVENT_REMAP, 1 << 20, 1 << 21, 1 << 16)),
+        LoggedEvent(memory.fd, uffd.Event(uffd.EVENT_REMOVE, at, at + 2 * PAGE)),
+        LoggedEvent(memory.fd, uffd.Event(uffd.EVENT_UNMAP, at + 8 * PAGE, at + 9 * PAGE)),
+        LoggedEvent(memory.fd, uffd.Event(uffd.EVENT_REMAP, 1 << 20, 1 << 21, 1 << 16)),
         Closed(memory.fd),
     ]
 
@@ -100,4 +100,5 @@ def test_a_message_that_was_read_and_not_yet_looked_at_is_not_lost(memory: Regis
         with pytest.raises(SystemExit):
             log.read(memory.fd)
     t.join()
-    assert list(EventLog(os.dup(log.fd)).replay()) == [Told(memory.fd, uffd.Event(uffd.EVENT_REMOVE, memory.base, memory.base + PAGE))]
+    removed = LoggedEvent(memory.fd, uffd.Event(uffd.EVENT_REMOVE, memory.base, memory.base + PAGE))
+    assert list(EventLog(os.dup(log.fd)).replay()) == [removed]

@@ -19,8 +19,8 @@ from mig.memory import inject
 from mig.memory.frames import PAGE, Range
 from mig.memory.ranges import intersect
 from mig.memory.source import dirty_pages, tracking
-from mig.memory.source.compare_tracker import Comparer
-from mig.memory.source.final_copy import Room, copy, copy_ahead
+from mig.memory.source.compare_tracker import CompareTracker
+from mig.memory.source.final_copy import CopyBuffer, copy, copy_ahead
 from mig.memory.source.fingerprints import Part
 from mig.memory.source.precopy import Process
 from mig.memory.source.precopy_rounds import CannotTrack
@@ -61,11 +61,11 @@ def test_a_checkpoint_has_all_that_a_churning_process_held(guests: Guests, run: 
     g = run(guests.churn, "-m", 24, "-t", 3, "-f", tmp_path / "file")
     assert g.line().endswith(f"ready pid={g.pid}")
     store, now = Store(), [process(g.pid)]
-    tracker = (WriteTracker if tracked else Comparer)(now, store, Policy(max_rounds=2))
+    tracker = (WriteTracker if tracked else CompareTracker)(now, store, Policy(max_rounds=2))
     tracker.rounds()
     time.sleep(0.1)
     g.group.freeze()
-    ahead = copy_ahead(tracker, room := Room(64 * MIB if tracked else 0))
+    ahead = copy_ahead(tracker, room := CopyBuffer(64 * MIB if tracked else 0))
     assert bool(ahead and ahead[0].bytes) == tracked
     g.group.thaw()
     time.sleep(0.01)
@@ -120,7 +120,7 @@ def test_comparing_finds_what_a_churning_process_holds(guests: Guests, run: Call
     g = run(guests.churn, "-m", 24, "-t", 3, "-f", tmp_path / "file")
     assert g.line().endswith(f"ready pid={g.pid}")
     store = Store()
-    comparer = Comparer([process(g.pid)], store, Policy(max_rounds=3, to_the_end=True))
+    comparer = CompareTracker([process(g.pid)], store, Policy(max_rounds=3, to_the_end=True))
     try:
         sent = comparer.rounds()
         assert sent.rounds and sent.bytes > 24 * MIB
@@ -157,7 +157,7 @@ def test_where_the_kernel_does_not_tell_memory_is_compared(
     monkeypatch.setattr("mig.kernel.pagemap.scan", no_scan)
     tracker = tracking.start([process(g.pid)], store := Store(), max_rounds=3)
     try:
-        assert isinstance(tracker, Comparer)
+        assert isinstance(tracker, CompareTracker)
         assert tracker.rounds().bytes >= 16 * MIB and len(store.pages) >= 16 * MIB // PAGE
     finally:
         tracker.close()

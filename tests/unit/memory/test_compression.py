@@ -10,7 +10,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mig.memory.compression import Chooser, Packer, PackingError, Unpacker, pack_best
+from mig.memory.compression import CodecChooser, Compressor, DecompressionError, Decompressor, compress_best
 from mig.memory.frames import PAGE, Codec
 
 RANDOM = random.Random(1).randbytes(64 << 10)
@@ -19,35 +19,35 @@ TEXT = b"".join(b"object %08d refers to %08d;" % (i, i * 7) for i in range(3000)
 
 @given(st.binary(min_size=1, max_size=5000), st.sampled_from(Codec))
 def test_round_trip(chunk: bytes, codec: Codec) -> None:
-    assert bytes(Unpacker().unpack(Packer().pack(memoryview(chunk), codec), codec, len(chunk))) == chunk
+    assert bytes(Decompressor().unpack(Compressor().pack(memoryview(chunk), codec), codec, len(chunk))) == chunk
 
 
 @pytest.mark.parametrize("codec", [Codec.LZ4, Codec.ZSTD])
 def test_a_chunk_that_unpacks_to_more_or_less_than_announced_is_refused(codec: Codec) -> None:
-    packed = Packer().pack(bytes(1 << 20), codec)
+    packed = Compressor().pack(bytes(1 << 20), codec)
     for length in (PAGE, (1 << 20) - 1, 2 << 20):
-        with pytest.raises(PackingError):
-            Unpacker().unpack(packed, codec, length)
+        with pytest.raises(DecompressionError):
+            Decompressor().unpack(packed, codec, length)
 
 
 @given(st.binary(max_size=300), st.sampled_from(Codec))
 def test_nonsense_is_refused_or_has_the_announced_length(payload: bytes, codec: Codec) -> None:
     try:
-        out = Unpacker().unpack(payload, codec, PAGE)
-    except PackingError:
+        out = Decompressor().unpack(payload, codec, PAGE)
+    except DecompressionError:
         return
     assert len(out) == PAGE
 
 
 def test_a_frame_of_zstd_without_its_size_is_refused() -> None:
     c = zstandard.ZstdCompressor(write_content_size=False).compressobj()
-    with pytest.raises(PackingError):
-        Unpacker().unpack(c.compress(bytes(PAGE)) + c.flush(), Codec.ZSTD, PAGE)
+    with pytest.raises(DecompressionError):
+        Decompressor().unpack(c.compress(bytes(PAGE)) + c.flush(), Codec.ZSTD, PAGE)
 
 
 def measured(link: float, lz4_at: tuple[float, float], zstd_at: tuple[float, float], *, free_core: bool) -> Codec:
     """What is chosen; (speed in bytes/s, ratio) of each codec."""
-    c = Chooser(free_core=free_core)
+    c = CodecChooser(free_core=free_core)
     c.sent(1 << 20, (1 << 20) / link, 10.0)
     for codec, (speed, ratio) in ((Codec.LZ4, lz4_at), (Codec.ZSTD, zstd_at)):
         c.codecs[codec].note(1 << 20, int((1 << 20) / ratio), (1 << 20) / speed)
@@ -69,7 +69,7 @@ def test_what_pays() -> None:
 
 
 def test_the_rate_of_the_link() -> None:
-    c = Chooser(free_core=True)
+    c = CodecChooser(free_core=True)
     now = 0.0
     for _ in range(100):  # buffers swallow the first chunks, then each waits for the wire
         now += 0.01
@@ -83,27 +83,27 @@ def test_the_rate_of_the_link() -> None:
         now += 0.01
         c.sent(1_000_000, 0.0, now)
     assert c.link > 90e6
-    assert Chooser(free_core=True, limit=1e6).link == 1e6
+    assert CodecChooser(free_core=True, limit=1e6).link == 1e6
 
 
 def test_before_the_link_is_known_nothing_is_packed_then_each_codec_is_tried_once() -> None:
-    c, p = Chooser(free_core=True), Packer()
-    assert pack_best(p, c, TEXT)[0] == Codec.RAW
+    c, p = CodecChooser(free_core=True), Compressor()
+    assert compress_best(p, c, TEXT)[0] == Codec.RAW
     c.sent(1 << 20, 0.01, 10.0)
-    assert [pack_best(p, c, TEXT)[0] for _ in range(2)] == [Codec.LZ4, Codec.ZSTD]
+    assert [compress_best(p, c, TEXT)[0] for _ in range(2)] == [Codec.LZ4, Codec.ZSTD]
     assert all(m.known and m.ratio > 2 for m in c.codecs.values())
 
 
 def test_what_does_not_get_smaller_goes_as_it_is_and_other_codecs_are_tried_now_and_then() -> None:
-    c, p = Chooser(free_core=True), Packer()
+    c, p = CodecChooser(free_core=True), Compressor()
     c.sent(1 << 20, 0.01, 10.0)
-    used = [(c.next(), pack_best(p, c, RANDOM)) for _ in range(200)]
+    used = [(c.next(), compress_best(p, c, RANDOM)) for _ in range(200)]
     assert all(codec == Codec.RAW and chunk is RANDOM for _, (codec, chunk) in used)
     for _ in range(200):
-        pack_best(p, c, TEXT)
+        compress_best(p, c, TEXT)
     assert c.best() != Codec.RAW  # the memory changed its kind, and that was noticed
 
 
 def test_lz4_bomb() -> None:
-    with pytest.raises(PackingError):
-        Unpacker().unpack(lz4.block.compress(bytes(8 << 20), store_size=False), Codec.LZ4, PAGE)
+    with pytest.raises(DecompressionError):
+        Decompressor().unpack(lz4.block.compress(bytes(8 << 20), store_size=False), Codec.LZ4, PAGE)

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mig.memory.compression import Unpacker
+from mig.memory.compression import Decompressor
 from mig.memory.frames import PAGE, Kind, Range
 from mig.memory.pager.stream import Stream
 from mig.memory.source.fingerprints import Fingerprints, Part
@@ -96,7 +96,7 @@ class Block:
         for f in self.there.frames():
             page = (f.addr - self.start) // PAGE
             if f.kind is Kind.DATA:
-                whole = bytes(Unpacker().unpack(f.payload, f.codec, f.length))
+                whole = bytes(Decompressor().unpack(f.payload, f.codec, f.length))
                 data |= {page + n: whole[n * PAGE : (n + 1) * PAGE] for n in range(f.length // PAGE)}
             else:
                 notes[f.kind] |= set(range(page, page + f.length))

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from mig.memory.frames import Range
 from mig.memory.ranges import join
 from mig.memory.source.push_order import PIECES, PushOrder
-from mig.memory.source.send_queue import Todo, hot_last
+from mig.memory.source.send_queue import SendQueue, hot_last
 
 PAGE = 4096
 MIB = 1 << 20
@@ -80,7 +80,7 @@ def test_without_a_hint_it_goes_on_from_the_last_fault_and_round_the_corner() ->
 
 @given(ranges, ranges, st.lists(st.tuples(st.sampled_from([0, 3, 4]), st.integers(0, 240), st.booleans()), max_size=40))
 def test_several_processes(left: list[tuple[int, int]], hot: list[tuple[int, int]], others: list[tuple[int, int, bool]]) -> None:
-    todo = Todo([Range(i, a, b) for i in (0, 3) for a, b in join(left)], [Range(3, a, b) for a, b in hot])
+    todo = SendQueue([Range(i, a, b) for i in (0, 3) for a, b in join(left)], [Range(3, a, b) for a, b in hot])
     want = {(i, p) for i in (0, 3) for a, b in left for p in range(a, b, PAGE)}
     while want:
         assert todo.bytes == len(want) * PAGE

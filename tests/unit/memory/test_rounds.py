@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mig.memory.source.rounds import MAX_ROUNDS, SHRINK, SMALL, Bucket, Policy
+from mig.memory.source.rounds import MAX_ROUNDS, SHRINK, SMALL, Policy, TokenBucket
 
 MIB = 1 << 20
 
@@ -55,10 +55,10 @@ def test_every_round_is_smaller_than_the_one_before(sizes: list[int], to_the_end
 
 @given(st.lists(st.tuples(st.integers(1, 10 * MIB), st.floats(0, 2)), max_size=50))
 def test_no_more_than_the_bound_and_one_burst(sends: list[tuple[int, float]]) -> None:
-    b, now, total = Bucket(MIB), 0.0, 0
+    b, now, total = TokenBucket(MIB), 0.0, 0
     for size, pause in sends:
         now += pause
         total += size
         now += b.delay(size, now)
         assert total <= (now + b.burst) * MIB * 1.000001 + 1
-    assert Bucket(0).delay(1 << 40, 5.0) == 0
+    assert TokenBucket(0).delay(1 << 40, 5.0) == 0

@@ -11,7 +11,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mig.memory.compression import PackingError
+from mig.memory.compression import DecompressionError
 from mig.memory.frames import CHUNK, MAX_PAYLOAD, PAGE, Codec
 from mig.memory.pager.store import PageStore
 
@@ -137,7 +137,7 @@ def test_the_largest_chunk_and_one_that_is_damaged(store: PageStore) -> None:
     store.read(1, 0, memoryview(room))
     assert room == raw
     store.put_packed(2, 0, CHUNK, Codec.LZ4, memoryview(b"no such thing"))
-    with pytest.raises(PackingError):
+    with pytest.raises(DecompressionError):
         store.read(2, 0, memoryview(bytearray(PAGE)))
 
 

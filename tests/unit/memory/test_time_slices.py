@@ -1,11 +1,11 @@
-"""Turns of the pager's work that nobody waits for."""
+"""Time slices of the pager's work that nobody waits for."""
 
 from __future__ import annotations
 
 import os
 import threading
 
-from mig.memory.pager.time_slices import TURN, Crowd, Turns
+from mig.memory.pager.time_slices import TURN, CpuContention, TimeSlicer
 
 
 class Clock:
@@ -18,7 +18,7 @@ class Clock:
 
 def test_every_other_turn_is_others_where_cpus_are_short() -> None:
     clock = Clock()
-    turns = Turns(lambda: True, clock)
+    turns = TimeSlicer(lambda: True, clock)
     worked = rested = 0.0
     while clock.now < 101.0:
         pause = turns.rest()
@@ -30,7 +30,7 @@ def test_every_other_turn_is_others_where_cpus_are_short() -> None:
 
 def test_a_pause_that_ends_early_is_no_reason_for_another() -> None:
     clock = Clock()
-    turns = Turns(lambda: True, clock)
+    turns = TimeSlicer(lambda: True, clock)
     assert turns.rest() == TURN
     clock.now += TURN / 10  # a page fault came
     assert turns.rest() == 0.0
@@ -40,14 +40,14 @@ def test_a_pause_that_ends_early_is_no_reason_for_another() -> None:
 
 def test_no_pause_while_a_cpu_is_free() -> None:
     clock = Clock()
-    turns = Turns(lambda: False, clock)
+    turns = TimeSlicer(lambda: False, clock)
     for _ in range(100):
         assert turns.rest() == 0.0
         clock.now += TURN
 
 
 def test_a_crowd_is_more_who_run_than_cpus() -> None:
-    crowd, stop = Crowd(), threading.Event()
+    crowd, stop = CpuContention(), threading.Event()
     pids = []
     try:
         for _ in range((os.cpu_count() or 1) + 1):
