@@ -1,7 +1,7 @@
-"""Home's addresses, and from which of them it reaches what: a guest's cell gets the same.
+"""Discover home's addresses, and the source address that it uses for each destination, so that a guest's cell can use the same.
 
-Home may route by rules and many tables, as VPNs do.  The prefixes of all tables and rules divide the addresses into regions that home
-routes alike, so the kernel is asked for the route to one address of each region, as the guest's user.
+Home may use policy routing with many tables, as VPNs do. The prefixes of all tables and rules divide the address space into regions that
+home routes alike. So the kernel is asked, as the guest's user, for the route to one address of each region.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ _LOOPBACK, _UP = 8, 1
 _V4, _V6 = socket.AF_INET, socket.AF_INET6
 _BITS: dict[int, int] = {_V4: 32, _V6: 128}
 _NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL, errno.EAGAIN)
-"""What a lookup gives for no route, and for one of the types unreachable, prohibit, blackhole and throw."""
+"""The errors of a route lookup that finds no route, or one of type unreachable, prohibit, blackhole or throw."""
 _MOST_PREFIXES = 20000
 _MTU = 1500
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 1 << 18
-"""Links, and addresses, routes and rules of IPv4 and IPv6."""
+"""The rtnetlink multicast groups for links, and for IPv4 and IPv6 addresses, routes and rules."""
 _TOGETHER_S = 0.3
 
 
 class Changes:
-    """Tells that home's addresses or ways have changed."""
+    """A monitor that reports changes of home's interfaces, addresses and routes."""
 
-    def __init__(self, tell: Callable[[], None]) -> None:
-        """In the running loop.  ``tell`` is called once for what changes together."""
-        self._tell = tell
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        """Start monitoring in the running loop. ``on_change`` is called once for each burst of changes."""
+        self._on_change = on_change
         self._soon: asyncio.TimerHandle | None = None
         self._sock = connection(ROUTE)
         self._sock.bind((0, _GROUPS))
@@ -58,10 +58,10 @@ class Changes:
 
     def _now(self) -> None:
         self._soon = None
-        self._tell()
+        self._on_change()
 
     def close(self) -> None:
-        """Idempotent."""
+        """Stop monitoring; idempotent."""
         if self._soon is not None:
             self._soon.cancel()
         if self._sock.fileno() >= 0:
@@ -70,7 +70,7 @@ class Changes:
 
 
 class Prefix(NamedTuple):
-    """Sorted, each comes after those that contain it."""
+    """An IPv4 or IPv6 prefix. In sorted order, each prefix follows those that contain it."""
 
     family: int
     first: int
@@ -78,15 +78,15 @@ class Prefix(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The first address after it."""
+        """The first address after the prefix."""
         return self.first + (1 << _BITS[self.family] - self.length)
 
     def has(self, other: Prefix) -> bool:
-        """Whether it contains the other."""
+        """Return whether this prefix contains ``other``."""
         return self.family == other.family and self.first <= other.first and other.end <= self.end
 
     def packed(self, address: int) -> bytes:
-        """An address of its family."""
+        """Convert an address of this prefix's family to network byte order."""
         return address.to_bytes(_BITS[self.family] // 8, "big")
 
     def __str__(self) -> str:
@@ -95,24 +95,24 @@ class Prefix(NamedTuple):
 
 _LOCAL = [Prefix(_V4, 0, 8), Prefix(_V4, 127 << 24, 8), Prefix(_V6, 0, 80), Prefix(_V6, 0x3FA << 118, 10)]
 _MULTICAST = [Prefix(_V4, 224 << 24, 3), Prefix(_V6, 0xFF << 120, 8)]
-"""The routes of unspecified, loopback, link-local and multicast addresses say nothing about the prefix around them."""
+"""Prefixes that are never sampled: routes of unspecified, loopback, link-local and multicast addresses are not representative."""
 
 
 def of_home(uid: int) -> HomesNetwork:
-    """As it is now for this user, without ports."""
+    """Describe home's current addresses and routes as this user sees them, without any ports."""
     with contextlib.closing(Netlink(ROUTE)) as link:
-        cards = {number: (name, mtu) for number, name, mtu in _cards(link)}
-        assigned = [(a, broadcast) for a, broadcast, card in _addresses(link) if card in cards or card == 1]
+        interfaces = {number: (name, mtu) for number, name, mtu in _interfaces(link)}
+        assigned = [(a, broadcast) for a, broadcast, ifindex in _addresses(link) if ifindex in interfaces or ifindex == 1]
         prefixes = sorted({*_prefixes(link)}, key=lambda p: p.length)
         if len(prefixes) > _MOST_PREFIXES:
             log.warning("home has %d routes: guests choose their source address by the %d widest", len(prefixes), _MOST_PREFIXES)
         routes = list(_routes(link, prefixes[:_MOST_PREFIXES], uid))
         loopback6 = os.path.exists("/proc/sys/net/ipv6") and _lookup(link, Prefix(socket.AF_INET6, 1, 128), 1, uid)[0] == "::1"
-    via = {card for _, _, card in routes if card in cards}
-    device = next((cards[card][0] for prefix, _, card in routes if not prefix.length and card in cards), "eth0")
+    via = {ifindex for _, _, ifindex in routes if ifindex in interfaces}
+    device = next((interfaces[ifindex][0] for prefix, _, ifindex in routes if not prefix.length and ifindex in interfaces), "eth0")
     return HomesNetwork(
         device=device,
-        mtu=min([_MTU, *(cards[card][1] for card in via)]),
+        mtu=min([_MTU, *(interfaces[ifindex][1] for ifindex in via)]),
         addresses=[a for a, _ in assigned],
         broadcasts=sorted({broadcast for _, broadcast in assigned if broadcast}),
         routes=[(str(prefix), source) for prefix, source in condensed((prefix, source) for prefix, source, _ in routes)],
@@ -121,8 +121,8 @@ def of_home(uid: int) -> HomesNetwork:
     )
 
 
-def _cards(link: Netlink) -> Iterator[tuple[int, str, int]]:
-    """Number, name and largest packet of each that is up; not the loopback device."""
+def _interfaces(link: Netlink) -> Iterator[tuple[int, str, int]]:
+    """Yield index, name and MTU of each interface that is up, except loopback."""
     for _, body in link.dump(_GET_LINK, bytes(16)):
         _, _, number, flags, _ = struct.unpack_from("=BxHiII", body)
         about = dict(attributes(body[16:]))
@@ -131,17 +131,17 @@ def _cards(link: Netlink) -> Iterator[tuple[int, str, int]]:
 
 
 def _addresses(link: Netlink) -> Iterator[tuple[str, str, int]]:
-    """Each address that others can use, the broadcast address of its subnet if it has one, and the number of its device."""
+    """Yield each externally usable address, its subnet's broadcast address if any, and its interface's index."""
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
-        family, length, _, scope, card = struct.unpack_from("=BBBBI", body)
+        family, length, _, scope, ifindex = struct.unpack_from("=BBBBI", body)
         about = dict(attributes(body[8:]))
         if family in _BITS and scope < _LINK_SCOPE and (raw := about.get(2, about.get(1))):
             last = int.from_bytes(raw, "big") | (1 << 32 - length) - 1 if family == socket.AF_INET and length < 31 else 0
-            yield socket.inet_ntop(family, raw), socket.inet_ntoa(last.to_bytes(4, "big")) if last else "", card
+            yield socket.inet_ntop(family, raw), socket.inet_ntoa(last.to_bytes(4, "big")) if last else "", ifindex
 
 
 def _prefixes(link: Netlink) -> Iterator[Prefix]:
-    """The destinations of routes and rules, whose messages have the same layout."""
+    """Yield the destination prefixes of all routes and routing rules, whose netlink messages have the same layout."""
     for kind in (_GET_ROUTE, _GET_RULE):
         for _, body in link.dump(kind, bytes(12)):
             family, length = body[:2]
@@ -151,7 +151,7 @@ def _prefixes(link: Netlink) -> Iterator[Prefix]:
 
 
 def samples(prefixes: Iterable[Prefix]) -> dict[Prefix, int]:
-    """For each prefix an address that lies in no longer one; none for a prefix that longer ones cover."""
+    """Pick for each prefix an address that lies in no longer prefix. Prefixes that longer ones cover completely are omitted."""
     found: dict[Prefix, int] = {}
     around: list[Prefix] = []
     given = {p for p in prefixes if not any(s.has(p) for s in _LOCAL)}
@@ -166,7 +166,7 @@ def samples(prefixes: Iterable[Prefix]) -> dict[Prefix, int]:
 
 
 def condensed(routes: Iterable[tuple[Prefix, str]]) -> Iterator[tuple[Prefix, str]]:
-    """Sorted routes without those that have the source of the route around them; the source "" stands for no route."""
+    """Drop from sorted routes those with the same source address as their enclosing route. The source "" means no route."""
     around: list[tuple[Prefix, str]] = []
     for p, source in routes:
         while around and not around[-1][0].has(p):
@@ -177,7 +177,7 @@ def condensed(routes: Iterable[tuple[Prefix, str]]) -> Iterator[tuple[Prefix, st
 
 
 def _routes(link: Netlink, prefixes: Iterable[Prefix], uid: int) -> Iterator[tuple[Prefix, str, int]]:
-    """Sorted: each prefix, the address from which packets go there, and the device."""
+    """Yield each prefix in sorted order, with the source address and interface that home uses for it."""
     for p, address in samples(prefixes).items():
         yield p, *_lookup(link, p, address, uid)
 

@@ -1,6 +1,6 @@
-"""The network inside a cell: one device with home's addresses, and everything that is sent goes home, even to 127.0.0.1 and ::1.
+"""A cell's network namespace: one TUN interface with home's addresses, through which all traffic goes home, even to 127.0.0.1 and ::1.
 
-So a guest finds home's local services, and itself, by way of home.  Only what arrives from there is delivered here.
+A guest thus reaches home's local services, and itself, through home. Only packets that arrive from home are delivered locally.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ TUN = "/dev/net/tun"
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 _DEVICE, _NO_HEADER, _VNET_HEADER = 0x1, 0x1000, 0x4000
 _CHECKSUM, _TCP4, _TCP6 = 1, 2, 4
-"""What the device leaves to home: checksums, and cutting what is sent into packets."""
+"""The TUN offload flags: checksums and TCP segmentation are left to home."""
 _NEW_LINK, _GET_LINK, _NEW_ADDRESS, _DEL_ADDRESS, _GET_ADDRESS, _NEW_ROUTE, _DEL_ROUTE = 16, 18, 20, 21, 22, 24, 25
 _NEW_RULE, _DEL_RULE = 32, 33
 _LINK_SCOPE = 253
 _REPLACE, _UNICAST, _BROADCAST, _UNREACHABLE = 0x100, 1, 3, 7
 _AT_ONCE = 64
-"""Messages whose acknowledgements surely fit into the socket's buffer."""
+"""The number of netlink messages sent in one batch, whose acknowledgments are sure to fit into the socket's buffer."""
 _UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
-"""The second is switched off: the kernel would say something by itself."""
+"""IFF_UP, IFF_MULTICAST and the loopback interface's index. Multicast is turned off, or the kernel would send packets of its own."""
 _HOME, _LOCAL = 100, 255
-"""Tables of routes: to home, and of what is delivered here."""
+"""The routing tables for traffic to home and for local delivery."""
 _QUEUE = 30000
 _NO_CAP_NET_ADMIN = "omdiscd may not make networks there (CAP_NET_ADMIN)"
 
@@ -67,7 +67,7 @@ def unable() -> str:
 
 
 def take(home: HomesNetwork | None) -> tuple[Namespace | None, str]:
-    """The network of a cell, or why it has none.  Raises :class:`CannotMove` if the guest may not do without."""
+    """Create a cell's network namespace; return it, or None and the reason. Raises :class:`CannotMove` if the guest requires it."""
     if home is None:
         return None, "its home lends none"
     try:
@@ -83,29 +83,29 @@ def take(home: HomesNetwork | None) -> tuple[Namespace | None, str]:
 
 
 class Namespace:
-    """A new network namespace with home's network; raises ``OSError``.
+    """A new network namespace that reproduces home's network. Raises ``OSError``.
 
-    ``fd``: the namespace, until :meth:`close`; ``device``: where its packets go and come, the caller's to close.
+    ``fd`` refers to the namespace until :meth:`close`. ``device`` is its TUN descriptor, which the caller must close.
     """
 
     def __init__(self, home: HomesNetwork) -> None:
         with netlink.entered():
-            self.device = _furnish(home)
+            self.device = _configure(home)
             self.fd = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Idempotent; who is in it stays."""
+        """Close the namespace's descriptor; idempotent. Processes in the namespace are not affected."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
 
 
-def _furnish(home: HomesNetwork) -> int:
-    """Make the network of the namespace where we are; returns its device."""
+def _configure(home: HomesNetwork) -> int:
+    """Configure the current network namespace like home's, and return its TUN descriptor."""
     tun = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
     try:
         wanted = struct.pack("16sH22x", home.device.encode()[:15], _DEVICE | _NO_HEADER | _VNET_HEADER)
-        # as the kernel has taken it: it is going to be a part of paths, too
+        # Use the name as the kernel accepted it, because it becomes part of /proc paths.
         device = fcntl.ioctl(tun, _TUNSETIFF, wanted)[:16].rstrip(b"\0").decode()
         fcntl.ioctl(tun, _TUNSETOFFLOAD, _CHECKSUM | _TCP4 | _TCP6)
         _settings(home, device)
@@ -124,7 +124,10 @@ def _apply(link: Netlink, messages: list[Message]) -> None:
 
 
 def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
-    """Give the cell of process ``pid`` what its home has now.  What stays is never missing in between.  Raises ``OSError``."""
+    """Update the cell of process ``pid`` from home's old network ``was`` to ``home``. Raises ``OSError``.
+
+    Addresses and routes that remain are never absent in between.
+    """
     with netlink.within(pid):
         if home.pool != was.pool:
             _ports(home)
@@ -148,7 +151,7 @@ def change(pid: int, was: HomesNetwork, home: HomesNetwork) -> None:
 
 
 def _ports(home: HomesNetwork) -> None:
-    """The kernel picks ephemeral ports only among those that home lends."""
+    """Restrict the kernel's ephemeral ports to those that home has leased to the guest."""
     pool = portset.of(home.pool or [home.ports])
     ranges = portset.ranges(pool)
     others = ",".join(f"{first}-{last}" for first, last in portset.ranges(portset.ALL & ~pool))
@@ -157,13 +160,13 @@ def _ports(home: HomesNetwork) -> None:
 
 
 def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
-    """The number of the device, and its addresses."""
+    """Return the index of the cell's interface, and its current addresses."""
     device, had = 0, set()
     for _, body in link.dump(_GET_ADDRESS, bytes(8)):
-        family, _, _, scope, card = struct.unpack_from("=BBBBI", body)
-        if card != _LOOPBACK and scope < _LINK_SCOPE:
+        family, _, _, scope, ifindex = struct.unpack_from("=BBBBI", body)
+        if ifindex != _LOOPBACK and scope < _LINK_SCOPE:
             about = dict(attributes(body[8:]))
-            device = card
+            device = ifindex
             had.add((family, about.get(2, about.get(1, b""))))
     if not device:
         device = next(struct.unpack_from("=i", body, 4)[0] for _, body in link.dump(_GET_LINK, bytes(16)) if body[4] != _LOOPBACK)
@@ -171,7 +174,7 @@ def _had(link: Netlink) -> tuple[int, set[tuple[int, bytes]]]:
 
 
 def _settings(home: HomesNetwork, device: str) -> None:
-    """Home's own addresses come in by the device, which the kernel takes for a forgery elsewhere."""
+    """Set the cell's sysctls, so that the kernel accepts packets with home's own addresses from the interface instead of as martians."""
     v4, v6 = Path("/proc/sys/net/ipv4"), Path("/proc/sys/net/ipv6")
     values = {
         v4 / "conf" / device / "accept_local": 1, v4 / "conf" / device / "route_localnet": 1,
@@ -190,7 +193,7 @@ def _v6(home: HomesNetwork) -> bool:
 
 
 def has_loopback6(home: HomesNetwork) -> bool:
-    """Whether ``::1`` is home's in a cell whose network is the present one: both have to have that address."""
+    """Return whether ``::1`` in the current namespace can lead to home, which requires both to have that address."""
     off = Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6")
     return home.loopback6 and off.exists() and not int(off.read_text())
 
@@ -221,7 +224,8 @@ def _rules(family: int, name: str) -> Iterator[Message]:
 
 def _address(address: tuple[int, bytes], device: int) -> bytes:
     family, raw = address
-    head = struct.pack("=BBBBI", family, len(raw) * 8, 2 * (family == socket.AF_INET6), 0, device)  # known to be nobody else's
+    # IFA_F_NODAD: the address is known to be unique
+    head = struct.pack("=BBBBI", family, len(raw) * 8, 2 * (family == socket.AF_INET6), 0, device)
     return head + attribute(2, raw) + attribute(1, raw)
 
 
@@ -230,7 +234,7 @@ def _mtu(home: HomesNetwork) -> bytes:
 
 
 def _routes(home: HomesNetwork) -> dict[str, str]:
-    """The source address by prefix; "" where home has no route."""
+    """Return the cell's routes as the source address by prefix, with "" where home has no route."""
     routes = {prefix: source for prefix, source in home.routes if not source or source in home.addresses}
     return routes | {f"{a}/{len(_parsed(a)[1]) * 8}": a for a in home.addresses} | {"127.0.0.0/8": "127.0.0.1"}
 
@@ -254,7 +258,7 @@ def _route(prefix: str, source: str, device: int) -> Message:
 
 
 def _broadcast(address: str, device: int) -> Message:
-    """What arrives for this address is delivered, though the cell's own addresses have no subnet."""
+    """Return the route that delivers packets for this broadcast address, although the cell's own addresses have no subnet."""
     head = struct.pack("=8BI", socket.AF_INET, 32, 0, 0, _LOCAL, 4, _LINK_SCOPE, _BROADCAST, 0)
     return _NEW_ROUTE, REQUEST | ACK | CREATE | _REPLACE, head + attribute(1, _parsed(address)[1]) + attribute(4, struct.pack("=I", device))
 

@@ -1,4 +1,4 @@
-"""The inside of a cell with home's network: what the guest says to itself stays there, and before a dump its sockets go deaf and dumb."""
+"""The rules inside a cell's network namespace: a shortcut for the guest's traffic to itself, and a block on all traffic before a dump."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from mig.network.rules import CRIU
 _TCP, _UDP = b"\x06", b"\x11"
 _PROTOCOLS = {"tcp": _TCP, "udp": _UDP}
 _FIRST = -400
-"""Among those who look at packets that come in."""
+"""The priority of the cell's netfilter chains, ahead of all others."""
 _NEW_RULE, _DEL_RULE = 32, 33
 _LOCAL_TABLE, _BEFORE_HOME = 255, 1
 _TO, _FROM, _PRIORITY, _PROTOCOL, _FROM_PORTS, _TO_PORTS = 1, 2, 6, 22, 23, 24
 _MOST = 128
-"""Ports of its own for which there is a shorter way."""
+"""The maximum number of the guest's ports that get a local shortcut."""
 _MOST_RANGES = 3
-"""The ranges of its ephemeral ports that answers reach by that way."""
+"""The maximum number of ephemeral port ranges whose replies take the shortcut."""
 
 
-def _short_way(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
-    """What need not go by way of home: packets to this address, or from it; any where there is none."""
+def _shortcut(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -> Message:
+    """Return a routing rule that delivers matching packets locally, bypassing home. An empty ``to`` or ``source`` matches any address."""
     family = socket.AF_INET6 if loopback6.ADDRESS in (to, source) else socket.AF_INET
     head = struct.pack("=8BI", family, len(to) * 8, len(source) * 8, 0, _LOCAL_TABLE, 0, 0, 1, 0)
     ends = [attribute(kind, address) for kind, address in ((_TO, to), (_FROM, source)) if address]
@@ -35,9 +35,9 @@ def _short_way(protocol: bytes, to: bytes, *about: bytes, source: bytes = b"") -
 
 
 def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
-    """How the guest reaches a port that home keeps for it, and the answers reach its ``own`` ports, from which only it connects.
+    """Return the routing rules that keep traffic between a reserved port and the guest's ephemeral ports ``own`` inside the cell.
 
-    ``kept``: as in :attr:`HomesNetwork.kept`; nothing for what is not understood, which goes by way of home.
+    ``kept`` is an entry of :attr:`HomesNetwork.kept`. An entry that is not understood gives no rules, so its traffic goes through home.
     """
     protocol, _, place = kept.partition(" ")
     address, _, port = place.rpartition(":")
@@ -50,11 +50,11 @@ def to_itself(kept: str, own: list[tuple[int, int]]) -> list[Message]:
     number = struct.pack("=HH", int(port), int(port))
     back = (attribute(_FROM_PORTS, number) + attribute(_TO_PORTS, struct.pack("=HH", *ports)) for ports in own)
     kind = _PROTOCOLS[protocol]
-    return [_short_way(kind, there, attribute(_TO_PORTS, number)), *(_short_way(kind, b"", ports, source=there) for ports in back)]
+    return [_shortcut(kind, there, attribute(_TO_PORTS, number)), *(_shortcut(kind, b"", ports, source=there) for ports in back)]
 
 
-class Inside:
-    """Of the running cell in whose network process ``pid`` is.  Raises ``OSError``."""
+class CellRules:
+    """The packet and routing rules of a running cell, in the network namespace of process ``pid``. Raises ``OSError``."""
 
     def __init__(self, pid: int, home: HomesNetwork) -> None:
         self._ways: set[Message] = set()
@@ -74,14 +74,14 @@ class Inside:
         self.keep(home)
 
     def deafen(self, on: bool) -> None:
-        """Whether its sockets hear and say nothing: what CRIU sees of them is how they go on elsewhere, and what is lost is sent again.
+        """Block (``on``) or unblock all TCP and UDP packets of the cell, so that socket state cannot change after CRIU has read it.
 
-        See ``still`` in :mod:`mig.network.rules` for why they must not speak.
+        TCP retransmits what is dropped. See ``still`` in :mod:`mig.network.rules` for why the sockets must not send either.
         """
         self._table.make(self._table.add("deaf", [nft.key(_TCP), nft.key(_UDP)]) if on else [self._table.empty("deaf")])
 
     def keep(self, home: HomesNetwork) -> None:
-        """Home keeps these ports for the guest now."""
+        """Update the local shortcuts to match the ports that home now reserves for the guest."""
         own = portset.longest(portset.of(home.pool or [home.ports]), _MOST_RANGES)
         kept = sorted(k for k in home.kept if self._loopback6 or "::" not in k)[:_MOST]
         wanted = {way for name in kept for way in to_itself(name, own)}
@@ -90,6 +90,6 @@ class Inside:
             self._ways ^= {way}
 
     def close(self) -> None:
-        """Idempotent."""
+        """Remove the packet rules, and close the netlink socket; idempotent."""
         self._table.close()
         self._link.close()

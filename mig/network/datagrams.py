@@ -15,7 +15,7 @@ from mig.network.rules import CRIU
 from mig.network.sockets import Memory, plain_address
 
 Datagram = tuple[tuple[str, int], bytes]
-"""Sender and payload."""
+"""A datagram's sender and payload."""
 
 _MOST_DATA, _MOST_CONTROL = 1 << 16, 1024
 _UDP_GRO = 104
@@ -26,7 +26,7 @@ _POLL_S = 0.0005
 
 
 def take(s: socket.socket) -> list[Datagram]:
-    """Empty the receive queue of a socket that nothing reaches any more.  Raises ``OSError``."""
+    """Remove and return all datagrams queued on a socket that no longer receives packets. Raises ``OSError``."""
     found: list[Datagram] = []
     if not Memory.of(s).unread:
         return found
@@ -41,16 +41,16 @@ def take(s: socket.socket) -> list[Datagram]:
 
 
 def put(s: socket.socket, datagrams: Sequence[Datagram], pid: int) -> None:
-    """Queue them on ``s``, a socket in the network namespace of ``pid``.  Raises ``OSError`` if one does not arrive.
+    """Queue ``datagrams`` on ``s``, a socket in the network namespace of ``pid``. Raises ``OSError`` if one does not arrive.
 
-    They are sent over the loopback device with the mark :data:`mig.network.rules.CRIU`, which our packet rules let pass.
+    They are sent over the loopback interface with the mark :data:`mig.network.rules.CRIU`, which our packet rules accept.
     """
     if not datagrams:
         return
     host, port = plain_address(s.getsockname())
     # the kernel may choose another socket of the same port, where we cannot see it arrive
     shared = s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) or s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
-    with netlink.within(pid), _room(s, sum(2 * len(data) + _OVERHEAD for _, data in datagrams)), contextlib.ExitStack() as opened:
+    with netlink.within(pid), _larger_buffer(s, sum(2 * len(data) + _OVERHEAD for _, data in datagrams)), contextlib.ExitStack() as opened:
         raw: dict[int, socket.socket] = {}
         for name, data in datagrams:
             sender = plain_address(name)  # a dual-stack socket reports an IPv4 sender as ::ffff:a.b.c.d
@@ -69,7 +69,7 @@ def put(s: socket.socket, datagrams: Sequence[Datagram], pid: int) -> None:
 
 
 @contextlib.contextmanager
-def _room(s: socket.socket, needed: int) -> Iterator[None]:
+def _larger_buffer(s: socket.socket, needed: int) -> Iterator[None]:
     """Enlarge the receive buffer for a moment: the same datagrams may be charged more than they were the first time."""
     size, locked = s.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF), s.getsockopt(socket.SOL_SOCKET, _BUF_LOCK)
     s.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, (size + needed) // 2)  # the kernel doubles it
@@ -99,14 +99,16 @@ def _packet(family: int, sender: tuple[str, int], to: tuple[str, int], data: byt
 
 
 def ip_header(ends: bytes, protocol: int, size: int) -> bytes:
-    """For a raw socket.  ``ends``: the source and the destination address, of either family; ``size``: bytes that follow."""
+    """Build an IP header for a raw socket. ``ends`` is the source and destination address, of either family; ``size`` the payload's
+    length.
+    """
     if len(ends) == 8:
         return struct.pack(">BBHHHBBH", 0x45, 0, 20 + size, 0, 0, 64, protocol, 0) + ends
     return struct.pack(">IHBB", 6 << 28, size, protocol, 64) + ends
 
 
 def checksum(ends: bytes, protocol: int, segment: bytes) -> bytes:
-    """Of a segment of TCP or UDP whose checksum field is zero."""
+    """Compute the checksum of a TCP or UDP segment whose checksum field is zero."""
     words = ends + struct.pack(">II", len(segment), protocol) + segment
     total = sum(struct.unpack(f">{(len(words) + 1) // 2}H", words + bytes(len(words) % 2)))
     while total >> 16:

@@ -1,6 +1,6 @@
-"""When a guest last had a TCP connection with anything but itself: what it did there is not undone when it resumes from a checkpoint.
+"""Record when a guest last had TCP traffic with anything but itself, because a restart from a checkpoint cannot undo that.
 
-A rule refreshes the timeout of one set element, so the time that the element has left tells when the last such packet came.
+A rule refreshes the timeout of one set element, so the element's remaining time shows when the last such packet arrived.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ _GET_ELEMENTS, _INET, _ELEMENTS, _EXPIRATION = 10 << 8 | 13, 1, 3, 5
 
 
 def rules(t: nft.Table, mark: int) -> list[Message]:
-    """For the table of a guest whose own packets have this ``mark``; the rule goes ahead of those that queue packets for the guest."""
+    """Return the set and rule for a guest whose own packets have this ``mark``. The rule precedes those that queue packets for the
+    guest.
+    """
     tcp = meta(nft.L4PROTO), compare(EQ, _TCP)
     of_connection = *tcp, payload(nft.TRANSPORT, 13, 1), masked(bytes([_ACK | _RST])), compare(EQ, bytes([_ACK]))
     from_other = meta(nft.MARK), compare(NE, mark.to_bytes(4, "little"))
@@ -28,7 +30,7 @@ def rules(t: nft.Table, mark: int) -> list[Message]:
 
 
 def last(t: nft.Table) -> float:
-    """Wall time; 0 for never.  Raises ``OSError``."""
+    """Return the wall time of the guest's last external TCP packet, or 0 if there was none. Raises ``OSError``."""
     with contextlib.closing(Netlink(NETFILTER)) as link:
         for _, body in link.dump(_GET_ELEMENTS, struct.pack(">BBH", _INET, 0, 0) + text(1, t.name) + text(2, _SET)):
             for _, element in attributes(dict(attributes(body[4:])).get(_ELEMENTS, b"")):

@@ -14,7 +14,7 @@ _KERNELS = {"224.0.0.1", "224.0.0.2", "ff01::1", "ff02::1", "ff01::2", "ff02::2"
 
 
 def joined(pid: int) -> list[str]:
-    """Those of the sockets in the network namespace of ``pid``."""
+    """Return the multicast groups that sockets in the network namespace of ``pid`` have joined."""
     found: set[str] = set()
     with contextlib.suppress(FileNotFoundError):  # a kernel without multicast
         lines = Path(f"/proc/{pid}/net/igmp").read_text().splitlines()
@@ -26,14 +26,16 @@ def joined(pid: int) -> list[str]:
 
 
 class Memberships:
-    """Home's, on the device by which it reaches each group.  ``tell`` reports a failure to the user."""
+    """The multicast memberships that home holds for a guest, each on the interface that routes its group. ``report`` shows failures to
+    the user.
+    """
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self._tell = tell
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
         self._sockets: dict[str, socket.socket | None] = {}
 
     def have(self, groups: Iterable[str]) -> None:
-        """These and no others."""
+        """Join exactly these groups, and leave all others."""
         wanted = set(groups)
         for group in self._sockets.keys() - wanted:
             if (s := self._sockets.pop(group)) is not None:
@@ -45,7 +47,7 @@ class Memberships:
                 self._sockets[group] = _join(group)
             except (OSError, ValueError) as e:
                 self._sockets[group] = None
-                self._tell(f"it receives nothing of the multicast group {group}, which home cannot join ({e}): run it at home")
+                self._report(f"it receives nothing of the multicast group {group}, which home cannot join ({e}): run it at home")
 
 
 def _join(group: str) -> socket.socket:

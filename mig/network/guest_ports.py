@@ -1,4 +1,6 @@
-"""Home's ports for one guest follow its keeper's reports: the lease of ephemeral ports, and the ports that the guest has bound itself."""
+"""Keep home's ports for one guest in step with its keeper's reports: the lease of ephemeral ports, and the ports that the guest has
+bound.
+"""
 
 from __future__ import annotations
 
@@ -14,34 +16,37 @@ from mig.messages.migration import HomesNetwork
 from mig.network import portset
 from mig.network.groups import Memberships
 from mig.network.lease import Lease
-from mig.network.ports import Kept
+from mig.network.ports import ReservedPorts
 from mig.network.rules import PROTOCOLS, Connection
 from mig.network.sender import Sender
 from mig.network.used_ports import Bound
 
 _CONFLICT_S = 2.0
-"""Seconds for which a port must stay another's before the guest loses it: another guest's closed port is released a moment late."""
+"""Seconds for which another program must hold a port before the guest loses it, because other guests release closed ports late."""
 _AT_ONCE = 8
-"""Ports that one review takes, at some milliseconds each.  A packet for one of the others has it taken at once."""
+"""The most ports that one review reserves, at some milliseconds each. A packet for any other port makes home reserve it at once."""
 
 
 class GuestPorts:
-    """Leases are in ``directory``.  ``root``: whether the guest may have ports below 1024; ``tell`` reports a failure to the user."""
+    """The leased and reserved ports of one guest at its home.
+
+    Leases are files in ``directory``. ``root`` says whether the guest may have ports below 1024. ``tell`` reports a failure to the user.
+    """
 
     def __init__(self, directory: Path, sender: Callable[[], Sender], root: bool, tell: Callable[[str], None]) -> None:
         self._directory, self._root, self._tell = directory, root, tell
-        self.kept = Kept(sender)
+        self.kept = ReservedPorts(sender)
         self._lease: Lease | None = None
         self._wanted = 0
         self._unread: PortsUsed | None = None
-        """The last report, until the ports that it does not name have been released."""
+        """The keeper's last report, until the ports that it omits have been released."""
         self._bound: set[Bound] = set()
         self._missing: dict[Bound, float | None] = {}
-        """Where the guest is bound and home keeps no port yet, and since when another program is known to have it."""
+        """The guest's bindings that home has not reserved yet, each with the time since which another program is known to hold it."""
         self._lost: set[Bound] = set()
         self._private_ports: set[tuple[str, int]] = set()
         self._private_addresses: set[str] = set()
-        """Both as in :class:`HomesNetwork`."""
+        """The ports and addresses that exist only inside the guest's cell; see :class:`HomesNetwork`."""
         self._groups = Memberships(tell)
 
     def open(self) -> None:
@@ -54,20 +59,23 @@ class GuestPorts:
         return self._lease.held if self._lease is not None else 0
 
     def added_to(self, network: HomesNetwork) -> HomesNetwork:
-        """What the guest's cell must know."""
+        """Return ``network`` with this guest's ports filled in, as its cell needs it."""
         assert self._lease is not None
         pool = portset.ranges(self._lease.lent)
         network = dataclasses.replace(network, private_ports=sorted(self._private_ports), private_addresses=sorted(self._private_addresses))
         return dataclasses.replace(network, ports=self._lease.base, pool=pool, kept=self.kept.alone(), lost=sorted(self._lost))
 
     def adjust(self, wanted: int | None = None) -> None:
-        """Lend more ports or fewer; ``wanted``: what the guest needs, if that has changed."""
+        """Grow or shrink the lease. ``wanted`` is the number of ports that the guest needs, if that has changed."""
         self._wanted = self._wanted if wanted is None else wanted
         if self._lease is not None:
             self._lease.adjust(self._wanted)
 
     def arrived(self, at_home: Iterable[Connection] | None) -> None:
-        """The guest is in another cell.  ``at_home``: its connections if it has come home, where it needs no other leased ports."""
+        """Reset the state after the guest has moved to another cell.
+
+        If it came home, ``at_home`` lists its connections, and all other leased ports are released.
+        """
         self._unread, self._bound, self._missing, self._lost = None, set(), {}, set()
         self._groups.have(())
         if at_home is not None and self._lease is not None:
@@ -76,7 +84,9 @@ class GuestPorts:
             self._lease.release(portset.of_ports(c.local[1] for c in at_home))
 
     def reserve(self, bound: Collection[Bound], addresses: Iterable[str]) -> None:
-        """The guest is stored with sockets that are ``bound`` so: keep these ports and no others.  What home cannot give stays private."""
+        """Reserve exactly the ``bound`` ports of a stored guest. Ports and addresses that home cannot provide become private to its
+        cell.
+        """
         self.kept.close()
         self._private_addresses = {a for a in addresses if not _is_ours(a)}
         here = [place for place in bound if place[1] not in self._private_addresses]
@@ -95,7 +105,10 @@ class GuestPorts:
         self._missing = {place: self._missing.get(place) for place in sorted(self._bound - self._lost)}
 
     def review(self, *, release: bool, keep: bool) -> None:
-        """Act on the last report.  ``release``: no other cell has an earlier lease; ``keep``: home's rules for the guest exist."""
+        """Act on the keeper's last report: release closed ports, adjust the lease, and reserve newly bound ports.
+
+        ``release`` says that no other cell has an earlier version of the lease, and ``keep`` that home's rules for the guest exist.
+        """
         assert self._lease is not None
         if (report := self._unread) is not None:
             self._unread = None
@@ -126,7 +139,7 @@ class GuestPorts:
                 )
 
     def close(self) -> None:
-        """Idempotent."""
+        """Release all ports and multicast groups; idempotent."""
         self.kept.close()
         self._groups.have(())
         if self._lease is not None:
@@ -134,7 +147,7 @@ class GuestPorts:
 
 
 def _is_ours(address: str) -> bool:
-    """Whether a socket can be bound to it here."""
+    """Return whether ``address`` is local, so that a socket can be bound to it."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as s:
         try:
             s.bind((address, 0))

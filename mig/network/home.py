@@ -1,8 +1,8 @@
-"""Home's end of a guest's network, owned by its agent.  Nothing of it is there before the guest uses its network.
+"""Home's end of a guest's network, owned by its agent and set up only when the guest first uses the network.
 
-What is for the guest waits in a queue where home would have received it.  Where the guest is, is a matter of who reads that queue: the
-relay, for the tunnel to its present cell; nobody while it moves, so that nothing is lost; and if it stays or comes home, all goes on to
-home's sockets.
+Packets for the guest wait in a netfilter queue at the point where home would have received them. Who reads that queue decides where they
+go: the relay, for the tunnel to the current cell; nobody during a move, so that nothing is lost; or home's own sockets, if the guest
+stays or comes home.
 """
 
 from __future__ import annotations
@@ -32,33 +32,33 @@ from mig.network.wiring import Wiring
 
 log = logging.getLogger(__name__)
 
-_LOOK_S, _COPY_ENDS_S = 0.005, 5.0
+_POLL_S, _COPY_ENDS_S = 0.005, 5.0
 _REVIEW_S, _SHARE = 0.2, 0.005
-"""Seconds between two looks at home's firewall and the other guests' leases; more where that would take more than this share of a CPU."""
+"""Seconds between checks of home's firewall and the other guests' leases, lengthened to stay within this share of a CPU."""
 
 
 class Owner(Protocol):
-    """Who speaks with the guest's keeper for us, and with who wants to know."""
+    """The agent's services to :class:`HomeNetwork`: messages to the guest's keeper, and reports to the user."""
 
     def ask_bound(self, question: Question) -> None:
-        """Have the keeper answer."""
+        """Ask the keeper whether the guest has a socket at this port."""
 
     def lend(self, network: HomesNetwork) -> None:
-        """The guest's cell shall have this from now on."""
+        """Send the guest's cell an updated description of home's network."""
 
     def deliver(self, packet: bytes) -> None:
         """Have the keeper put this packet into the cell."""
 
     def keeps(self, ports: list[str]) -> None:
-        """Home has these ports for the guest."""
+        """Report the ports that home now reserves for the guest."""
 
     def network_failed(self, reason: str) -> None:
-        """Tell the user."""
+        """Report a network failure of the guest to its user."""
 
 
 @dataclass(frozen=True)
 class _Late:
-    """Connections whose last words a cell still sends, and what waits for it."""
+    """The closed connections whose remaining data a previous cell still sends, and the queue of packets for that cell."""
 
     queue: Queue
     chain: str
@@ -73,14 +73,14 @@ def _by_family(connections: Iterable[Connection]) -> dict[rules.Family, list[byt
 
 
 class HomeNetwork:
-    """Of the guest for which process ``pid`` stands at home.  ``root``: whether it may have ports that are root's."""
+    """The network of the guest whose deputy is process ``pid``. ``root`` says whether the guest may use privileged ports."""
 
     def __init__(self, pid: int, root: bool, owner: Owner) -> None:
         self._pid, self._root, self._owner = pid, root, owner
         self._sender = sender.of(pid)
         self._policy = policy.Policy()
         self.why_not: str | None = None
-        """Why home cannot lend its network; "" if it can, None before anybody has asked."""
+        """Why home cannot lend its network; "" if it can, and None until that has been checked."""
         self._routes: HomesNetwork | None = None
         """Home's addresses and routes; None before the first offer."""
         self._lent: HomesNetwork | None = None
@@ -90,34 +90,34 @@ class HomeNetwork:
         self._kept = self._ports.kept
         self._oversized = oversized.Collector(owner.deliver)
         self._in_rules: tuple[int, list[bytes]] = 0, []
-        """The leased and the kept ports, as the rules have them."""
+        """The leased and the reserved ports, as they are currently in the packet rules."""
         self._present = 0
-        """The epoch of the cell in which the guest is."""
+        """The epoch of the guest's current cell."""
         self._offered = self._gated = False
-        """Whether the next cell may have an earlier lease than the present one, and whether the guest's sockets may be in two places."""
+        """Whether the next cell may have an earlier version of the lease, and whether the guest's sockets may exist in two places."""
         self._reviewing: asyncio.TimerHandle | None = None
         self._tunnels: dict[int, int] = {}
-        """By epoch: what the relay calls it."""
+        """The relay's connection number of each cell's tunnel, by epoch."""
         self._epoch = 0
-        """Of the cell in which the guest has its network; 0: nowhere but at home."""
+        """The epoch of the cell whose tunnel carries the guest's traffic; 0 if there is none."""
         self._away = False
-        """Whether it is in a cell elsewhere that has what was lent."""
+        """Whether the guest is in a cell that uses the lent network."""
         self._its: dict[int, sockets.Inet] = {}
-        """Home's sockets that are the guest's."""
+        """The guest's sockets at home, by inode."""
         self._own: set[Connection] = set()
-        """What it had when it stood still last."""
+        """The guest's connections at its last freeze."""
         self._brought: set[Connection] = set()
-        """What it had when it left home.  It may come back with one of them that has ended, which no host names."""
+        """The guest's connections when it left home. It may return with one that has ended, which no host reports."""
         self._waiting: dict[Question, list[Packet]] = {}
         self._opening: asyncio.TimerHandle | None = None
-        """Looks again whether the gate can be opened."""
+        """The timer that retries opening the gate."""
         self._late: dict[int, _Late] = {}
-        """Cells that the guest has left, and that still send what it had said before it closed a connection."""
+        """The previous cells that still send the remaining data of connections that the guest had closed, by epoch."""
 
     # -- making it -------------------------------------------------------------------------------------------------------------
 
     def offer(self, facts: ProcessFacts) -> HomesNetwork | None:
-        """What the next cell must know to have home's network; None where that cannot be lent.
+        """Describe home's network for the guest's next cell; return None if home cannot lend it.
 
         Raises :class:`CannotMove` if the guest would escape a rule of home's firewall there.
         """
@@ -161,7 +161,7 @@ class HomeNetwork:
         return self._sender
 
     def in_use(self) -> Taken:
-        """Names and ports that others have here."""
+        """Return the abstract socket names and the ports that other programs use at home."""
         return home_names.now(self._kept.ports)
 
     def _as_it_is(self) -> HomesNetwork:
@@ -176,7 +176,7 @@ class HomeNetwork:
         self._sync()
 
     def _sync(self) -> None:
-        """Bring the rules, the list of ports for users and the present cell up to date, in this order."""
+        """Update the packet rules, the port list for users and the current cell, in this order."""
         if self._wires is not None:
             table, (held, kept) = self._wires.table, self._in_rules
             self._in_rules = now_held, now_kept = self._ports.held, self._kept.keys()
@@ -191,7 +191,7 @@ class HomeNetwork:
             self._owner.lend(now)
 
     def _review(self) -> None:
-        """Nothing tells of another guest's lease, of a port that has become free, or of a rule of iptables-legacy."""
+        """Poll for changes that raise no event: other guests' leases, ports that became free, and iptables-legacy rules."""
         self._reviewing = None
         if not self._away:
             return
@@ -211,7 +211,7 @@ class HomeNetwork:
             self._wires.segment_all()
 
     def used(self, epoch: int, report: PortsUsed) -> None:
-        """The keeper of that cell tells which ports the guest uses."""
+        """Handle a keeper's report of the ports that the guest uses in the cell of ``epoch``."""
         if epoch == self._present and self._away:
             self._ports.reported(report)
             if not self._gated:
@@ -219,14 +219,16 @@ class HomeNetwork:
                 self._sync()
 
     def wants(self, epoch: int, count: int) -> None:
-        """It asks for so many ephemeral ports, and is answered even if it gets none."""
+        """Handle a cell's request for ``count`` ephemeral ports. The cell gets a reply even if no port is free."""
         if epoch == self._present and self._away:
             self._ports.adjust(count)
             self._lent = None
             self._sync()
 
     def open(self) -> None:
-        """The guest uses its network, or is about to move with connections.  Idempotent; raises ``OSError``."""
+        """Set up the rules and queues, because the guest uses its network or is about to move with sockets. Idempotent; raises
+        ``OSError``.
+        """
         if self._wires is not None:
             return
         self._prepare()
@@ -240,26 +242,26 @@ class HomeNetwork:
         self._sync()
 
     def reaches(self, epoch: int) -> bool:
-        """Whether that cell has joined."""
+        """Return whether the cell of ``epoch`` has a tunnel."""
         return epoch in self._tunnels
 
     def join(self, epoch: int, tunnel: socket.socket | None) -> None:
-        """That cell has a device behind ``tunnel``; None: it has none yet.  Blocking, for a moment."""
+        """Connect the tunnel of the cell of ``epoch``, if it has one yet. Blocks briefly."""
         if tunnel is not None:
             with tunnel:
                 if self._wires is not None:
                     self._tunnels[epoch] = self._wires.carry(tunnel)
 
     def drop(self, epoch: int) -> None:
-        """That cell will not run, or is gone."""
+        """Close the tunnel of the cell of ``epoch``, which is gone or will never run."""
         if (number := self._tunnels.pop(epoch, 0)) and self._wires is not None:
             self._wires.end(number)
         self._offered &= epoch <= self._present
         self._forget(epoch)
 
     def close(self) -> None:
-        """Leave nothing; idempotent."""
-        self._leave_shut()
+        """Remove all rules, queues, tunnels and port reservations; idempotent."""
+        self._cancel_opening()
         for epoch in [*self._late, *self._tunnels]:
             self.drop(epoch)
         sockets.close(self._its.values())
@@ -278,8 +280,8 @@ class HomeNetwork:
     # -- while it moves --------------------------------------------------------------------------------------------------------
 
     def gate(self, ports: Iterable[int]) -> None:
-        """New connections to these wait from now on; those under way are taken by the guest, which still runs."""
-        self._leave_shut()
+        """Hold back new connections to these ports. The guest still runs, and accepts those already in progress."""
+        self._cancel_opening()
         if ports := sorted({*ports, *self._kept.ports("tcp")}):
             self.open()
         if self._wires is not None:
@@ -287,13 +289,13 @@ class HomeNetwork:
             self._wires.change(*self._wires.table.add("gate", [of_port("tcp", p) for p in ports]))
 
     def rehearse(self, its: Iterable[sockets.Inet]) -> None:
-        """The guest will stand still with these sockets, more or less: what :meth:`hold_here` will say of them is put together now."""
+        """Precompute the rule changes that :meth:`hold_here` will need for roughly these sockets, to shorten the pause."""
         if self._wires is not None:
             self._connections(c for s in its if (c := s.connection) is not None)
             rules.still(self._wires.table)
 
     def hold_here(self, its: dict[int, sockets.Inet]) -> None:
-        """The guest stands still at home, where these sockets are its own: from now on nothing reaches them, but waits.  We close them."""
+        """Queue all packets for the sockets ``its`` of the guest, which is frozen at home. Takes ownership of the sockets."""
         self.open()
         assert self._wires is not None
         self._its = its
@@ -304,19 +306,19 @@ class HomeNetwork:
         self._wires.change(*self._connections(self._own), *rules.still(self._wires.table), *self._wires.table.add("gate", ports))
 
     def hold_there(self, own: Iterable[Connection]) -> None:
-        """It stands still in its cell, with these connections: what is for it waits here."""
+        """Queue at home all packets for the guest, which is frozen on its host with the connections ``own``."""
         if self._wires is None or not self._epoch:
             return
         self._wires.pause(self._tunnels[self._epoch], True)
-        self._own = self._its_among(own)
+        self._own = self._trusted(own)
         self._wires.change(*self._connections(self._own))
 
-    def _its_among(self, told: Iterable[Connection]) -> set[Connection]:
-        """What a host says of connections is true only of those that came from home, or are made from or to ports of the guest."""
+    def _trusted(self, reported: Iterable[Connection]) -> set[Connection]:
+        """Filter the connections that a host reports, trusting only those that came from home or use one of the guest's ports."""
         leased = f"{self._ports.held:065536b}"[::-1]
         kept = {protocol: self._kept.ports(protocol) for protocol in rules.PROTOCOLS}
         its = set()
-        for c in told:
+        for c in reported:
             if c in self._own or leased[c.local[1] & 0xFFFF] == "1" or c.local[1] in kept.get(c.protocol, ()):
                 its.add(c)
             else:
@@ -324,9 +326,9 @@ class HomeNetwork:
         return its
 
     def refuses(self, wanted: list[Connection]) -> list[str]:
-        """Those of the sockets with which its images would have it restored at home that it may not have here; see :meth:`make_room`."""
+        """Describe those of the ``wanted`` sockets that the guest may not have when it is restored at home; see :meth:`make_room`."""
         kept = {*self._kept.ports("tcp"), *self._kept.ports("udp")}
-        its = self._brought | self._its_among(c for c in wanted if c.protocol == "tcp" and c.remote[1] and c not in self._brought)
+        its = self._brought | self._trusted(c for c in wanted if c.protocol == "tcp" and c.remote[1] and c not in self._brought)
         return [
             f"{c.protocol} port {c.local[1]}"
             for c in wanted
@@ -334,7 +336,7 @@ class HomeNetwork:
         ]
 
     def _connections(self, own: Iterable[Connection]) -> list[Message]:
-        """That these are the guest's, and those whose last words a cell still sends."""
+        """Return the rule changes that make the guest's connection sets hold ``own``, plus the closed connections of previous cells."""
         assert self._wires is not None
         table, made = self._wires.table, []
         for f, keys in _by_family(own).items():
@@ -343,16 +345,16 @@ class HomeNetwork:
         return made
 
     def make_room(self) -> None:
-        """The guest is about to be restored at home: its ports, which are kept here, are its own."""
+        """Release the reserved ports, so that the guest can bind them when it is restored at home."""
         if self._wires is not None:
             ports = self._kept.ports("tcp")
             self._wires.change(*self._wires.table.add("gate", [of_port(k.protocol, k.address[1]) for k in self._kept.free()]))
             if not self._epoch:  # it was stored: the packets of one restored socket must wait for the next
                 self._wires.change(*self._connections(self._own))
-            sockets.bury(self._own, ports)
+            sockets.destroy_leftovers(self._own, ports)
 
     def stays(self) -> None:
-        """The move is given up: all goes on to where the guest is."""
+        """Resume delivering packets to the guest where it is, after an aborted move."""
         if self._wires is None:
             return
         if not self._epoch:
@@ -365,15 +367,20 @@ class HomeNetwork:
         self._open_again(time.monotonic() + _COPY_ENDS_S)
 
     def _open_again(self, deadline: float) -> None:
-        """A copy here that was given up has the guest's ports until the kernel has ended it: it would take who connects with it to its
-        grave."""
+        """Open the gate once the guest's ports are reserved again, or at ``deadline``.
+
+        An aborted copy at home holds the ports until the kernel has killed it, and connections that it accepted would die with it.
+        """
         if self._kept.take_again() or time.monotonic() > deadline:
             self._open_gate(REPEAT)
         else:
-            self._opening = asyncio.get_running_loop().call_later(_LOOK_S, self._open_again, deadline)
+            self._opening = asyncio.get_running_loop().call_later(_POLL_S, self._open_again, deadline)
 
     def goes_on(self, epoch: int) -> None:
-        """It is about to run in that cell.  Who has a connection with it has waited long enough; all else can wait for :meth:`arrived`."""
+        """Release the queued packets of existing connections, because the guest is about to run in the cell of ``epoch``.
+
+        Everything else waits for :meth:`arrived`.
+        """
         if self._wires is None:
             return
         if epoch in self._tunnels:
@@ -382,13 +389,13 @@ class HomeNetwork:
             self._release_home()
 
     def _release_home(self) -> None:
-        """Its connections are home's own, with what has waited for them."""
+        """Hand the guest's connections and their queued packets back to home's own network stack."""
         assert self._wires is not None
         self._wires.change(*self._connections([]))
         self._wires.guest.release(ACCEPT)
 
     def arrived(self, epoch: int, *, home: bool) -> None:
-        """It runs in the cell of this epoch: at ``home``, or elsewhere, where it does not use its network yet if there is no tunnel."""
+        """Complete a move: the guest runs in the cell of ``epoch``. A remote cell without a tunnel has not used the network yet."""
         home = home and not self._offered  # a job with checkpoints has a network of its own there too
         self._away = not home and self._routes is not None
         if epoch != self._present:  # its cell has what was offered, and has missed all changes since
@@ -408,7 +415,7 @@ class HomeNetwork:
             self._reviewing = asyncio.get_running_loop().call_later(_REVIEW_S, self._review)
 
     def last_contact(self) -> float:
-        """See :func:`mig.network.external_contact.last`; now, if that cannot be read."""
+        """Return the wall time of the guest's last external TCP packet: 0 for never, or now if it cannot be read."""
         try:
             return external_contact.last(self._wires.table) if self._wires is not None else 0.0
         except OSError as e:
@@ -416,7 +423,7 @@ class HomeNetwork:
             return time.time()
 
     def stored(self, epoch: int, images: Stored) -> None:
-        """The guest runs nowhere.  Its ports are reserved, and whoever connects waits until it has arrived.  Raises ``OSError``."""
+        """Reserve the ports of a guest that is stored and runs nowhere. Clients wait until it resumes. Raises ``OSError``."""
         for earlier in self._tunnels.keys() - self._late.keys():
             self.drop(earlier)
         self._away, self._epoch, self._present, self._offered = False, 0, epoch, False
@@ -425,14 +432,14 @@ class HomeNetwork:
             self.open()
         if self._wires is not None:
             self._ports.reserve([(protocol, address, port) for protocol, address, port in images.bound], images.addresses)
-            self._leave_shut()
+            self._cancel_opening()
             self._gated = True
             self._wires.change(*self._connections([]), *self._wires.table.add("gate", self._kept.keys()))
             self._wires.guest.release(DROP)  # for a copy that is lost, which was further on than these images
             self._sync()
 
     def _at_home(self) -> None:
-        """Home's sockets are the guest's."""
+        """Stop diverting packets, because the guest uses home's network stack directly."""
         assert self._wires is not None
         sockets.close(self._its.values())
         self._its = {}
@@ -442,14 +449,14 @@ class HomeNetwork:
         self._release_home()
         self._open_gate(ACCEPT)
 
-    def _leave_shut(self) -> None:
+    def _cancel_opening(self) -> None:
         if self._opening is not None:
             self._opening.cancel()
             self._opening = None
 
     def _open_gate(self, verdict: int) -> None:
         assert self._wires is not None
-        self._leave_shut()
+        self._cancel_opening()
         self._gated = False
         self._wires.change(self._wires.table.empty("gate"))
         self._wires.wait.release(verdict)
@@ -458,7 +465,9 @@ class HomeNetwork:
             self._wires.ask.judge(packet, verdict)
 
     def _keep_ports(self) -> None:
-        """Home's sockets were the guest's: what listens or takes datagrams keeps the port, connections live on elsewhere."""
+        """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections
+        here.
+        """
         assert self._wires is not None
         for s in self._its.values():
             self._kept.adopt(s)
@@ -466,14 +475,14 @@ class HomeNetwork:
         self._wires.change(self._wires.table.clear("still"))
         self._sync()
 
-    # -- last words ------------------------------------------------------------------------------------------------------------
+    # -- lingering -------------------------------------------------------------------------------------------------------------
 
     def let_finish(self, closed: Iterable[Connection]) -> None:
-        """The cell in which it stands still has to send the last words of these: they go on with it."""
+        """Keep routing the ``closed`` connections to the cell that the guest is leaving, which must still send their remaining data."""
         if self._wires is None or not self._epoch:
             return
         table = self._wires.table
-        late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(self._its_among(closed)))
+        late = self._late[self._epoch] = _Late(Queue(), f"late{self._epoch}", _by_family(self._trusted(closed)))
         chain = table.chain(late.chain), table.rule(late.chain, self._wires.put(late.queue.number))
         named = [m for f, keys in late.keys.items() for m in (*table.add(conns(f), keys), *table.add(rules.late(f), keys, late.chain))]
         self._wires.change(*chain, *named)
@@ -494,13 +503,13 @@ class HomeNetwork:
     # -- ports that it has opened elsewhere ------------------------------------------------------------------------------------
 
     def _asked(self) -> None:
-        """First packets to ports that nobody has here, or from ports that are not known for the guest's."""
+        """Handle first packets to ports that nobody has at home, and from ports that are not yet known to be the guest's."""
         assert self._wires is not None
         for packet in self._wires.ask.take():
             protocol, local, remote = about(packet)
             question = Question(protocol, local)
             if packet.leaves:
-                self._wires.ask.judge(packet, REPEAT if self._speaks_from(protocol, local, remote) else DROP)
+                self._wires.ask.judge(packet, REPEAT if self._reserve_source_port(protocol, local, remote) else DROP)
             elif not self._epoch or not self._may(local):
                 self._wires.ask.judge(packet, ACCEPT)
             elif protocol == "udp" and oversized.is_one(packet) and (kept := self._kept.sockets(question)):
@@ -518,8 +527,8 @@ class HomeNetwork:
     def _may(self, local: Local) -> bool:
         return self._root or local[1] >= 1024
 
-    def _speaks_from(self, protocol: str, local: Local, remote: Local) -> bool:
-        """It has chosen this port itself to connect from; whether home has it for it."""
+    def _reserve_source_port(self, protocol: str, local: Local, remote: Local) -> bool:
+        """Reserve a source port that the guest chose itself; return whether it may use that port."""
         assert self._wires is not None
         if not self._may(local) or not self._kept.take(protocol, local, listens=False):
             return False
@@ -531,7 +540,9 @@ class HomeNetwork:
         return True
 
     def answered(self, question: Question, bound: str) -> None:
-        """The guest is there, bound to this address; "": it is not, and home's kernel refuses."""
+        """Handle the keeper's reply: the guest has bound the port at address ``bound``, or, if that is "", home's kernel refuses the
+        packets.
+        """
         packets = self._waiting.pop(question, [])
         if self._wires is None or not packets:
             return

@@ -1,7 +1,7 @@
-"""What programs at home have taken: abstract names of unix sockets, and ports.  A cell has the same
-(:mod:`mig.cell.resources.placeholders`).
+"""Poll for the abstract unix socket names and the ports that programs at home use, so that a cell can mirror them.
 
-No kernel tells when one is taken, nor lets anybody know that a guest asks for one, so home looks again and again.
+The cell's side is :mod:`mig.cell.resources.placeholders`. Polling is needed because the kernel reports neither a new binding at home nor
+a guest's attempt to bind.
 """
 
 from __future__ import annotations
@@ -17,42 +17,42 @@ from collections.abc import Callable, Container, Iterator
 from mig.kernel.netlink import SOCK_DIAG, Netlink, attributes
 from mig.messages.home import InUse
 from mig.messages.migration import Taken
-from mig.network.used_ports import Census
+from mig.network.used_ports import PortUsage
 
 MOST, MOST_PORTS = 256, 1024
-"""Names, and ports of each protocol: each costs the keeper a descriptor."""
-_LOOK_S, _SHARE = 0.2, 0.005
-"""Seconds between two looks, and more where those would take more than this share of a CPU."""
+"""The maximum number of names, and of ports for each protocol. Each costs the keeper a descriptor."""
+_POLL_S, _SHARE = 0.2, 0.005
+"""Seconds between polls, lengthened to stay within this share of a CPU."""
 _BY_FAMILY = 20
 _ESTABLISHED, _LISTEN = 1, 10
 _SHOW_NAME, _NAME = 1, 0
 _KERNELS = re.compile(rb"\0[0-9a-f]{5}")
-"""A name that the kernel has chosen for a client."""
+"""The pattern of a name that the kernel has autobound for a client."""
 
 
 def now(own: Callable[[str], Container[int]]) -> Taken:
-    """All but the guest's ``own`` ports of each protocol."""
+    """Return the names and ports in use at home, except the guest's ``own`` ports of each protocol."""
     names = []
     with contextlib.suppress(FileNotFoundError), contextlib.closing(Netlink(SOCK_DIAG)) as link:  # a kernel without that part of sock_diag
         names = sorted(_names(link), key=lambda n: (not n[2], n))
-    with contextlib.closing(Census()) as census:
+    with contextlib.closing(PortUsage()) as census:
         tcp, udp = (_others(census, protocol, own(protocol)) for protocol in ("tcp", "udp"))
     return Taken(names=names[:MOST], ports=tcp, datagrams=udp)
 
 
-def _others(census: Census, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
+def _others(census: PortUsage, protocol: str, own: Container[int]) -> list[tuple[str, int]]:
     return sorted(((a, port) for _, a, port in census.bound(protocol) if port not in own), key=lambda p: (p[1], p))[:MOST_PORTS]
 
 
 async def follow(look: Callable[[], Taken], tell: Callable[[InUse], None], wanted: Callable[[], bool]) -> None:
-    """Tell how it is, and each change, as long as that is ``wanted``."""
-    told = None
+    """Poll with ``look``, and pass the first result and each change to ``tell``, as long as ``wanted()`` is true."""
+    last = None
     while wanted():
         began = time.thread_time()
-        if (found := look()) != told:
+        if (found := look()) != last:
             tell(InUse(taken=found))
-            told = found
-        await asyncio.sleep(max(_LOOK_S, (time.thread_time() - began) / _SHARE))
+            last = found
+        await asyncio.sleep(max(_POLL_S, (time.thread_time() - began) / _SHARE))
 
 
 def _names(link: Netlink) -> Iterator[tuple[bytes, int, bool, int]]:

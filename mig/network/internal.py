@@ -1,6 +1,6 @@
-"""Connections with both ends in one tree.  They stay inside the tree's cell, so they depend on neither home's ports nor its addresses.
+"""Connections with both ends in one process tree. They stay inside the cell, so they depend on neither home's ports nor its addresses.
 
-That is what allows a checkpoint of such a tree: both ends roll back together, whatever has happened at home since.
+This makes it possible to checkpoint such a tree: both ends roll back together, whatever has happened at home since.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from mig.network.sockets import CLOSE_WAIT, CLOSING, LAST_ACK, SYN_SENT, Inet, l
 
 _TCP, _MARK, _OIF = b"\x06", CRIU.to_bytes(4, "little"), 5
 _AFTER_DEAF = -350
-"""Priority of our chain: after that of :meth:`mig.network.cell_rules.Inside.deafen`."""
+"""Priority of our chain: after that of :meth:`mig.network.cell_rules.CellRules.deafen`."""
 _DESTINATION, _LOCAL_TYPE = 2, (2).to_bytes(4, "little")
 _NEW_ADDRESS, _NEW_RULE, _LOOPBACK, _NO_DAD, _LOCAL_TABLE, _BEFORE_HOME = 20, 32, 1, 2, 255, 1
 
 
 def paired(connections: Iterable[Connection]) -> set[Connection]:
-    """The TCP connections whose other end is among them too."""
+    """Return the TCP connections whose other end is also in ``connections``."""
     tcp = {c for c in connections if c.protocol == "tcp"}
     return {c for c in tcp if Connection("tcp", c.remote, c.local) in tcp}
 
 
 def external(its: Collection[Inet]) -> set[str]:
-    """What the sockets of a tree are connected to outside of it, each as the end of "it has …".
+    """Describe the connections of a tree's sockets to peers outside it, each worded to follow "it has ".
 
-    A local peer that has sent its FIN does not count: all its data is here, and it cannot be told from a process of the tree that has
-    closed its end.
+    A local peer that has sent its FIN does not count: all its data has arrived, and it cannot be distinguished from a process of the
+    tree that has closed its end.
     """
     pairs = paired(s.connection for s in its if s.connection is not None)
     listens, bound = set(listening(its)), {s.local[1] for s in its if s.protocol == "udp"}
@@ -54,13 +54,13 @@ def external(its: Collection[Inet]) -> set[str]:
 
 
 class Internal:
-    """Packet rules that deliver such connections locally, in the network namespace of process ``pid``.  Raises ``OSError``.
+    """Packet rules that deliver a tree's internal connections locally, in the network namespace of process ``pid``. Raises ``OSError``.
 
-    Until :meth:`release` nothing is delivered locally.  CRIU restores one socket after the other, and each starts to send at once: a packet
-    for an end that does not exist yet would be answered with a reset.
+    Nothing is delivered locally until :meth:`release`. CRIU restores sockets one by one and each starts sending at once, so a packet for
+    an end that does not exist yet would cause a reset.
 
-    ``ports``: (protocol, port) that another program has at home, and that the guest keeps for its own processes.  ``addresses``: those
-    that its sockets have, and home has not.
+    ``ports`` lists (protocol, port) that another program has at home and the guest keeps for its own processes. ``addresses`` lists
+    those that the guest's sockets have and home does not.
     """
 
     def __init__(self, pid: int, ports: Iterable[tuple[str, int]], addresses: Collection[str]) -> None:
@@ -76,22 +76,22 @@ class Internal:
             raise
 
     def note(self, ends: Iterable[tuple[tuple[str, int], tuple[str, int]]]) -> None:
-        """The tree has TCP connections with these local and remote ends."""
+        """Record TCP connections of the tree, given as local and remote endpoints."""
         self._known += [Connection("tcp", plain_address(local), plain_address(remote)) for local, remote in ends]
 
     def pin(self) -> None:
-        """All are noted, and CRIU is about to restore them."""
+        """Add the recorded connections that form pairs to the rules, just before CRIU restores them."""
         pairs, self._known = paired(self._known), []
         if pairs:
             self._table.make(m for f in FAMILIES for m in self._table.add(_pairs(f), [_key(c) for c in pairs if c.family is f]))
 
     def release(self) -> None:
-        """All sockets are restored.  A cell routes packets with the mark of CRIU by its local table (:mod:`mig.network.cell`)."""
+        """Start local delivery once all sockets are restored, by marking packets so that the cell routes them by its local table."""
         t = self._table
         t.make([*t.end_chain("early"), t.clear("here"), t.rule("here", nft.set_mark(CRIU))])
 
     def close(self) -> None:
-        """Idempotent."""
+        """Remove the rules; idempotent."""
         self._table.close()
 
 
@@ -131,7 +131,7 @@ def _load_key(f: Family) -> tuple[bytes, ...]:
 
 
 def _add_addresses(addresses: Iterable[str]) -> None:
-    """Put them on the loopback device, with a routing rule ahead of the one that sends everything home."""
+    """Add addresses to the loopback interface, each with a routing rule ahead of the one that sends everything home."""
     messages: list[Message] = []
     for raw in map(nft.address, addresses):
         family, bits = socket.AF_INET if len(raw) == 4 else socket.AF_INET6, len(raw) * 8

@@ -1,14 +1,15 @@
-"""The way out of home for a guest's large segments of TCP, which home's card cuts, as it does for home's own sockets.
+"""Send a guest's large TCP segments from home unsegmented, so that home's interface segments them as it does for local sockets.
 
-A raw socket takes no more than a cable does, so 64 KiB would pass home's rules and routes 45 times.  A packet socket takes them whole, but
-past all rules.  So the relay sends them to the loopback device with a mark of their own, where a rule sends a copy as home's own and drops
-the original.  The copy gets the guest's mark before any other rule looks at it, and goes the way of all that the guest says.
+A raw socket accepts only MTU-sized packets, so 64 KiB would traverse home's rules and routes 45 times. A packet socket accepts whole
+segments, but bypasses all rules. So the relay sends them to the loopback interface with a special mark, where a rule duplicates each as
+a locally generated packet and drops the original. The duplicate gets the guest's mark before any other rule sees it, and then takes the
+same path as all the guest's packets.
 
-The kernel routes such a copy by its destination alone, and hides it from connection tracking.  The change of the mark has it routed anew,
-through IPsec too; and to put it into a zone of tracking shows it to firewalls and NAT again, though that has home track connections even
-where no firewall asks for it.
+The kernel routes such a duplicate by destination only, and hides it from connection tracking. Changing its mark reroutes it, through
+IPsec too. Assigning it a conntrack zone exposes it to firewalls and NAT again, at the cost of enabling connection tracking at home.
 
-The copy has no socket, so no rule can tell who sent it.  This way is closed once home has such a rule (:mod:`mig.network.policy`).
+The duplicate has no socket, so no rule can identify its sender. This path is disabled once home has such a rule
+(:mod:`mig.network.policy`).
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ from mig.network.nft import DROP, EQ, MARK, NETWORK, OUTPUT, PREROUTING, Table, 
 from mig.network.rules import BEFORE_ALL, FAMILIES, Family
 
 _ON_ITS_WAY = 0x00030000
-"""The bits in which the mark of a segment differs from the guest's until it is home's own."""
+"""The bits in which a segment's mark differs from the guest's, until the segment has been duplicated."""
 _SOL_PACKET, _VNET_HEADER = 263, 15
 
 
 def way_out(table: Table, mark: int) -> socket.socket:
-    """Make the rules beside ``table``, with which they end; the socket for the relay.  Raises ``OSError`` where this kernel cannot."""
+    """Create the rules, which are removed with ``table``, and return the relay's packet socket. Raises ``OSError`` without kernel
+    support.
+    """
     s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)  # of no protocol, so nothing arrives
     try:
         s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark ^ _ON_ITS_WAY)

@@ -1,10 +1,11 @@
-"""Home's ephemeral ports for guests, and the part of them that one guest has leased.
+"""Leases of home's ephemeral ports to its guests.
 
-A guest's kernel picks source ports without asking home, so no two guests may have the same.  Each gets an equal share of half the pool in
-advance, and more on demand (:mod:`mig.cell.resources.ports`).  A port that is recalled stays leased until the keeper reports it unused.
+A host's kernel picks source ports without asking home, so no two guests may have the same ones. Each guest gets an equal share of half
+the pool in advance, and more on demand (:mod:`mig.cell.resources.ports`). A recalled port stays leased until the keeper reports it
+unused.
 
-A lease is a bitmap in a file that its agent keeps locked, so it ends with the agent.  There is no lock over all leases, which a stopped
-agent could hold: an agent writes its claim first, and then withdraws whatever another file claims too.
+A lease is a bitmap in a file that its agent keeps locked, so it ends when the agent exits. There is no global lock, which a stopped
+agent could hold: an agent writes its claim first, then withdraws any ports that another file also claims.
 """
 
 from __future__ import annotations
@@ -19,20 +20,22 @@ from mig.kernel.fullio import pread_all, pwrite_all
 from mig.network import portset
 
 POOL = portset.of([(10240, 32767), (61000, 65534)])
-"""Below and above the kernel's default range, which home's own sockets use."""
+"""The ports available for leases: those below and above the kernel's default ephemeral range, which home's own sockets use."""
 GUESTS, LEAST = 128, 32
-"""So many guests get at least so many ports each, whatever the others want."""
+"""Up to GUESTS guests are guaranteed LEAST ports each, whatever the others request."""
 _ON_DEMAND = 10240
 """Ports that are not handed out in advance."""
 _MOST_RANGES = 250
-"""The gaps between them must fit into one write to ``ip_local_reserved_ports``."""
+"""The maximum number of ranges in a lease. The gaps between them must fit into one write to ``ip_local_reserved_ports``."""
 _BLOCK = 176
-"""Ports of a guest in version 0.1: its agents lock a file that is named after the first, and its keepers use only :attr:`Lease.base`."""
+"""The size of a lease in version 0.1, whose agents lock a file named after the first port, and whose keepers use only
+:attr:`Lease.base`.
+"""
 _BYTES, _TRIES = 8192, 8
 
 
 def share(guests: int) -> int:
-    """How many ports each of so many guests gets in advance."""
+    """Return how many ports each guest gets in advance if there are ``guests`` guests."""
     return max(LEAST, (POOL.bit_count() - GUESTS * LEAST - _ON_DEMAND) // max(1, guests))
 
 
@@ -42,13 +45,13 @@ def spare(free: int, guests: int) -> int:
 
 
 class Lease:
-    """One guest's, in ``directory``.  Raises ``OSError``: ``EUSERS`` if no port is free."""
+    """One guest's lease of ephemeral ports, as a file in ``directory``. Raises ``OSError``: ``EUSERS`` if no port is free."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
         self._directory, self._file = directory, directory / f"lease-{os.getpid()}-{os.urandom(4).hex()}"
         self.lent = self.held = 0
-        """The ports that the guest may pick, and those with the recalled ones that it may still use."""
+        """``lent`` has the ports that the guest may pick; ``held`` adds the recalled ones that it may still be using."""
         self._fd = os.open(directory, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX)
@@ -64,7 +67,7 @@ class Lease:
         """A range that is never recalled."""
 
     def _publish(self) -> None:
-        """The file gets its name when it is locked, or another agent would remove it as stale."""
+        """Link the lease file into the directory. It must be locked first, or another agent would remove it as stale."""
         directory = os.open(self._directory, os.O_PATH | os.O_CLOEXEC)
         try:
             os.link(f"/proc/self/fd/{self._fd}", self._file.name, dst_dir_fd=directory)
@@ -126,7 +129,7 @@ class Lease:
         return ports
 
     def close(self) -> None:
-        """Idempotent."""
+        """End the lease; idempotent."""
         if self._fd >= 0:
             self._file.unlink(missing_ok=True)
             os.close(self._fd)

@@ -1,6 +1,6 @@
-"""How ``::1`` in a cell becomes home's, as messages to the kernel.  Nothing is done here.
+"""Build the netlink messages that make ``::1`` in a cell lead to home. No I/O.
 
-IPv6 has no ``route_localnet``: the kernel lets that address neither out of nor in by any device but the loopback one.
+IPv6 has no ``route_localnet``: the kernel lets that address leave or enter only through the loopback interface.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from mig.network import nft
 
 ADDRESS = nft.address("::1")
 OUT, IN = 101, 102
-"""Tables of routes: for what is sent, and for what comes by the device."""
+"""The routing tables for outgoing packets, and for those that arrive on the cell's interface."""
 _DISGUISED = nft.address("100::1")
-"""Of the prefix for what is to be discarded, so it is nobody's."""
+"""The temporary substitute for ``::1``. It is in the discard prefix, so no host has it."""
 _NEW_ROUTE, _NEW_HOP, _REPLACE = 24, 104, 0x100
 _UNICAST, _LOCAL = 1, 2
 _TO, _DEVICE, _SOURCE, _BY_HOP = 1, 4, 7, 30
@@ -23,11 +23,14 @@ _HOP = struct.pack("=I", 1)
 _LOOPBACK = 1
 _FIRST = -500
 _ENDS = (8, 24)
-"""Where the header has its two addresses."""
+"""The offsets of the source and destination address in the IPv6 header."""
 
 
 def routes(device: int) -> list[Message]:
-    """Out by ``device`` and in by it.  Only a route by the loopback device may have ``::1`` as its source, but its next hop may change."""
+    """Return the routes that send and receive ``::1`` through ``device``.
+
+    Only a loopback route may have ``::1`` as its source, so the route is created on loopback and its next hop is then replaced.
+    """
     return [
         _hop(_LOOPBACK, CREATE),
         _route(OUT, _UNICAST, attribute(_BY_HOP, _HOP), attribute(_SOURCE, ADDRESS)),
@@ -47,7 +50,7 @@ def _route(table: int, kind: int, *fields: bytes) -> Message:
 
 
 def let_in(t: nft.Table, device: str) -> list[Message]:
-    """A packet has another address while it passes the kernel's check, and its own again before its checksum counts."""
+    """Return the rules that rewrite ``::1`` during the kernel's martian check, and restore it before the checksum is verified."""
 
     def has(at: int, address: bytes) -> tuple[bytes, ...]:
         v6 = nft.meta(nft.NFPROTO), nft.compare(nft.EQ, bytes([socket.AF_INET6]))

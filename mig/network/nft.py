@@ -1,6 +1,6 @@
-"""The kernel's packet rules (nf_tables), as the messages that make them.  What each does is what ``nft`` writes in the comment beside it.
+"""Builders for nf_tables netlink messages. Each expression's docstring gives its equivalent in ``nft`` syntax.
 
-Registers are those of 32 bits, from :data:`R` on; a key of several fields takes as many as it needs.
+The 32-bit registers are used, from :data:`R` on; a key of several fields takes as many as it needs.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ ACCEPT, DROP, GOTO = 1, 0, -4 & 0xFFFFFFFF
 PREROUTING, INPUT, OUTPUT, INGRESS = 0, 1, 3, 5
 _INTERVALS, _MAP, _FORGETS, _BY_RULES, _VERDICTS = 0x4, 0x8, 0x10, 0x20, 0xFFFFFF00
 _MOST_ELEMENTS = 500
-"""In one message, whose attributes count their bytes in 16 bits."""
+"""The maximum number of set elements in one message, whose attribute lengths have 16 bits."""
 REMEMBERED = 1 << 15
-"""Keys that are not put together anew each time, because a guest stands still while those of its connections are set."""
+"""The size of the caches of encoded keys, which shorten the pause in which a guest's connections are added to the rules."""
 
 
 def _expression(name: str, *fields: bytes) -> bytes:
@@ -49,59 +49,59 @@ def _load(data: bytes) -> bytes:
 
 
 def payload(base: int, offset: int, size: int, register: int = R) -> bytes:
-    """``@th,…`` or ``@nh,…``: bytes of a header."""
+    """Build ``@th,…`` or ``@nh,…``, which loads bytes of a packet header."""
     return _expression("payload", number(1, register), number(2, base), number(3, offset), number(4, size))
 
 
 def write(base: int, offset: int, data: bytes) -> bytes:
-    """``@nh,… set data``; checksums stay as they are."""
+    """Build ``@nh,… set data``, which overwrites header bytes without updating checksums."""
     return _load(data) + _expression("payload", number(5, R), number(2, base), number(3, offset), number(4, len(data)))
 
 
 def meta(key: int, register: int = R) -> bytes:
-    """``meta …``"""
+    """Build ``meta …``, which loads packet metadata."""
     return _expression("meta", number(1, register), number(2, key))
 
 
 def its_socket(key: int, register: int = R) -> bytes:
-    """``socket …``: of the socket of this machine that the packet is for; without one the rule ends here."""
+    """Build ``socket …``, which loads a property of the packet's local socket. The rule does not match if there is none."""
     return _expression("socket", number(1, key), number(2, register))
 
 
 def address_type(flag: int, register: int = R) -> bytes:
-    """``fib saddr type`` (1) or ``fib daddr type`` (2)."""
+    """Build ``fib saddr type`` (``flag`` 1) or ``fib daddr type`` (2), which loads an address's routing type."""
     return _expression("fib", number(1, register), number(2, 3), number(3, flag))
 
 
 def compare(operator: int, data: bytes, register: int = R) -> bytes:
-    """``== data`` and the like; numbers of the network are compared high byte first."""
+    """Build a comparison such as ``== data``. Bytes are compared in network order."""
     return _expression("cmp", number(1, register), number(2, operator), _value(3, data))
 
 
 def masked(mask: bytes, register: int = R) -> bytes:
-    """``& mask``"""
+    """Build ``& mask``, which masks a register."""
     return _expression(
         "bitwise", number(1, register), number(2, register), number(3, len(mask)), _value(4, mask), _value(5, bytes(len(mask)))
     )
 
 
 def among(name: str, register: int = R) -> bytes:
-    """``@name``"""
+    """Build ``@name``, which matches if the key is in that set."""
     return _expression("lookup", text(1, name), number(2, register))
 
 
 def remember(name: str, register: int = R) -> bytes:
-    """``update @name``"""
+    """Build ``update @name``, which adds the key to that set or refreshes its timeout."""
     return _expression("dynset", text(1, name), number(3, 1), number(4, register))
 
 
 def every(n: int) -> tuple[bytes, ...]:
-    """``numgen inc mod n == 0``"""
+    """Build ``numgen inc mod n == 0``, which matches every n-th packet."""
     return _expression("numgen", number(1, R), number(2, n), number(3, 0)), compare(EQ, bytes(4))
 
 
 def whose(name: str, register: int = R) -> bytes:
-    """``vmap @name``: do what the map says of the key."""
+    """Build ``vmap @name``, which applies the verdict that the map has for the key."""
     return _expression("lookup", text(1, name), number(2, register), number(3, 0))
 
 
@@ -116,48 +116,48 @@ def _element(key: bytes, to: bytes) -> bytes:
 
 
 def verdict(code: int, chain: str = "") -> bytes:
-    """``accept``, ``drop``, ``goto chain``"""
+    """Build a verdict: ``accept``, ``drop`` or ``goto chain``."""
     return _expression("immediate", number(1, 0), _verdict(2, code, chain))
 
 
 def untracked() -> bytes:
-    """``notrack``"""
+    """Build ``notrack``, which exempts the packet from connection tracking."""
     return _expression("notrack")
 
 
 def tracked() -> bytes:
-    """``ct zone set 0``"""
+    """Build ``ct zone set 0``, which subjects an untracked packet to connection tracking again."""
     return _load(bytes(2)) + _expression("ct", number(2, _ZONE), number(4, R))
 
 
 def unconfirmed_reply() -> tuple[bytes, ...]:
-    """``ct direction reply ct status & confirmed == 0``"""
+    """Build ``ct direction reply ct status & confirmed == 0``, which matches replies of an unconfirmed connection."""
     direction, status = (_expression("ct", number(1, R), number(2, key)) for key in (1, 2))
     return direction, compare(EQ, b"\1"), status, masked((8).to_bytes(4, "little")), compare(EQ, bytes(4))
 
 
 def set_mark(mark: int) -> bytes:
-    """``meta mark set …``"""
+    """Build ``meta mark set …``, which sets the packet's mark."""
     return _load(mark.to_bytes(4, "little")) + _expression("meta", number(2, MARK), number(3, R))
 
 
 def send_copy(register: int = R) -> bytes:
-    """``dup to …``: only in a table of one family."""
+    """Build ``dup to …``, which sends a duplicate of the packet. Valid only in a table of a single address family."""
     return _expression("dup", number(1, register))
 
 
 def queue(n: int) -> bytes:
-    """``queue flags bypass to n``"""
+    """Build ``queue flags bypass to n``, which puts the packet into netfilter queue ``n``."""
     return _expression("queue", *(attribute(kind, struct.pack(">H", v)) for kind, v in ((1, n), (2, 1), (3, 1))))
 
 
 def old_queue(n: int) -> bytes:
-    """The same by the target of iptables, for kernels that were built without the new one."""
+    """Build the iptables NFQUEUE target for queue ``n``, for kernels without the native ``queue`` expression."""
     return _expression("target", text(1, "NFQUEUE"), number(2, 3), attribute(3, struct.pack("=HHHH", n, 1, 1, 0)))
 
 
 class Table:
-    """A table of packet rules that ends with the connection through which it was made, whatever ends that: nobody has to clean up."""
+    """An nf_tables table owned by its netlink socket, so that the kernel removes it when the socket closes, even after a crash."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -165,17 +165,17 @@ class Table:
         self._family = _INET
 
     def of(self, family: int) -> Table:
-        """The table of this name for IPv4 or IPv6 alone, which ends with this one."""
+        """Return the table of the same name for IPv4 or IPv6 only, which is owned by the same socket."""
         other = copy.copy(self)
         other._family = family
         return other
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the socket, which removes the table; idempotent."""
         self._link.close()
 
     def make(self, messages: Iterable[Message]) -> None:
-        """All of these, or none; raises ``OSError``."""
+        """Apply ``messages`` as one atomic batch. Raises ``OSError``."""
         flagged = list(messages)
         kind, flags, body = flagged[-1]
         flagged[-1] = (kind, flags | ACK, body)
@@ -186,11 +186,11 @@ class Table:
         return kind, REQUEST | (CREATE if create else 0), struct.pack(">BBH", self._family, 0, 0) + text(1, self.name) + b"".join(fields)
 
     def table(self) -> Message:
-        """The table itself."""
+        """Return the message that creates the table."""
         return self._message(_NEW_TABLE, number(2, _OWNER))
 
     def chain(self, name: str, hook: int | None = None, priority: int = 0, device: str = "", kind: str = "filter") -> Message:
-        """A chain, where packets come by if there is a ``hook``; that for ingress is one of a ``device``."""
+        """Return the message that creates a chain: a base chain if it has a ``hook``. An ingress chain needs a ``device``."""
         if hook is None:
             return self._message(_NEW_CHAIN, text(3, name))
         where = attribute(4 | NESTED, number(1, hook), number(2, priority & 0xFFFFFFFF), text(3, device) if device else b"")
@@ -199,8 +199,10 @@ class Table:
     def set(
         self, name: str, number_in_batch: int, fields: Sequence[int], types: Sequence[int], *, map: bool = False, forgets: int = 0
     ) -> Message:
-        """A set of keys of ``fields`` bytes each, of which ``nft list`` knows the ``types``; or a map from them to chains; or one to which
-        rules add what it ``forgets`` after so many seconds."""
+        """Return the message that creates a set whose keys have fields of ``fields`` bytes; ``types`` are for ``nft list``.
+
+        With ``map``, it maps keys to chains. With ``forgets``, rules add the elements, which expire after that many seconds.
+        """
         kind = 0
         for t in types:
             kind = kind << 6 | t
@@ -212,25 +214,25 @@ class Table:
         return self._message(_NEW_SET, text(2, name), flags, number(4, kind), number(5, size), *to, number(10, number_in_batch))
 
     def port_ranges(self, name: str, number_in_batch: int) -> Message:
-        """A set of ranges of ports."""
+        """Return the message that creates an interval set of ports."""
         return self._message(_NEW_SET, text(2, name), number(3, _INTERVALS), number(4, 13), number(5, 2), number(10, number_in_batch))
 
     def replace_ranges(self, name: str, ranges: Iterable[tuple[int, int]]) -> list[Message]:
-        """Such a set has these from now on: first and last port of each, the last below 65535."""
+        """Return the messages that replace an interval set's contents with these inclusive port ranges, which must end below 65535."""
         ends = [e for first, last in ranges for e in (_element(port(first), b""), _element(port(last + 1), number(3, 1)))]
         return [self.empty(name), *self._listed(_NEW_ELEMENT, name, ends)]
 
     def rule(self, chain: str, *expressions: bytes, first: bool = False) -> Message:
-        """A rule at the end of its chain, or the ``first`` there."""
+        """Return the message that appends a rule to ``chain``, or prepends it with ``first``."""
         kind, flags, body = self._message(_NEW_RULE, text(2, chain), attribute(4 | NESTED, *expressions))
         return kind, flags | (0 if first else APPEND), body
 
     def clear(self, chain: str) -> Message:
-        """Take out all rules of a chain."""
+        """Return the message that flushes all rules of a chain."""
         return self._message(_DEL_RULE, text(2, chain), create=False)
 
     def end_chain(self, name: str) -> list[Message]:
-        """The chain with its rules; nothing may lead there any more."""
+        """Return the messages that delete a chain and its rules. Nothing may refer to the chain any more."""
         return [self.clear(name), self._message(_DEL_CHAIN, text(3, name), create=False)]
 
     def _elements(self, kind: int, name: str, keys: Sequence[bytes], chain: str = "") -> list[Message]:
@@ -242,28 +244,28 @@ class Table:
         return [self._message(kind, text(2, name), attribute(3 | NESTED, *part), create=kind == _NEW_ELEMENT) for part in parts]
 
     def add(self, name: str, keys: Sequence[bytes], chain: str = "") -> list[Message]:
-        """Put keys into a set, or into a map to this chain."""
+        """Return the messages that add keys to a set, or to a map with ``chain`` as their target."""
         return self._elements(_NEW_ELEMENT, name, keys, chain)
 
     def remove(self, name: str, keys: Sequence[bytes]) -> list[Message]:
-        """Take keys, which must be there, out of a set."""
+        """Return the messages that remove keys from a set. The keys must be present."""
         return self._elements(_DEL_ELEMENT, name, keys)
 
     def empty(self, name: str) -> Message:
-        """Take out all."""
+        """Return the message that removes all elements of a set."""
         return self._message(_DEL_ELEMENT, text(2, name), create=False)
 
 
 def key(*fields: bytes) -> bytes:
-    """A key of several fields, each of which fills its registers."""
+    """Concatenate fields into a set key, padding each to whole registers."""
     return b"".join(f + bytes(-len(f) % 4) for f in fields)
 
 
 def address(text_: str) -> bytes:
-    """An address as packets have it."""
+    """Convert an IPv4 or IPv6 address to network byte order."""
     return socket.inet_pton(socket.AF_INET6 if ":" in text_ else socket.AF_INET, text_)
 
 
 def port(n: int) -> bytes:
-    """A port as packets have it."""
+    """Convert a port to network byte order."""
     return struct.pack(">H", n)

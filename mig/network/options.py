@@ -1,4 +1,4 @@
-"""Options of sockets of TCP and UDP that go with a guest: which there are, and which of them a program has set."""
+"""The TCP and UDP socket options that move with a guest, and how to find those that a program has changed."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from mig import native
 from mig.network.sockets import Inet
 
 Table = Mapping[int, tuple[int, ...]]
-"""By level, as setsockopt(2) numbers them."""
+"""Option numbers by level, as setsockopt(2) takes them."""
 Option = tuple[int, int, bytes]
-"""Level, name and value."""
+"""A socket option's level, name and value."""
 
 FORGOTTEN: Table = {
-    # priority, time stamps of three kinds, lost packets, busy polling, rate, zero copies, other ways for what is sent again
+    # priority, three kinds of timestamps, drop counter, busy polling, pacing rate, zerocopy, rehashing on retransmission
     socket.SOL_SOCKET: (12, 29, 63, 35, 64, 37, 65, 40, 46, 47, 60, 74),
-    # tries to connect, the end, waiting for data, window, thin streams, congestion, time limit, fast open, what is unsent
+    # SYN retries, linger, deferred accept, window clamp, thin streams, congestion control, user timeout, fast open, unsent limit
     socket.IPPROTO_TCP: (7, 8, 9, 10, 13, 16, 18, 23, 25, 27, 30, 36, 37),
-    # type of service and hops (of a socket of IPv6), what is told of each packet, errors, path, multicast, ports
+    # TOS and TTL (of an IPv6 socket), per-packet ancillary data, error queue, path MTU discovery, multicast, port range
     socket.IPPROTO_IP: (1, 2, 8, 6, 7, 10, 11, 12, 13, 20, 21, 24, 33, 34, 49, 50, 51),
     socket.IPPROTO_IPV6: (16, 18, 19, 23, 25, 33, 49, 51, 66, 67, 72),
     socket.IPPROTO_UDP: (101, 102, 103, 104),
 }
-"""Those that CRIU does not carry, or not always."""
+"""The socket options that CRIU does not save, or not always."""
 _CRIU: Table = {
-    # sharing a port, no routers, broadcast, keep-alive, urgent data, no sums, lingering, least to read, limits of time
+    # port reuse, no routing, broadcast, keepalive, urgent data, no checksums, linger, receive low-water mark, timeouts
     socket.SOL_SOCKET: (2, 15, 5, 6, 9, 10, 11, 13, 18, 20, 21),
     # no delay, cork, keep-alive
     socket.IPPROTO_TCP: (1, 3, 4, 5, 6),
@@ -40,22 +40,22 @@ _CRIU: Table = {
 ALL: Table = {level: names + _CRIU.get(level, ()) for level, names in FORGOTTEN.items()}
 V6ONLY = socket.IPPROTO_IPV6, socket.IPV6_V6ONLY
 MOST_PRIORITY = 6
-"""Of a socket's packets, that anybody may give them."""
+"""The highest SO_PRIORITY that an unprivileged process may set."""
 _MULTICAST = {(0, 33), (0, 34), (0, 49), (41, 18), (41, 19)}
-"""What TCP has no use for.  The kernel notes other things there."""
+"""Multicast options, which are skipped for TCP because the kernel stores other data in those fields."""
 _OPTION = struct.Struct("=iiI16s")
 """``struct option`` of ``options.c``."""
 
 
-class Unusual:
-    """Finds those of a ``table`` that are not as a new socket has them."""
+class ChangedOptions:
+    """A finder for the options in ``table`` whose values differ from those of a new socket."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
         self._usual: dict[tuple[int, int], tuple[list[Option], bytes]] = {}
 
     def of(self, s: Inet) -> list[Option]:
-        """In the pause, for each of maybe 1000 sockets."""
+        """Return the non-default options of ``s``. Must be fast, because it runs during the pause for up to 1000 sockets."""
         if (kind := s.kind) not in self._usual:
             with socket.socket(*kind) as fresh:
                 usual = self._all(fresh)
@@ -87,7 +87,7 @@ class Unusual:
 
 
 def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
-    """Whether it is the limit of the window that the kernel gives every connection by the size of its buffer, as the next one will."""
+    """Return whether an option is just the window clamp that the kernel derives from the buffer size, as the next kernel will too."""
     if (level, name) != (socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) or not s.remote[1]:
         return False
     room = s.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
@@ -95,7 +95,7 @@ def _kernels(s: Inet, level: int, name: int, value: bytes) -> bool:
 
 
 def put(s: socket.socket, options: Iterable[Option], table: Table) -> None:
-    """Set what another node has sent, as far as it is in the ``table``: we are root."""
+    """Set options received from another node. Only those in ``table`` are allowed, because this process is root."""
     for level, name, value in options:
         too_high = (level, name) == (socket.SOL_SOCKET, socket.SO_PRIORITY) and int.from_bytes(value, "little") > MOST_PRIORITY
         if name in table.get(level, ()) and not too_high:

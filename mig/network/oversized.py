@@ -1,7 +1,7 @@
-"""Datagrams that a netfilter queue does not give whole: those of nearly 64 KiB, and IPv6 fragments that came by the loopback device.
+"""Deliver datagrams that a netfilter queue would truncate: those of nearly 64 KiB, and IPv6 fragments that arrive on loopback.
 
-Such a datagram goes on to the socket that keeps the guest's port at home.  The agent reads it there and sends it to the keeper, so it may
-arrive after smaller ones that were sent later.
+Such a datagram is passed on to the socket that reserves the guest's port at home. The agent reads it there and sends it to the keeper,
+so it may arrive after smaller ones that were sent later.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from mig.network.sockets import plain_address
 
 _CHECKSUM_AT, _NEEDS_CHECKSUM = 6, 1
 _FIRST_S, _LAST_S = 0.002, 1.0
-"""Seconds until the sockets are read again, because the other fragments may come later; each pause is twice as long, up to the last."""
+"""The first and the last delay, in seconds, before rereading the sockets for fragments that arrive late. The delay doubles each time."""
 
 
 def is_one(packet: Packet) -> bool:
-    """Of a packet of UDP."""
+    """Return whether a UDP packet is oversized, or an IPv6 fragment."""
     at = transport(packet.data)[1]
     return (packet.data[0] >> 4 == 6 and at > 40) or int.from_bytes(packet.data[at + 4 : at + 6], "big") >= OVERSIZED
 
 
 class Collector:
-    """Reads them from home's sockets; ``deliver`` gets each as a packet.  In the running loop."""
+    """A reader of oversized datagrams from home's sockets, which passes each to ``deliver`` as an IP packet. Needs the running loop."""
 
     def __init__(self, deliver: Callable[[bytes], None]) -> None:
         self._deliver = deliver
         self._expected: dict[socket.socket, dict[Local, Local]] = {}
-        """By socket and sender: where its datagram was sent."""
+        """The destination of each expected datagram, by socket and sender."""
         self._again: asyncio.TimerHandle | None = None
 
     def expect(self, packet: Packet, kept: list[socket.socket]) -> None:
-        """This packet is about to go on to one of the ``kept`` sockets; call :meth:`collect` then."""
+        """Record that ``packet`` is about to be delivered to one of the ``kept`` sockets. Call :meth:`collect` afterwards."""
         _, local, remote = about(packet)
         for s in kept:
             if s not in self._expected:
@@ -48,7 +48,7 @@ class Collector:
             self._expected.setdefault(s, {})[remote] = local
 
     def collect(self, pause: float = _FIRST_S) -> None:
-        """Deliver what has arrived."""
+        """Forward the expected datagrams that have arrived, and schedule another check."""
         for s, senders in self._expected.items():
             for name, data in datagrams.take(s) if s.fileno() >= 0 else ():
                 if to := senders.get(sender := plain_address(name)):
@@ -72,7 +72,7 @@ def _packet(sender: Local, to: Local, data: bytes) -> bytes:
 
 
 def deliver(device: int, packet: bytes) -> None:
-    """Write such a packet to a cell's TUN device, as one whose UDP checksum need not be verified again.  Raises ``OSError``."""
+    """Write an oversized datagram's packet to a cell's TUN device, flagged so that its checksum is not verified. Raises ``OSError``."""
     framed = struct.pack("=BBHHHH", _NEEDS_CHECKSUM, 0, 0, 0, transport(packet)[1], _CHECKSUM_AT) + packet
     if os.write(device, framed) < len(framed):
         raise OSError(errno.EMSGSIZE, "the device took only a part of the packet")

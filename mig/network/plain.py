@@ -1,7 +1,7 @@
-"""Plain connections, which are most of a server's: established, with nothing unread or unsent, and one descriptor of one process.
+"""A fast path for saving and restoring *plain* TCP connections: established, with empty queues and a single descriptor.
 
-CRIU takes 0.1 ms for each connection, one after the other.  So its shim hides these from it (``mig/criu/shim.c``).  They are read here, and
-made anew in the next cell (:mod:`mig.cell.restore.connections`), both while CRIU dumps the rest.
+Most of a server's connections are plain, and CRIU needs 0.1 ms for each, serially. So its shim hides them from it (``mig/criu/shim.c``).
+They are saved here and recreated in the next cell (:mod:`mig.cell.restore.connections`), both while CRIU dumps the rest.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from mig.network.options import Option
 from mig.network.sockets import ESTABLISHED, REPAIR, REPAIR_OFF, Inet
 
 FEW = 8
-"""Fewer than these are left to CRIU."""
+"""If there are fewer plain connections than this, they are left to CRIU."""
 _MOST_WATCHES = 4
 _TCP, _SOCKET = socket.IPPROTO_TCP, socket.SOL_SOCKET
 _QUEUE, _SEQUENCE, _AGREED, _TIMESTAMP, _WINDOW = 20, 21, 22, 24, 29
@@ -31,53 +31,53 @@ _RECEIVED, _SENT = 1, 2
 _SNDBUFFORCE, _RCVBUFFORCE, _MEMINFO, _BINDTOIFINDEX, _BUF_LOCK = 32, 33, 55, 62, 72
 _HAS_TIMESTAMPS, _HAS_SACK, _HAS_SCALE, _MICROSECONDS = 1, 2, 4, 64
 _MSS, _SCALE, _SACK, _TIMESTAMPS = 2, 3, 4, 8
-"""As TCP numbers its options."""
+"""The TCP option kinds."""
 _MEMORY = struct.Struct("=II4xI4xIII")
-"""SO_MEMINFO: unread and its limit, the limit of what is unsent and that, filters and keys, packets that wait."""
+"""The fields of SO_MEMINFO: receive queue and its limit, send limit and queue, option memory, backlog."""
 _INFO = struct.Struct("=B4xBB45xI")
-"""TCP_INFO: state, options, scales of the windows, milliseconds since data came."""
+"""The fields of TCP_INFO: state, options, window scales, milliseconds since data was received."""
 _OWED_MS = 250
-"""For so long after data came the original may have owed, or sent in vain, the answer to it."""
+"""Milliseconds after receiving data during which the original socket's acknowledgment may still be pending or have been dropped."""
 _NEWS = select.POLLIN | select.POLLPRI | select.POLLRDHUP
 _WATCH = re.compile(rb"^tfd: *(\d+) events: *([0-9a-f]+) data: *([0-9a-f]+) .*ino:([0-9a-f]+) sdev:([0-9a-f]+)", re.M)
 _FLAGS = re.compile(rb"flags:\s*([0-7]+)")
 
 Watch = tuple[int, int, int]
-"""By an epoll descriptor of the same process: its number, the events, and the program's own word."""
+"""A socket's registration in an epoll instance of the same process: the epoll descriptor, the events and the user data."""
 
 
 class Saved(NamedTuple):
-    """One connection.  It travels as a list, in this order."""
+    """The saved state of one plain connection. It is sent as a list, in this order."""
 
     pid: int
-    """As the guest numbers it."""
+    """The owning process's PID in the guest's namespace."""
     fd: int
     flags: int
-    """As of open(2), with ``O_CLOEXEC``."""
+    """The open(2) flags, including ``O_CLOEXEC``."""
     watches: list[Watch]
     local: tuple[str, int]
     remote: tuple[str, int]
     received: bytes
-    """The number of the next byte, as the kernel tells it."""
+    """The sequence number of the next byte to receive, in the kernel's format."""
     sent: bytes
     agreed: bytes
-    """With the other end, at the beginning: as ``TCP_REPAIR_OPTIONS`` takes it."""
+    """The options negotiated in the handshake, in the format of ``TCP_REPAIR_OPTIONS``."""
     clock: bytes
-    """Of its time stamps; empty: it has none."""
+    """The connection's TCP timestamp clock; empty if it uses no timestamps."""
     window: bytes
     buffers: tuple[int, int, int]
-    """Bytes for sending and receiving, and which of the two the program has set."""
+    """The send and receive buffer sizes, and ``SO_BUF_LOCK``, which says which of them the program has set."""
     options: list[Option]
     owes: bool
     """Whether the other end may wait for an acknowledgement."""
 
 
 class NotPlain(OSError):
-    """Something has reached a connection after it was chosen."""
+    """A connection received data or changed state after it was selected as plain."""
 
 
 def choose(its: Mapping[int, Inet], targets: procfs.Targets) -> dict[int, list[Watch]]:
-    """The plain ones among the sockets of a tree that stands still, and who watches each; all by inode."""
+    """Select the plain connections among a frozen tree's sockets; return the epoll registrations of each, by inode."""
     if len(its) < FEW:
         return {}
     holders = Counter([to for of_one in targets.values() for to in of_one.values()])
@@ -96,12 +96,12 @@ def choose(its: Mapping[int, Inet], targets: procfs.Targets) -> dict[int, list[W
 
 
 def device(its: Mapping[int, Inet]) -> int:
-    """Of all sockets, as ``stat`` tells it."""
+    """Return the device number of sockfs, as ``stat`` reports it."""
     return os.fstat(next(iter(its.values())).sock.fileno()).st_dev
 
 
 def _ordinary(s: Inet) -> bool:
-    """Whether there is nothing to it but what :class:`Saved` tells."""
+    """Return whether :class:`Saved` captures the socket's whole state."""
     get, fd = s.sock.getsockopt, s.sock.fileno()
     unread, _, _, unsent, filters, waiting = _MEMORY.unpack(get(_SOCKET, _MEMINFO, _MEMORY.size))
     return not (
@@ -111,7 +111,7 @@ def _ordinary(s: Inet) -> bool:
 
 
 def _watches(targets: procfs.Targets, of_sockets: int) -> Iterator[tuple[int, int, int, Watch]]:
-    """Process, number under which a socket is watched there, its inode, and how."""
+    """Yield PID, descriptor, inode and registration of each socket in an epoll instance."""
     wanted = b"%x" % (os.major(of_sockets) << 20 | os.minor(of_sockets))
     for pid, its in targets.items():
         for epoll in [fd for fd, to in its.items() if to == epolls.EVENTPOLL]:
@@ -121,14 +121,17 @@ def _watches(targets: procfs.Targets, of_sockets: int) -> Iterator[tuple[int, in
 
 
 def save(chosen: Iterable[tuple[Inet, list[Watch]]]) -> Iterator[Saved]:
-    """Each of them; they stay as they are.  Nobody may thaw their process while one is read.  Raises :class:`NotPlain`, ``OSError``."""
-    unusual, numbers = options.Unusual(options.ALL), dict[int, int]()
+    """Yield the state of each chosen connection, leaving it unchanged. Raises :class:`NotPlain` or ``OSError``.
+
+    The owning process must stay frozen meanwhile.
+    """
+    unusual, numbers = options.ChangedOptions(options.ALL), dict[int, int]()
     for s, watches in chosen:
         if s.pid not in numbers:
             numbers[s.pid] = procfs.inner(s.pid)
         sock, get = s.sock, s.sock.getsockopt
         received, sent, mss, window = _hidden(sock)
-        # after the numbers: a byte that they count must not be left behind
+        # Checked after the sequence numbers were read, so that no byte that they count is left behind.
         unread, receiving, sending, unsent, _, waiting = _MEMORY.unpack(get(_SOCKET, _MEMINFO, _MEMORY.size))
         state, has, scales, since = _INFO.unpack(get(_TCP, socket.TCP_INFO, _INFO.size))
         if unread or unsent or waiting or state != ESTABLISHED:
@@ -142,7 +145,7 @@ def save(chosen: Iterable[tuple[Inet, list[Watch]]]) -> Iterator[Saved]:
 
 
 def _hidden(sock: socket.socket) -> tuple[bytes, bytes, int, bytes]:
-    """What the kernel tells only of a connection that is being repaired."""
+    """Return the state that is readable only in TCP repair mode: both sequence numbers, the MSS and the window."""
     get, put = sock.getsockopt, sock.setsockopt
     reuse = get(_SOCKET, socket.SO_REUSEADDR)
     put(_TCP, REPAIR, 1)
@@ -168,14 +171,14 @@ def _agreed(has: int, scales: int, mss: int) -> bytes:
 
 
 def _clock(sock: socket.socket, has: int) -> bytes:
-    """From Linux 6.7 on the lowest bit says whether it counts microseconds.  Rounded up: what is older than the last is dropped."""
+    """Return the timestamp clock, rounded up because the peer drops older timestamps. Since Linux 6.7, bit 0 means microseconds."""
     if not has & _HAS_TIMESTAMPS:
         return b""
     return struct.pack("=I", (sock.getsockopt(_TCP, _TIMESTAMP) + 2) & 0xFFFFFFFE | bool(has & _MICROSECONDS))
 
 
 def make(c: Saved) -> socket.socket:
-    """The connection anew, in our network.  Others can be bound to its port until :func:`finish`.  Raises ``OSError``."""
+    """Recreate a connection in the current network namespace. Its port stays shareable until :func:`finish`. Raises ``OSError``."""
     with contextlib.ExitStack() as unless:
         sock = unless.enter_context(socket.socket(socket.AF_INET6 if ":" in c.local[0] else socket.AF_INET))
         put = sock.setsockopt
@@ -185,7 +188,7 @@ def make(c: Saved) -> socket.socket:
             put(_TCP, _SEQUENCE, number)
         options.put(sock, [o for o in c.options if o[:2] == options.V6ONLY], options.ALL)  # not once it has a port
         sock.bind(tuple(c.local))
-        sock.connect(tuple(c.remote))  # says nothing
+        sock.connect(tuple(c.remote))  # sends no packet in repair mode
         put(_TCP, _AGREED, c.agreed)
         if c.clock:
             put(_TCP, _TIMESTAMP, c.clock)
@@ -203,6 +206,6 @@ def make(c: Saved) -> socket.socket:
 
 
 def finish(sock: socket.socket, c: Saved) -> None:
-    """All sockets of the guest have their ports."""
+    """Clear the temporary SO_REUSEADDR of a recreated connection, once all the guest's sockets are bound."""
     if not any((level, name) == (_SOCKET, socket.SO_REUSEADDR) for level, name, _ in c.options):
         sock.setsockopt(_SOCKET, socket.SO_REUSEADDR, 0)

@@ -1,4 +1,4 @@
-"""Whether home's firewall or routing depends on who sends a packet."""
+"""Detect whether home's firewall or routing depends on a packet's sender: its user, group or cgroup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _BY_SENDER = {
     (b"socket\0", 1): {struct.pack(">I", 3)},  # cgroupv2
     (b"match\0", 1): {b"owner\0", b"cgroup\0"},
 }
-"""By the name of an nf_tables expression and one of its attributes: the values with which it looks at the sender."""
+"""The attribute values with which an nf_tables expression matches on the sender, by expression name and attribute."""
 _EGRESS = (1,)
 _ON_SOCKETS = (0, 2, 8, 9, 10, 11, 12, 13, 14, 15)
 """BPF attach types: ingress, and the creation, bind, connect and sendmsg of sockets."""
@@ -30,13 +30,13 @@ _libc.syscall.argtypes = [ctypes.c_long] * 4
 
 
 class Policy:
-    """Of the network namespace that we are in."""
+    """A cached check of the current network namespace's firewall and routing rules."""
 
     def __init__(self) -> None:
         self._generation, self._in_nft = b"", False
 
     def by_sender(self, group: Path | None) -> bool:
-        """Whether a rule looks at a packet's user, group or cgroup, or a BPF program at what the cgroup ``group`` sends."""
+        """Return whether a rule matches on a packet's user, group or cgroup, or a BPF program filters the egress of cgroup ``group``."""
         return self._nft() or routes_by_user() or _legacy() or (group is not None and _programs(group, _EGRESS) > 0)
 
     def _nft(self) -> bool:
@@ -67,7 +67,7 @@ def routes_by_user() -> bool:
 
 
 def _legacy() -> bool:
-    """iptables-legacy tells only which tables exist and which matches are loaded, not whether a rule uses them."""
+    """Return whether iptables-legacy may match on the sender. It reveals only its tables and loaded matches, not the rules."""
     for name in ("ip", "ip6"):
         with contextlib.suppress(FileNotFoundError):
             tables, matches = (Path(f"/proc/net/{name}_tables_{what}").read_text().split() for what in ("names", "matches"))
@@ -82,7 +82,7 @@ def filters_sockets(group: Path | None) -> bool:
 
 
 def _programs(group: Path, attach_types: Iterable[int]) -> int:
-    """How many are in effect there; 0 where the kernel has none or does not tell us."""
+    """Count the BPF programs of these attach types in effect for a cgroup; 0 if the kernel has none or does not report them."""
     count, fd = 0, os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for kind in attach_types:

@@ -1,4 +1,4 @@
-"""Ports that home keeps for a guest that is elsewhere: nobody else can take them, and the rules know them by the mark of their sockets."""
+"""Port reservations at home for a remote guest. Marked placeholder sockets keep others from the ports and identify them to the rules."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _EXTENSIONS = (socket.IPPROTO_HOPOPTS, socket.IPPROTO_ROUTING, socket.IPPROTO_FR
 
 
 class Question(NamedTuple):
-    """Has the guest a socket there?"""
+    """A query whether the guest has a socket at this protocol, address and port."""
 
     protocol: str
     local: Local
 
 
-class Place(NamedTuple):
-    """A port, and whether connections are taken there."""
+class Endpoint(NamedTuple):
+    """A reserved endpoint, and whether the guest listens there."""
 
     protocol: str
     address: Local
@@ -37,7 +37,7 @@ class Place(NamedTuple):
 
 
 def transport(packet: bytes) -> tuple[int, int]:
-    """The protocol of an IP packet, and where its header begins."""
+    """Return an IP packet's transport protocol, and the offset of that protocol's header."""
     if packet[0] >> 4 != 6:
         return packet[9], (packet[0] & 15) * 4
     protocol, at = packet[6], 40
@@ -47,7 +47,7 @@ def transport(packet: bytes) -> tuple[int, int]:
 
 
 def about(packet: Packet) -> tuple[str, Local, Local]:
-    """Protocol, our address and port, and those of the other end."""
+    """Return a packet's protocol, local endpoint and remote endpoint."""
     data = packet.data
     family, size, at = (socket.AF_INET6, 16, 8) if data[0] >> 4 == 6 else (socket.AF_INET, 4, 12)
     number, head = transport(data)
@@ -57,30 +57,30 @@ def about(packet: Packet) -> tuple[str, Local, Local]:
     return (protocol, source, to) if packet.leaves else (protocol, to, source)
 
 
-class Kept:
-    """The sockets that keep them.  ``sender`` tells whose they are to home's firewall."""
+class ReservedPorts:
+    """The placeholder sockets that reserve one guest's ports. ``sender`` returns the identity that home's firewall sees for them."""
 
     def __init__(self, sender: Callable[[], Sender]) -> None:
         self._sender = sender
         self.mark = 0
-        """By which the rules know them."""
-        self._all: dict[Place, socket.socket] = {}
-        self._freed: list[Place] = []
+        """The socket mark by which the packet rules recognize the placeholders."""
+        self._all: dict[Endpoint, socket.socket] = {}
+        self._freed: list[Endpoint] = []
 
     def __len__(self) -> int:
         return len(self._all)
 
     def adopt(self, s: sockets.Inet) -> None:
-        """One of home's own that was the guest's; it is ours from now on."""
+        """Take ownership of a socket that the guest had at home, as the placeholder for its port."""
         listens = s.protocol == "tcp" and s.state == sockets.LISTEN
         if s.protocol == "tcp" and s.state != sockets.CLOSE and not listens:
             s.silence()
             with contextlib.suppress(OSError):  # a port at which it has accepted connections is kept by who listens there
                 s.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 s.sock.bind(s.local)
-        self._keep(Place(s.protocol, s.local, listens), s.sock)
+        self._keep(Endpoint(s.protocol, s.local, listens), s.sock)
 
-    def _keep(self, place: Place, s: socket.socket) -> None:
+    def _keep(self, place: Endpoint, s: socket.socket) -> None:
         if place.listens or place.protocol == "udp":
             # also one that is not needed: the guest's frozen original is the same socket, and lives on for a while
             s.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark)
@@ -90,15 +90,15 @@ class Kept:
         self._all[place] = s
 
     def take(self, protocol: str, local: Local, *, listens: bool) -> bool:
-        """A port that the guest has opened elsewhere; whether it was free here."""
+        """Reserve a port that the guest has opened on its host; return whether it was free at home."""
         try:
-            self._take(Place(protocol, local, listens))
+            self._take(Endpoint(protocol, local, listens))
         except OSError as e:
             log.warning("%s port %d is the guest's where it is, but not here: %s", protocol.upper(), local[1], e.strerror)
             return False
         return True
 
-    def _take(self, place: Place) -> None:
+    def _take(self, place: Endpoint) -> None:
         if place in self._all:
             return
         tcp, v6 = place.protocol == "tcp", ":" in place.address[0]
@@ -119,19 +119,19 @@ class Kept:
         self._keep(place, s)
 
     def release(self, busy: dict[str, int]) -> None:
-        """Let go of the ports that the guest has closed; ``busy``: by protocol, the set of those that it uses."""
+        """Release the ports that the guest has closed. ``busy`` is the bit set of those that it uses, by protocol."""
         closed = {(protocol, port) for protocol, ports in busy.items() for port in self.ports(protocol) if not ports >> port & 1}
         for place in [p for p in self._all if (p.protocol, p.address[1]) in closed]:
             self._all.pop(place).close()
 
     def have(self, place: Bound, bound: Container[Bound]) -> bool:
-        """Keep this place, one of all where the guest is ``bound``; False if another program at home has it."""
+        """Reserve ``place``, one of the guest's bindings ``bound``; return False if another program at home has it."""
         protocol, address, port = place
         if self.gets(Question(protocol, (address, port))):
             return True
         for last in (False, True):
             try:
-                self._take(Place(protocol, (address, port), True))
+                self._take(Endpoint(protocol, (address, port), True))
             except OSError as e:
                 if e.errno != errno.EADDRINUSE:
                     log.warning("%s port %d is not kept for the guest: %s", protocol.upper(), port, e)
@@ -148,46 +148,46 @@ class Kept:
         return True
 
     def gets(self, question: Question) -> bool:
-        """Whether a packet to there finds one of these sockets."""
+        """Return whether a packet to this endpoint would reach a placeholder socket."""
         return bool(self.sockets(question))
 
     def sockets(self, question: Question) -> list[socket.socket]:
-        """Those that a packet to there may find."""
+        """Return the placeholder sockets that a packet to this endpoint may reach."""
         protocol, (address, port) = question
         wanted = {address, "::" if ":" in address else "0.0.0.0"}
         here = ((p, s) for p, s in self._all.items() if p.address[1] == port and p.protocol == protocol and _receives(p))
         return [s for p, s in here if not wanted.isdisjoint(_addresses(p, s))]
 
     def ports(self, protocol: str) -> set[int]:
-        """At which the guest takes connections or datagrams."""
+        """Return the ports at which the guest accepts connections or datagrams."""
         return {p.address[1] for p in self._all if p.protocol == protocol and (p.listens or protocol == "udp")}
 
     def keys(self) -> list[bytes]:
-        """The same, as the rules know them."""
+        """Return the guest's receiving ports as keys for the packet rules."""
         return sorted(of_port(protocol, port) for protocol in ("tcp", "udp") for port in self.ports(protocol))
 
     def listed(self) -> list[str]:
-        """The same for people and other nodes."""
+        """Return the guest's receiving ports as text, for users and other nodes."""
         return [f"{protocol} {port}" for protocol in ("tcp", "udp") for port in sorted(self.ports(protocol))]
 
     def alone(self) -> list[str]:
-        """Where nobody but the guest can be, for :attr:`HomesNetwork.kept`.
+        """List the endpoints that belong exclusively to the guest, for :attr:`HomesNetwork.kept`.
 
-        Somebody else may have the same port at another address, or of IPv6, or share it with the guest.
+        Another program may have the same port at another address or in IPv6, or may share it with the guest.
         """
         return sorted({where for p, s in self._all.items() if (p.listens or p.protocol == "udp") for where in _alone(p, s)})
 
-    def free(self) -> list[Place]:
-        """Let go of all; returns those where somebody may want to reach the guest."""
+    def free(self) -> list[Endpoint]:
+        """Release all ports, and return the endpoints at which the guest receives. :meth:`take_again` undoes this."""
         places = [*(p._replace(address=(a, p.address[1])) for p, s in self._all.items() for a in _addresses(p, s)), *self._freed]
         self.close()
         self._freed = places
         return [p for p in places if p.listens or p.protocol == "udp"]
 
     def take_again(self) -> bool:
-        """After :meth:`free`, when the guest does not come; whether home has all where somebody may want to reach it.
+        """Reserve the freed ports again after an aborted move home; return whether all receiving ports are reserved.
 
-        Some may be a dying copy's: ask again.
+        A dying copy of the guest may still hold some, so retry on False.
         """
         left, self._freed = self._freed, []
         for p in left:
@@ -201,25 +201,25 @@ class Kept:
         return not self._freed
 
     def close(self) -> None:
-        """Let go of all; idempotent."""
+        """Release all ports; idempotent."""
         for s in self._all.values():
             s.close()
         self._all.clear()
         self._freed = []
 
 
-def _receives(place: Place) -> bool:
+def _receives(place: Endpoint) -> bool:
     return place.listens or place.protocol == "udp"
 
 
-def _addresses(place: Place, s: socket.socket) -> list[str]:
-    """To which it is bound, in each family."""
+def _addresses(place: Endpoint, s: socket.socket) -> list[str]:
+    """Return the addresses to which a placeholder is bound, one for each family that it serves."""
     both = place.address[0] == "::" and not s.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
     return ["0.0.0.0", "::"] if both else [place.address[0]]
 
 
-def _alone(place: Place, s: socket.socket) -> list[str]:
-    """Nothing where others can be; of IPv6 only the loopback address."""
+def _alone(place: Endpoint, s: socket.socket) -> list[str]:
+    """Return a placeholder's entries for :meth:`ReservedPorts.alone`: none if the port is shareable, and for IPv6 only loopback."""
     protocol, (_, port), _ = place
     shared = s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) or (
         protocol == "udp" and s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)

@@ -1,4 +1,4 @@
-"""A netfilter queue: packets wait in it until somebody says what becomes of them."""
+"""A netfilter queue, in which packets wait until they get a verdict."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from mig.network import nft
 _SUBSYSTEM = 3 << 8
 _PACKET, _VERDICT, _CONFIG, _VERDICT_BATCH = (_SUBSYSTEM | n for n in range(4))
 DROP, ACCEPT, REPEAT = 0, 1, 4
-"""What becomes of a packet; REPEAT: the rules that have put it here look at it once more."""
+"""The verdicts for a queued packet. REPEAT runs it through the chain that queued it again."""
 _NUMBERS = range(0x2000, 0x4000)
-"""Ours.  They are in the marks of packets, too, in which other programs take the bits 0x4000 and 0x8000 for theirs."""
+"""The queue numbers that we use. They also appear in packet marks, where other programs claim the bits 0x4000 and 0x8000."""
 _SO_RCVBUFFORCE, _SOL_NETLINK, _NO_ENOBUFS = 33, 270, 5
 _BUFFER = 64 << 20
 _MOST_PACKETS = 16384
@@ -27,7 +27,7 @@ _UNSEGMENTED = 4
 
 @dataclass(frozen=True)
 class Packet:
-    """One that waits.  ``leaves``: it was on its way out, not in."""
+    """A queued packet. ``leaves`` says whether it is outgoing."""
 
     id: int
     leaves: bool
@@ -35,10 +35,10 @@ class Packet:
 
 
 class Queue:
-    """The first free one of ours, ``number``, in which large segments stay whole.  Raises ``OSError`` where this kernel has none.
+    """A netfilter queue with the first free ``number``, in which large segments stay whole. Raises ``OSError`` without kernel support.
 
-    With ``datagrams`` the same socket reads a second one, whose number is in that attribute.  There the kernel splits what UDP_SEGMENT or
-    UDP_GRO have joined, which a reader could not do: it is not told the size of the parts.
+    With ``datagrams``, the same socket also reads a second queue, whose number is in that attribute. There the kernel splits what
+    UDP_SEGMENT or UDP_GRO has joined, which a reader could not do because it is not given the segment size.
     """
 
     def __init__(self, *, datagrams: bool = False) -> None:
@@ -70,7 +70,7 @@ class Queue:
         self._link.change([(_CONFIG, REQUEST | ACK, _body(queue, *fields))], "a queue for packets")
 
     def take(self) -> list[Packet]:
-        """Those that have come since."""
+        """Return the packets that have been queued since the last call."""
         out = []
         with contextlib.suppress(BlockingIOError):
             while message := self.sock.recv(1 << 17):
@@ -82,11 +82,11 @@ class Queue:
         return out
 
     def judge(self, packet: Packet, verdict: int) -> None:
-        """What becomes of one packet."""
-        self._say(_VERDICT, self.number, verdict, packet.id)
+        """Issue the verdict for one packet."""
+        self._send_verdict(_VERDICT, self.number, verdict, packet.id)
 
     def release(self, verdict: int) -> None:
-        """What becomes of all that wait; nothing else may read them meanwhile."""
+        """Issue one verdict for all queued packets. Nothing else may read the queue meanwhile."""
         last: dict[int, int] = {}  # the kernel compares ids modulo 2^32, so no fixed id stands for all packets
         with contextlib.suppress(BlockingIOError):
             while message := self.sock.recv(32):
@@ -94,13 +94,13 @@ class Queue:
                 if kind == _PACKET:
                     last[queue] = packet
         for queue, packet in last.items():
-            self._say(_VERDICT_BATCH, queue, verdict, packet)
+            self._send_verdict(_VERDICT_BATCH, queue, verdict, packet)
 
-    def _say(self, kind: int, queue: int, verdict: int, packet: int) -> None:
+    def _send_verdict(self, kind: int, queue: int, verdict: int, packet: int) -> None:
         self.sock.sendall(packed([(kind, REQUEST, _body(queue, attribute(2, struct.pack(">II", verdict, packet))))]))
 
     def close(self) -> None:
-        """What still waits is lost.  Idempotent."""
+        """Close the queue, which drops the packets in it; idempotent."""
         self._link.close()
 
 
@@ -109,7 +109,7 @@ def _body(queue: int, *fields: bytes) -> bytes:
 
 
 def way_in(table: nft.Table) -> Callable[[int], bytes]:
-    """Make the table; how a rule of this kernel puts a packet into a queue.  Raises ``OSError``."""
+    """Create ``table``, and return the builder of the queueing expression that this kernel supports. Raises ``OSError``."""
     for way in (nft.queue, nft.old_queue):
         try:
             table.make([table.table(), table.chain("first"), table.rule("first", way(0))])

@@ -1,7 +1,7 @@
-"""The answer of home's firewall to a packet that it rejects, an ICMP error or a reset, reaches the guest.  Nothing is done here.
+"""Build the rules that let a guest receive the ICMP error or reset with which home's firewall rejects its packet. No I/O.
 
-That answer shares the unconfirmed conntrack entry of the rejected packet, and the kernel drops such a packet instead of queueing it: the
-guest would wait for a timeout.  So it is replaced with a copy, which has no entry.
+That reply shares the rejected packet's unconfirmed conntrack entry, and the kernel drops such a packet instead of queueing it, so the
+guest would wait for a timeout. The rules replace the reply with a duplicate, which has no entry.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _TO_COPY = 0x00050000
 
 
 def rules(table: Table, mark: int) -> list[Message]:
-    """For the guest with this table and mark.  Only a table of one family can copy packets."""
+    """Return the rules for the guest with this table and mark. Duplicating packets needs a separate table for each address family."""
     mark ^= _TO_COPY
     made = [table.rule("guest", *nft.unconfirmed_reply(), nft.set_mark(mark), verdict(ACCEPT), first=True)]
     for f in FAMILIES:

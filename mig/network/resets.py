@@ -40,7 +40,7 @@ def _has_error(s: socket.socket) -> bool:
 
 
 def _has_fin(s: socket.socket) -> bool:
-    """Whether the peer had ended its stream in order before the reset: then reads return the end of file, not the error."""
+    """Return whether the peer sent a FIN before the reset, in which case reads return EOF rather than the error."""
     if not (size := unread(s)):  # the one call that tells the end of file without taking the error
         request, length = ctypes.create_string_buffer(16), ctypes.c_uint(16)
         failed = _libc.getsockopt(s.fileno(), _TCP, _ZEROCOPY_RECEIVE, request, ctypes.byref(length))

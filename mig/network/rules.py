@@ -1,22 +1,22 @@
-"""Which packets are a guest's: the rules at its home, as messages to the kernel.  Nothing is done here.
+"""Build the nf_tables rules at home that decide which packets belong to a guest. No I/O.
 
-What arrives is looked at where home's own sockets would get it, after home's firewall.  In this order:
+Incoming packets are classified at the point where home's own sockets would get them, after home's firewall, in this order:
 
-* to a port of the guest while it moves (``gate``): waits until it has arrived;
-* of a connection that a cell had closed, and whose last words it still sends, though the guest has moved on (``late``): that cell's;
-* of a connection that has moved (``conns``), or for a socket that keeps a port for the guest (by its mark): the guest's;
-* for any other socket of home: home's.  So no host can take what home has;
-* a datagram to a leased port from which the guest has sent lately (``spoken``): the guest's.
+* To a port of the guest during a move (``gate``): queued until the guest has arrived.
+* Of a closed connection whose remaining data a previous cell still sends (``late``): to that cell.
+* Of a connection that has moved (``conns``), or for a placeholder socket that reserves a port (by its mark): to the guest.
+* For any other socket at home: to home, so that no host can take over what home has.
+* A datagram to a leased port from which the guest has sent recently (``spoken``): to the guest.
 
-A server may listen at a port that another guest has leased, so a second chain gets only what no guest's first chain has taken:
+A server may listen on a port that another guest has leased, so a second chain sees only what no guest's first chain has taken:
 
-* of a connection from one of the guest's leased ports (``own``): the guest's;
-* the first packet to a port that nobody has: the guest is asked whether it is there.
+* Of a connection from one of the guest's leased ports (``own``): to the guest.
+* The first packet to a port that nobody has: queued while the guest is asked whether it has bound the port.
 
-What the guest says is let out only from its own ports, connections and addresses of home.  Of home's own sockets a copy that was given up,
-or the frozen original, may be left: they must not end what goes on elsewhere.  While the guest moves the original says nothing at all
-(``still``): the time stamps of its copy go on from those of the dump, and who has seen a later one takes what comes next for old, until it
-has been sent again and again.
+The guest's outgoing packets are accepted only from its own ports and connections, with home's addresses. Sockets of an aborted copy or
+of the frozen original may remain at home, and must not close connections that continue elsewhere. During a move the original sends
+nothing at all (``still``): the copy's TCP timestamps continue from the dump, so a peer that had seen a later one would discard the
+copy's packets as old through many retransmissions.
 """
 
 from __future__ import annotations
@@ -67,22 +67,22 @@ from mig.network.nft import (
 _TCP, _UDP, _ICMP, _ICMP6 = (bytes([n]) for n in (6, 17, 1, 58))
 _FIN, _SYN, _RST, _ACK = 1, 2, 4, 16
 _PING_S, _SPOKEN_S = 60, 300
-"""Seconds for which the answer to a ping is awaited, and that to a datagram goes to the guest without a question."""
+"""Seconds for which a ping reply is expected, and for which replies to a datagram go to the guest without a query."""
 _LOCAL, _MULTICAST = (2).to_bytes(4, "little"), (5).to_bytes(4, "little")
 AFTER_FIREWALLS, _BEFORE_TRACKING, BEFORE_ALL = 140, -310, -1000
 CRIU = 0xC114
-"""The mark of a packet by which CRIU tells a socket that the other end has said all: it is for the socket that was just restored here."""
+"""The mark of packets that CRIU injects to give a restored socket its peer's FIN. They are always delivered locally."""
 _UNROUTED = 0x000C0000
 """The bits in which the mark of the guest's raw sockets differs from its own."""
 
 OVERSIZED = 65480
-"""From this length of UDP on a queue may cut off the end of a datagram (:mod:`mig.network.oversized`)."""
+"""The UDP length from which a queue may truncate a datagram (:mod:`mig.network.oversized`)."""
 
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
 
 class Connection(NamedTuple):
-    """As its guest's kernel sees it."""
+    """A connection's protocol and endpoints, from the guest's point of view."""
 
     protocol: str
     local: tuple[str, int]
@@ -90,23 +90,24 @@ class Connection(NamedTuple):
 
     @property
     def family(self) -> Family:
-        """Of its addresses."""
+        """The address family of the connection's endpoints."""
         return _V6 if ":" in self.local[0] else _V4
 
 
 class Family(NamedTuple):
+    """The constants of IPv4 or IPv6 that the rules need."""
     name: str
     number: bytes
     size: int
     """Bytes of an address."""
     source: int
-    """Where in the header it is."""
+    """The offset of the source address in the IP header."""
     header: int
     icmp: bytes
     protocol: int
-    """Where in the header the next protocol is told."""
+    """The offset of the next protocol's number in the IP header."""
     type: int
-    """As nft calls an address."""
+    """The nft data type of an address."""
 
 
 _V4 = Family("4", bytes([socket.AF_INET]), 4, 12, 20, _ICMP, 9, 7)
@@ -126,7 +127,7 @@ def late(f: Family) -> str:
 
 @lru_cache(REMEMBERED)
 def of_connection(c: Connection) -> bytes:
-    """Its key in that set."""
+    """Return a connection's key in the set :func:`conns` and the map :func:`late`."""
     protocol = bytes([PROTOCOLS[c.protocol]])
     return key(protocol, address(c.remote[0]), port(c.remote[1]), address(c.local[0]), port(c.local[1]))
 
@@ -138,11 +139,11 @@ def of_port(protocol: str, n: int) -> bytes:
 
 @dataclass(frozen=True)
 class Numbers:
-    """By which the parts of a guest's network know each other."""
+    """The packet mark of one guest, and the expressions that put packets into each of its queues."""
 
     mark: int
     guest: bytes
-    """The rule's end that puts a packet into the queue for the guest; likewise the others."""
+    """The expression that queues a packet for the guest; the following fields do the same for the other queues."""
     datagrams: bytes
     wait: bytes
     ask: bytes
@@ -158,14 +159,14 @@ def unrouted(mark: int) -> int:
 
 
 def all_of(t: Table, n: Numbers) -> list[Message]:
-    """The table of a guest."""
+    """Return the messages that create a guest's whole table."""
     made: list[Message] = [t.table()]
     for i, f in enumerate(FAMILIES):
         fields, types = (1, f.size, 2, f.size, 2), (12, f.type, 13, f.type, 13)
         made += [t.set(conns(f), 1 + 2 * i, fields, types), t.set(late(f), 2 + 2 * i, fields, types, map=True)]
     made += [t.set("gate", 5, (1, 2), (12, 13)), t.set("ports", 6, (1, 2), (12, 13)), t.set("pings", 7, (2,), (13,), forgets=_PING_S)]
     made += [t.set("spoken", 8, (2,), (13,), forgets=_SPOKEN_S), t.port_ranges("own", 9)]
-    # those that are gone to come before those that go there
+    # A chain must exist before the rules that jump to it.
     for name, end in (("guest", n.guest), ("wait", n.wait), ("ask", n.ask)):
         made += [t.chain(name), *(_datagrams(t, n) if name == "guest" else ()), t.rule(name, end)]
     return made + _arriving(t, n) + _leaving(t, n)
@@ -187,7 +188,7 @@ def _fragment6() -> tuple[bytes, ...]:
 
 @lru_cache(1)
 def still(t: Table) -> list[Message]:
-    """Home's own sockets say nothing on the guest's connections, until the chain is cleared."""
+    """Return the rules that drop everything that home's own sockets send on the guest's connections, until the chain is cleared."""
     drop = verdict(DROP)
     return [t.rule("still", meta(NFPROTO), compare(EQ, f.number), *_connection(f, leaves=True), among(conns(f)), drop) for f in FAMILIES]
 
@@ -201,7 +202,7 @@ def _from_criu() -> tuple[bytes, ...]:
 
 
 def _not_first() -> tuple[bytes, ...]:
-    """Of TCP, and not the first packet of a connection."""
+    """Match TCP packets other than a connection's initial SYN."""
     return meta(L4PROTO), compare(EQ, _TCP), payload(TRANSPORT, 13, 1), masked(bytes([_SYN | _ACK])), compare(NE, bytes([_SYN]))
 
 
@@ -227,7 +228,7 @@ def _port(*, source: bool = False) -> tuple[bytes, ...]:
 
 
 SYN = (meta(L4PROTO), compare(EQ, _TCP), *_flags(_SYN | _ACK, _SYN))
-"""The first packet of a connection."""
+"""The expressions that match the initial SYN of a TCP connection."""
 
 
 def _arriving(t: Table, n: Numbers) -> list[Message]:
@@ -250,7 +251,7 @@ def _arriving(t: Table, n: Numbers) -> list[Message]:
             made += [t.rule(chain, *connection, whose(late(f))), t.rule(chain, *connection, among(conns(f)), to_guest)]
         made += [
             t.rule(chain, its_socket(SOCKET_MARK), _its_mark(n), to_guest),
-            t.rule(chain, its_socket(TRANSPARENT), accept),  # loading it is the question: who has no socket stays in the chain
+            t.rule(chain, its_socket(TRANSPARENT), accept),  # loading it tests for a socket: packets without one continue in the chain
             t.rule(chain, meta(L4PROTO), compare(EQ, _UDP), to, among("spoken"), among("own"), to_guest),
         ]
     return [
@@ -263,7 +264,7 @@ def _arriving(t: Table, n: Numbers) -> list[Message]:
 
 
 def _errors(t: Table, f: Family) -> list[Message]:
-    """An error quotes the packet that it is about: one that the guest has sent."""
+    """Return the rules that pass the guest its ping replies, and the ICMP errors that quote a packet that it has sent."""
     chain, quoted, words = f"about{f.name}", 8, f.size // 4
     kind = payload(TRANSPORT, 0, 1)
     errors = (3, 11, 12) if f is _V4 else (1, 2, 3, 4)
@@ -290,7 +291,7 @@ def _leaving(t: Table, n: Numbers) -> list[Message]:
     made = [t.chain(name) for name in ("said", "said4", "said6", "own4", "own6", "still")]
     for f in FAMILIES:
         chain = f"said{f.name}"
-        # a part of a larger packet has no ports; the first one, which has, decides whether it is put together
+        # A later fragment has no ports; the verdict on the first one decides whether the packet is reassembled.
         part = (
             (payload(NETWORK, 6, 2), masked(b"\x1f\xff"), compare(NE, b"\0\0"))
             if f is _V4
@@ -309,7 +310,7 @@ def _leaving(t: Table, n: Numbers) -> list[Message]:
             ),
             t.rule(chain, meta(L4PROTO), compare(EQ, f.icmp), accept),
             t.rule(chain, *part, accept),
-            # home's kernel has not seen the question, and a firewall may stop an answer to nothing
+            # Home's conntrack has not seen the SYN, and a firewall may drop an unsolicited SYN-ACK.
             t.rule(chain, meta(L4PROTO), compare(EQ, _TCP), *_flags(_SYN | _ACK, _SYN | _ACK), untracked()),
             t.rule(chain, *_connection(f, leaves=True), among(conns(f)), accept),
             t.rule(chain, verdict(GOTO, "said")),

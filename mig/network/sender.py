@@ -1,7 +1,7 @@
-"""Who home's firewall and routing rules take for the sender of a guest's packets.
+"""The identity that home's firewall and routing rules see as the sender of a guest's packets.
 
-The kernel reads user, groups and cgroup from a packet's socket, which keeps those of the process that created it.  So each socket that
-sends or receives for a guest is created by a child that has taken the guest's place in these respects.
+The kernel takes user, groups and cgroup from a packet's socket, which inherits them from its creator. So every socket that sends or
+receives for a guest is created by a child process that has assumed the guest's identity.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Kind = tuple[int, int, int]
 
 
 class Sender(NamedTuple):
-    """File system user and group, supplementary groups, and the cgroup at home; None: the root, or unknown."""
+    """A guest's file system user and group, supplementary groups, and cgroup at home (None for the root cgroup or if unknown)."""
 
     uid: int
     gid: int
@@ -31,7 +31,7 @@ class Sender(NamedTuple):
     cgroup: Path | None
 
     def sockets(self, *kinds: Kind) -> list[socket.socket]:
-        """New sockets of this sender.  Blocks for some milliseconds; raises ``OSError``."""
+        """Create sockets that belong to this sender. Blocks for some milliseconds; raises ``OSError``."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
             with theirs:
@@ -73,6 +73,6 @@ class Sender(NamedTuple):
 
 
 def of(pid: int) -> Sender:
-    """That of a process or its deputy.  Raises ``ProcessLookupError``."""
+    """Return the sender identity of a process or its deputy. Raises ``ProcessLookupError``."""
     status, group = procfs.status(pid), hierarchies.find(hierarchies.of(pid))
     return Sender(status.uids[3], status.gids[3], status.groups, group.path if group is not None and group.upwards() else None)

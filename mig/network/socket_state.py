@@ -1,4 +1,4 @@
-"""What CRIU forgets of a socket: many of its options, and datagrams that were not read.  They travel beside the images."""
+"""The socket state that CRIU does not save, such as many options and unread datagrams. It is sent beside the images."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Rest(Mapped):
-    """Of the socket that process ``pid``, as the guest numbers it, has open as ``fd``."""
+    """The extra state of the socket that process ``pid`` (its PID in the guest) has open as ``fd``."""
 
     pid: int
     fd: int
     options: list[Option] = field(default_factory=list)
     unread: list[Datagram] = field(default_factory=list)
     sending: bool = False
-    """Whether it is a TCP connection with data in its send queue."""
+    """Whether the socket is a TCP connection with data in its send queue."""
     reset: bool = False
-    """Whether it is one that was reset, which its program has yet to see."""
+    """Whether the connection was reset, and its program has not seen the error yet."""
 
 
 def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
-    """What is to be sent along with the images of a guest that stands still with these sockets; nothing of most."""
-    unusual = options.Unusual(options.FORGOTTEN)
+    """Collect the extra state of a frozen guest's sockets, removing their unread datagrams. Most sockets have none and are omitted."""
+    unusual = options.ChangedOptions(options.FORGOTTEN)
     numbers: dict[int, int] = {}
     found = []
     for s in its:
@@ -54,7 +54,7 @@ def read(its: Iterable[Inet]) -> list[tuple[Inet, Rest]]:
 
 
 def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
-    """The guest goes on with these sockets: datagrams that were taken out are in them again."""
+    """Put the removed datagrams back, because the guest resumes with its original sockets."""
     for s, r in rests:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
@@ -63,9 +63,9 @@ def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
 
 
 def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:
-    """The same where the guest has arrived and stands still.  ``pids``: its processes, as we number them, by its own numbers.
+    """Apply the extra state to the sockets of the restored, still frozen guest. Raises :class:`MigError`.
 
-    Raises :class:`MigError`.
+    ``pids`` maps the guest's own PIDs to those in our namespace.
     """
     for r in came:
         if r.pid not in pids:

@@ -1,4 +1,4 @@
-"""The TCP and UDP sockets of a tree of processes: what they are, whether CRIU can take them now, and how they end without a word."""
+"""The TCP and UDP sockets of a process tree: finding and inspecting them, and closing them without notifying the peer."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from mig.os_errors import shortage
 
 ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK, LISTEN, CLOSING = range(1, 12)
 REPAIR, REPAIR_OFF = 19, -1
-"""The option of TCP by which a connection is taken out and put in, and how that ends without a packet."""
+"""The TCP_REPAIR socket option, and the value that leaves repair mode without sending a window probe."""
 _SO_PEERNAME, _SO_PROTOCOL, _SO_MEMINFO = 28, 38, 55
 _MEMORY = struct.Struct("=I16xII")
 _MAPPED = "::ffff:"
 _BY_FAMILY, _DESTROY = 20, 21
-_LAST_WORDS = 1 << FIN_WAIT1 | 1 << LAST_ACK | 1 << CLOSING
+_CLOSING_STATES = 1 << FIN_WAIT1 | 1 << LAST_ACK | 1 << CLOSING
 _ENDS = ((8, 4), (24, 6))
-"""Where a message of sock_diag has the address and port of each end."""
+"""The offsets of address and port of each endpoint in a sock_diag message."""
 _BACKLOG_AT = 24
-"""Where ``struct tcp_info`` tells, of a listening socket, how many connections wait to be accepted."""
+"""The offset in ``struct tcp_info`` of a listener's number of unaccepted connections."""
 _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 
 
@@ -35,26 +35,26 @@ class Memory(NamedTuple):
 
     unread: int
     unsent: int
-    """Of TCP: what is not acknowledged yet."""
+    """For TCP, the bytes that are not acknowledged yet."""
     attached: int
-    """Filters, keys, multicast memberships and the like."""
+    """Bytes used by filters, keys, multicast memberships and the like."""
 
     @classmethod
     def of(cls, s: socket.socket) -> Memory:
-        """Raises ``OSError``."""
+        """Read the memory accounting of socket ``s``. Raises ``OSError``."""
         return cls._make(_MEMORY.unpack(s.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY.size)))
 
 
 class Inet:
-    """One socket, of which we have a descriptor of our own."""
+    """One TCP or UDP socket of a process, through a duplicate of its descriptor."""
 
     local = remote = ("", 0)
     state = CLOSE
-    """As the kernel numbers them; all of these as it was seen last."""
+    """The kernel's TCP state. Like the endpoints, it is as of the last :meth:`seen`."""
     connection: Connection | None = None
-    """None if it has none, or one of UDP, which is found by its port."""
+    """The socket's TCP connection; None if it is unconnected or UDP, which is matched by port."""
     was_reset = False
-    """See :mod:`mig.network.resets`."""
+    """Whether the connection has a reset that its program has not seen (:mod:`mig.network.resets`)."""
     _was: object = None
 
     def __init__(self, sock: socket.socket, protocol: str, pid: int, fd: int) -> None:
@@ -62,8 +62,7 @@ class Inet:
         self.seen(pid, fd)
 
     def seen(self, pid: int, fd: int) -> None:
-        """``pid``, ``fd``: one of the processes that have it now, as we number them, and its descriptor there.  It may have been bound or
-        connected since it was seen last."""
+        """Refresh state and endpoints, and record that process ``pid`` (in our namespace) now has the socket open as ``fd``."""
         self.pid, self.fd = pid, fd
         state = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] if self.protocol == "tcp" else CLOSE
         try:
@@ -87,11 +86,11 @@ class Inet:
 
     @property
     def peer(self) -> str:
-        """The other end, for a message."""
+        """The remote endpoint, formatted for a message."""
         return f"{self.remote[0]} port {self.remote[1]}"
 
     def silence(self) -> None:
-        """End the connection here without a word to the other end: it lives on elsewhere."""
+        """Disconnect the socket without sending a packet, because the connection continues on another node."""
         with contextlib.suppress(OSError):  # it has ended by itself
             self.sock.setsockopt(socket.IPPROTO_TCP, REPAIR, 1)
             libc.disconnect(self.sock.fileno())
@@ -104,7 +103,7 @@ def unread(s: socket.socket) -> int:
 
 
 def last_peer(s: socket.socket) -> tuple[str, int] | None:
-    """The other end of a connection, also in SYN_SENT and CLOSE, where getpeername(2) fails."""
+    """Return a socket's remote endpoint, even in SYN_SENT and CLOSE, where getpeername(2) fails."""
     length, address = (16, slice(4, 8)) if s.family == socket.AF_INET else (28, slice(8, 24))
     try:
         name = s.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, length)
@@ -120,14 +119,14 @@ def plain_address(name: tuple[str, int] | tuple[str, int, int, int]) -> tuple[st
 
 
 def of_tree(pids: Iterable[int]) -> dict[int, Inet]:
-    """By inode.  The caller closes them."""
+    """Return the TCP and UDP sockets of these processes, by inode. The caller closes them."""
     return among(procfs.targets(pids), {})
 
 
 def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
-    """The same of these descriptors.  Those that are ``known`` are not copied again, or closed when they are gone.
+    """Return the TCP and UDP sockets among these descriptors, by inode. Those in ``known`` are reused, or closed if they are gone.
 
-    Raises ``OSError`` where we lack descriptors: a connection that we did not know would go on while it is dumped.
+    Raises ``OSError`` if descriptors run out, because a connection that was missed would stay active during the dump.
     """
     found: dict[int, Inet] = {}
     others = set[int]()
@@ -153,13 +152,13 @@ def among(targets: procfs.Targets, known: dict[int, Inet]) -> dict[int, Inet]:
 
 
 def ended(its: Iterable[Inet]) -> set[Connection]:
-    """The TCP connections among these that are over."""
+    """Return the TCP connections of these sockets that have reached the CLOSE state."""
     closed = [s for s in its if s.protocol == "tcp" and s.state == CLOSE]
     return {Connection("tcp", s.local, plain_address(peer)) for s in closed if (peer := last_peer(s.sock))}
 
 
 def listening(its: Iterable[Inet]) -> list[int]:
-    """The ports at which these take connections."""
+    """Return the ports on which these sockets listen."""
     return sorted({s.local[1] for s in its if s.state == LISTEN})
 
 
@@ -177,7 +176,7 @@ def _copy(pid: int, fd: int) -> Inet | None:
 
 
 def end_repairs(pids: Iterable[int]) -> None:
-    """Who read their connections has died: what they write into one that was left in repair would never be sent."""
+    """Take these processes' sockets out of repair mode after their dumper died, or data written to them would never be sent."""
     its = of_tree(pids).values()
     for s in its:
         if s.protocol == "tcp" and s.sock.getsockopt(socket.IPPROTO_TCP, REPAIR):
@@ -186,13 +185,13 @@ def end_repairs(pids: Iterable[int]) -> None:
 
 
 def close(sockets: Iterable[Inet]) -> None:
-    """Our descriptors of them."""
+    """Close our duplicates of these sockets."""
     for s in sockets:
         s.sock.close()
 
 
 def descriptors(pid: int) -> list[int]:
-    """Those of a process that are such sockets."""
+    """Return the descriptors of a process that are TCP or UDP sockets."""
     found = []
     for fd, d in procfs.descriptors(pid).items():
         if d.target.startswith("socket:["):
@@ -204,21 +203,21 @@ def descriptors(pid: int) -> list[int]:
 
 
 def unaccepted(listener: socket.socket) -> int:
-    """Connections that a listening socket has and its program has not taken."""
+    """Return the number of connections in a listener's accept queue."""
     return int.from_bytes(listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG_AT + 4)[_BACKLOG_AT:], "little")
 
 
 def closing(pid: int) -> list[Connection]:
-    """Connections that nobody has any more in the network namespace of ``pid``, and whose last words its kernel still sends.
+    """Return the orphaned connections in the network namespace of ``pid`` whose remaining data or FIN the kernel is still sending.
 
-    Some milliseconds where anybody has a connection there.
+    Takes some milliseconds if the namespace has any connection.
     """
-    return [o.connection for o in _orphans(pid, _LAST_WORDS)] if in_use(pid, "TCP") else []
+    return [o.connection for o in _orphans(pid, _CLOSING_STATES)] if in_use(pid, "TCP") else []
 
 
 def undelivered(pid: int) -> list[Connection]:
-    """Those of :func:`closing` with data that the other end has not acknowledged."""
-    return [o.connection for o in _orphans(pid, _LAST_WORDS) if o.unsent > 1] if in_use(pid, "TCP") else []  # the FIN counts as 1
+    """Return the orphaned connections in the network namespace of ``pid`` that have unacknowledged data."""
+    return [o.connection for o in _orphans(pid, _CLOSING_STATES) if o.unsent > 1] if in_use(pid, "TCP") else []  # the FIN counts as 1
 
 
 class Diagnosed(NamedTuple):
@@ -229,25 +228,25 @@ class Diagnosed(NamedTuple):
     unsent: int
     """Bytes that are not acknowledged yet."""
     inode: int
-    """0: no process has it."""
+    """The socket's inode; 0 if no process has it open."""
 
     @classmethod
     def of(cls, m: bytes) -> Diagnosed:
-        """From a ``struct inet_diag_msg``."""
+        """Parse a ``struct inet_diag_msg``."""
         size = 4 if m[0] == socket.AF_INET else 16
         ends = [plain_address((socket.inet_ntop(m[0], m[at : at + size]), int.from_bytes(m[p : p + 2], "big"))) for at, p in _ENDS]
         return cls(Connection("tcp", *ends), m[1], int.from_bytes(m[60:64], "little"), int.from_bytes(m[68:72], "little"))
 
 
 def _orphans(pid: int, states: int) -> list[Diagnosed]:
-    """Those without a process in one of these states, a mask."""
+    """Return the TCP sockets that no process has open and whose state is in the bit mask ``states``."""
     with contextlib.closing(netlink.Netlink(netlink.SOCK_DIAG, pid)) as link:
         requests = [struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, states) for family in (socket.AF_INET, socket.AF_INET6)]
         return [d for request in requests for _, m in link.dump(_BY_FAMILY, request) if not (d := Diagnosed.of(m)).inode]
 
 
 def look_up(link: socket.socket, c: Connection) -> Diagnosed | None:
-    """The socket that gets the packets of this connection, asked by a sock_diag connection; no search of the whole table."""
+    """Find the socket of one connection through the sock_diag socket ``link``, without a scan of the whole table."""
     link.send(netlink.packed([(_BY_FAMILY, netlink.REQUEST, _request_for(c))]))
     answer = link.recv(8192)
     return None if int.from_bytes(answer[4:6], "little") == netlink.ERROR else Diagnosed.of(answer[16:])
@@ -260,11 +259,11 @@ def _request_for(c: Connection) -> bytes:
     return struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF) + which
 
 
-def bury(own: Iterable[Connection], ports: Container[int]) -> None:
-    """The next copy needs the names of these connections, and these ports: end what is left here since a copy was killed, or since
-    connections to the ports were closed.  Those keep a port for a minute from who does not say ``SO_REUSEADDR``.
+def destroy_leftovers(own: Iterable[Connection], ports: Container[int]) -> None:
+    """Destroy leftover sockets that would keep a restore from binding these connections and ports.
 
-    The rules let none of their last words out (:mod:`mig.network.rules`).
+    They are orphans of a killed copy, and TIME_WAIT sockets, which block a port for a minute for programs without ``SO_REUSEADDR``. The
+    packet rules drop whatever they send (:mod:`mig.network.rules`).
     """
     pid = os.getpid()
     left = set(closing(pid)).intersection(own) | {o.connection for o in _orphans(pid, 1 << TIME_WAIT) if o.connection.local[1] in ports}
@@ -291,9 +290,9 @@ def in_use(pid: int, *protocols: str) -> bool:
 
 
 def half_open(pid: int, ports: Iterable[int]) -> bool:
-    """Whether a connection is just being made to one of these ports, in the network namespace of ``pid``.
+    """Return whether a handshake to one of these ports is in progress in the network namespace of ``pid``.
 
-    The kernel searches its whole table: some milliseconds, so nobody should stand still meanwhile.
+    The kernel scans its whole table, which takes some milliseconds, so avoid calling this while a guest is frozen.
     """
     wanted = set(ports)
     if not wanted:

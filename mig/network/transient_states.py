@@ -17,7 +17,7 @@ _SLACK = 1 << 17
 
 
 def not_now(its: Collection[Inet]) -> str:
-    """What prevents a dump of these sockets, as the end of "it has had …"; "" for nothing.  Their processes are frozen."""
+    """Return what prevents a dump of a frozen tree's sockets right now, worded to follow "it has had "; "" if nothing does."""
     for s in its:
         if s.state == LISTEN and sockets.unaccepted(s.sock):
             return f"a connection to port {s.local[1]} that it has not accepted yet"
@@ -31,9 +31,9 @@ def not_now(its: Collection[Inet]) -> str:
 
 
 def pull(its: Collection[Inet]) -> list[Inet]:
-    """Make room for the data that a closed peer on this machine still holds; returns the sockets that have yet to receive it.
+    """Enlarge receive buffers for the data that closed local peers still hold; return the sockets that have yet to receive it.
 
-    Such a peer belongs to no process, so no dump includes it.  The larger receive buffer is never used again: nothing follows the FIN.
+    Such a peer belongs to no process, so no dump includes it. The larger buffer is harmless, because nothing follows the FIN.
     """
     pairs = internal.paired(s.connection for s in its if s.connection is not None)
     receiving = [s for s in its if s.state in (ESTABLISHED, FIN_WAIT1, FIN_WAIT2) and s.has_local_peer and s.connection not in pairs]

@@ -39,8 +39,11 @@ def _places(protocol: str, m: bytes) -> Iterator[Bound]:
         yield protocol, "0.0.0.0", _port(m)
 
 
-class Census:
-    """Of the network namespace of process ``pid``; 0: ours.  ``ignore``: inodes of sockets that do not count.  Raises ``OSError``."""
+class PortUsage:
+    """A sock_diag view of the ports used in the network namespace of process ``pid`` (0: ours). Raises ``OSError``.
+
+    Sockets whose inode is in ``ignore`` are skipped.
+    """
 
     def __init__(self, pid: int = 0, ignore: Container[int] = ()) -> None:
         self._link, self._ignore = Netlink(SOCK_DIAG, pid), ignore
@@ -49,7 +52,7 @@ class Census:
         return (m for m in _dump(self._link, protocol, states) if _inode(m) not in self._ignore)
 
     def bound(self, protocol: str, *, connected: bool = False) -> set[Bound]:
-        """Where connections or datagrams are taken; with ``connected``, also by UDP sockets that have a peer."""
+        """Return the endpoints of TCP listeners or unconnected UDP sockets; with ``connected``, those of connected UDP sockets too."""
         states = _LISTEN if protocol == "tcp" else _ANY if connected else _UNCONNECTED
         return {place for m in self._sockets(protocol, states) for place in _places(protocol, m)}
 
@@ -58,7 +61,7 @@ class Census:
         return [_port(m) for m in self._sockets("tcp", _ANY & ~_LISTEN) if not 1 << m[1] & _TIME_WAIT]
 
     def abort(self, place: Bound) -> None:
-        """The calls of the sockets that are bound there fail from now on (``SOCK_DESTROY``)."""
+        """Destroy the sockets bound to ``place`` (``SOCK_DESTROY``), so that their calls fail from now on."""
         protocol = place[0]
         for m in list(self._sockets(protocol, _LISTEN if protocol == "tcp" else _UNCONNECTED)):
             if place in _places(protocol, m):
@@ -66,7 +69,7 @@ class Census:
                 self._link.ask(_DESTROY, struct.pack("=BBBxI", m[0], _PROTOCOLS[protocol], 0, _ANY) + which, ack=True)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the netlink socket; idempotent."""
         self._link.close()
 
 

@@ -1,6 +1,6 @@
-"""What carries a guest's packets at its home: queues in which those for it wait, the rules that put them there, and the way out.
+"""The kernel objects that carry a guest's packets at home: netfilter queues, the rules that fill them, and raw sockets for output.
 
-All of it ends with this process, whatever ends that.
+The kernel removes all of them when this process exits, even after a crash.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _BUFFER = 8 << 20
 
 
 class Wiring:
-    """Of a guest that sends as ``sender``; ``mtu``: bytes of the largest packet of its cell.  Raises ``OSError``."""
+    """The queues, rules and raw sockets of a guest that sends as ``sender``. ``mtu`` is that of its cell. Raises ``OSError``."""
 
     def __init__(self, sender: Sender, mtu: int) -> None:
         self.mtu = mtu
         self._parts = contextlib.ExitStack()
         self._tunnels: dict[int, tuple[Queue, bool]] = {}
-        """By what the relay calls it: the queue that it reads, and whether it is paused."""
+        """The queue that each tunnel reads and whether it is paused, by the relay's connection number."""
         try:
             self.guest, self.wait, self.ask = self._with(Queue(datagrams=True)), self._with(Queue()), self._with(Queue())
             self.mark = _MARK | self.guest.number
@@ -66,39 +66,41 @@ class Wiring:
         return part
 
     def change(self, *messages: Message) -> None:
-        """Change the rules, at once."""
+        """Apply these rule changes atomically."""
         if messages:
             self.table.make(messages)
 
     def carry(self, tunnel: socket.socket) -> int:
-        """What comes by ``tunnel`` goes out from now on; what waits for the guest is to go there, once :meth:`pause` says so.  Returns
-        what the relay calls it."""
+        """Hand ``tunnel`` to the relay, and return its connection number.
+
+        The cell's packets go out at once; packets for the guest flow only after :meth:`pause` has resumed the tunnel.
+        """
         number = links.carry_queue(tunnel, self.guest.sock.fileno(), self.guest.number, self._ways(), self.mtu)
         self._tunnels[number] = self.guest, True
         return number
 
     def read(self, tunnel: int, queue: Queue) -> None:
-        """That tunnel gets what waits in this queue, from the same word on."""
+        """Switch ``tunnel`` to reading ``queue``. The tunnel stays paused until :meth:`pause` resumes it."""
         links.change_queue(tunnel, queue.sock.fileno(), queue.number, self._ways(), self.mtu)
         self._tunnels[tunnel] = queue, True
 
     def pause(self, tunnel: int, on: bool) -> None:
-        """See :func:`mig.trust.links.pause`."""
+        """Pause (``on``) or resume the tunnel's reading of its queue; see :func:`mig.trust.links.pause`."""
         links.pause(tunnel, on)
         self._tunnels[tunnel] = self._tunnels[tunnel][0], on
 
     def end(self, tunnel: int) -> None:
-        """Its cell is gone."""
+        """Close a tunnel whose cell is gone."""
         links.end(tunnel)
         del self._tunnels[tunnel]
 
     def route_again(self, on: bool) -> None:
-        """See :func:`mig.network.rules.unrouted`."""
+        """Set whether outgoing packets are routed a second time, by protocol and ports; see :func:`mig.network.rules.unrouted`."""
         for raw in self._raw:
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, rules.unrouted(self.mark) if on else self.mark)
 
     def segment_all(self) -> None:
-        """Large segments leave by the raw sockets too from now on, in small packets that have the guest's sender."""
+        """Send large segments through the raw sockets too from now on, as small packets that carry the guest's identity."""
         self.large = []
         for tunnel, (queue, paused) in list(self._tunnels.items()):
             self.read(tunnel, queue)
@@ -108,12 +110,12 @@ class Wiring:
         return [s.fileno() for s in (self._raw[0], self._raw[-1], *self.large)]
 
     def close(self) -> None:
-        """Leave nothing; idempotent."""
+        """Remove all queues, rules and sockets; idempotent."""
         self._parts.close()
 
 
 def unable() -> str:
-    """Why this node cannot lend its network; "" if it can.  Tries it, for a millisecond, and leaves nothing."""
+    """Return why this node cannot lend its network, or "" if it can. Probes for a millisecond, and leaves nothing behind."""
     with contextlib.ExitStack() as parts:
         try:
             parts.callback(Queue().close)

@@ -13,7 +13,7 @@ from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.messages.migration import HomesNetwork
 from mig.network import cell, oversized, sockets, used_ports
-from mig.network.cell_rules import Inside
+from mig.network.cell_rules import CellRules
 from mig.tasks import all_of, lasting
 from mig.trust import links
 
@@ -37,7 +37,7 @@ class CellNetwork:
         self._device, self._pid, self._lent, self._connect, self._join = device, pid, lent, connect, join
         self.placeholders = Placeholders(pid if device >= 0 else 0)
         self._tunnel = 0
-        self._inside: Inside | None = None
+        self._inside: CellRules | None = None
         self._ports: CellPorts | None = None
         self._joined = False
         self._joining = asyncio.Lock()
@@ -56,7 +56,7 @@ class CellNetwork:
         """Set up the tunnel over ``channel``, paused until :meth:`go`. Blocks briefly."""
         assert self._lent is not None
         with channel:
-            self._inside = self._inside or Inside(self._pid, self._lent)
+            self._inside = self._inside or CellRules(self._pid, self._lent)
             self._tunnel = links.carry_tun(channel, self._device)
 
     def go(self) -> None:
@@ -142,7 +142,7 @@ class CellNetwork:
             log.warning("a datagram for the guest is lost: %s", e)
 
     def deafen(self, on: bool) -> None:
-        """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.Inside.deafen`."""
+        """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.CellRules.deafen`."""
         if self._inside is not None:
             self._inside.deafen(on)
 

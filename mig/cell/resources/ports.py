@@ -21,7 +21,7 @@ from mig.messages.migration import HomesNetwork
 from mig.network import groups, nft, portset, used_ports
 from mig.network.queue import ACCEPT, Queue, way_in
 from mig.network.rules import SYN
-from mig.network.used_ports import Bound, Census
+from mig.network.used_ports import Bound, PortUsage
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class CellPorts:
 
     def __init__(self, pid: int, lent: HomesNetwork, ignore: Container[int], tell: Tell) -> None:
         self._pid, self._lent, self._tell = pid, lent, tell
-        self._census = Census(pid, ignore)
+        self._census = PortUsage(pid, ignore)
         self._pool = portset.of(lent.pool)
         self._parts = contextlib.ExitStack()
         self._bound: set[Bound] = set()
