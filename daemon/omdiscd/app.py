@@ -265,7 +265,7 @@ class Daemon:
         self.discovery.urgent()
 
     def _request_restart(self, why: str) -> None:
-        log.warning("this node starts anew: %s", why)
+        log.warning("omdiscd restarts: %s", why)
         self.restarting = True
         self._stop.set()
 

@@ -81,7 +81,7 @@ def test_it_is_installed_upgraded_and_removed_under_running_guests(machine: Boot
 
     machine.lab.cut("n2")
     said = dpkg(machine, "-r", NAME, check=False)
-    assert f"{pair.guest} (python3) of n2 stands frozen" in said and "nothing was removed" in said, said
+    assert f"{pair.guest} (python3) of n2 is frozen" in said and "nothing was removed" in said, said
     assert machine.show("SubState") == "running"
     machine.lab.heal("n2")
     machine.lab.wait_for(lambda: machine.peers() == {"n1", "n2"}, "the nodes see each other again")

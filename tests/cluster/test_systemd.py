@@ -194,7 +194,7 @@ def test_a_changed_address_is_no_end_for_systemd(machine: Booted) -> None:
     machine.sh("""set -e
 old=$(ip -4 -o addr show eth0 | sed -E 's/.* inet ([0-9.]+).*/\\1/'); new=${old%.*}.77
 ip addr flush dev eth0; ip addr add $new/24 brd + dev eth0; ip route add 224.0.0.0/4 dev eth0""")
-    machine.lab.wait_for(lambda: "this node starts anew" in machine.journal(), "it starts anew")
+    machine.lab.wait_for(lambda: "omdiscd restarts:" in machine.journal(), "it starts anew")
     machine.lab.wait_for(lambda: "77 port" in machine.journal(), "it is there with its new address")
     machine.wait_for("SubState", "running")
     assert (machine.show("MainPID"), machine.show("Result")) == (main, "success")

@@ -128,7 +128,7 @@ def _follow(op: str, words: Callable[[dict[str, Any]], str], left_behind: str, *
 def _expel(a: argparse.Namespace) -> int:
     def words(i: dict[str, Any]) -> str:
         gone = {"arrived": f"went to {i.get('to')}", "stored": f"is stored on {i.get('to')}, whose memory is short"}
-        where = gone.get(i["outcome"]) or f"stands frozen: {'; '.join(i['reasons'])}"
+        where = gone.get(i["outcome"]) or f"is frozen: {'; '.join(i['reasons'])}"
         return f"{i['pid']} ({i['comm']}) of {i['home']} {where}"
 
     where, there = (a.node, f" {a.node}") if a.node else ("the node", "")
