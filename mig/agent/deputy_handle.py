@@ -50,7 +50,7 @@ class DeputyHandle:
         holds = source.carrier.mode != "full"
         served = _terminals_served(source.group.procs())
         try:
-            await release_locks.let_go(source.group.procs(), source.home.resources.locks)
+            await release_locks.hand_over_all(source.group.procs(), source.home.resources.locks)
             await held_memory.keep_exit_writes(source)
             await robust_locks.disown(source.group.procs(), source.carrier)
             self._keep_members(source)

@@ -389,7 +389,7 @@ class HostSource(SourceBase):
         if outcome is Outcome.ARRIVED:
             await robust_locks.disown(self.group.procs(), self.carrier)
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
-            await release_locks.let_go(self.group.procs(), self._held)
+            await release_locks.hand_over_all(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:
             for s in self.inet.values():
                 s.silence()  # peers must not see the frozen original close its sockets

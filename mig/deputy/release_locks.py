@@ -30,7 +30,7 @@ FLOCK = struct.Struct("hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
 POLL_S = 0.0002
 
 
-async def let_go(pids: Collection[int], table: Callable[[], Awaitable[list[HeldLock]]]) -> None:
+async def hand_over_all(pids: Collection[int], table: Callable[[], Awaitable[list[HeldLock]]]) -> None:
     """Hand the fcntl locks of these frozen processes to the file server, using a helper process.
 
     ``table`` fetches the file server's list of the guest's locks.

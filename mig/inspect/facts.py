@@ -17,7 +17,7 @@ from mig.inspect import device_users, own_sockets, process, rights, sockets, sys
 from mig.inspect.against.pipes import pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
-from mig.inspect.outside_holders import Around, offset_matters
+from mig.inspect.outside_holders import OutsideHolders, offset_matters
 from mig.inspect.reasons import cannot_move
 from mig.inspect.snapshot import Socket, TreeSnapshot
 from mig.kernel import mounts, pidfd, procfs
@@ -141,13 +141,13 @@ def _scene(
     objects = {m.pid: used[p] for m, p in zip(tree, outer, strict=True) if p in used}
     inside = {*outer, *ignore}
     if guest:
-        around = Around(tree if at_home else (), inside, guest=True)
+        around = OutsideHolders(tree if at_home else (), inside, guest=True)
         # nobody else can reach a socket in a cell
         return TreeSnapshot(
             tree, around.held, mapped=around.mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True,
             sysv=objects, homes_network=homes_network,
         ), outer  # fmt: skip
-    around = Around(tree, inside)
+    around = OutsideHolders(tree, inside)
     return TreeSnapshot(
         tree, around.held, around.same, around.mapped, ids, huge, own_sockets=own_sockets.declared(pid), asker=asker, sysv=objects
     ), outer  # fmt: skip

@@ -11,7 +11,7 @@ from mig.kernel import epolls, libc, mounts, procfs
 from mig.kernel.tty_devices import DEV_PTMX, pts_index
 
 
-class Around:
+class OutsideHolders:
     """The outside processes that share something with a tree. See :class:`~mig.inspect.snapshot.TreeSnapshot` for the three maps."""
 
     def __init__(self, members: tuple[Member, ...], inside: Collection[int], *, guest: bool = False) -> None:

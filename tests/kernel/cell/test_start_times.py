@@ -11,7 +11,7 @@ from mig.cell.namespaces.start_times import StartTimes, proc_of
 
 
 def test_a_failure_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(start_times, "_PLACE", "no such directory")
+    monkeypatch.setattr(start_times, "_STAGING", "no such directory")
     monkeypatch.setattr(start_times.timeouts, "FACTS", lambda: 3600)  # longer than a test may take
     s = StartTimes(os.getpid(), proc_of(os.getpid()))
     s.tell({os.getpid(): 7})

@@ -75,7 +75,7 @@ def test_who_waits_longer_does_not_get_in_between(
     assert copy.line() == "held"
     assert records(original.pid)
 
-    asyncio.run(release_locks.let_go([original.pid], partial(table, home)))
+    asyncio.run(release_locks.hand_over_all([original.pid], partial(table, home)))
 
     assert not records(original.pid) and group.is_frozen() and group.procs() == [original.pid]
     stop(original)
@@ -104,7 +104,7 @@ def test_what_the_guest_has_unlocked_is_free(home: Home, host: Host, group: cgro
     copy = host.start(hold)
     assert copy.line() == "held"
     copy.end()
-    asyncio.run(release_locks.let_go([original.pid], partial(table, home)))
+    asyncio.run(release_locks.hand_over_all([original.pid], partial(table, home)))
     assert waiting.line() == "held"
     stop(original)
     home.ask("arrived")
@@ -115,4 +115,4 @@ def test_who_has_none_is_left_alone() -> None:
     async def nobody_asks() -> list[HeldLock]:
         raise AssertionError
 
-    asyncio.run(release_locks.let_go([os.getpid()], nobody_asks))
+    asyncio.run(release_locks.hand_over_all([os.getpid()], nobody_asks))

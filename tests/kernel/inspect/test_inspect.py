@@ -277,16 +277,16 @@ def test_a_child_that_lives_for_less_time_than_a_look_takes_is_no_stranger(monke
     code = "import signal\na, b = os.pipe(); signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
     with running(code + "signal.signal(signal.SIGUSR1, lambda *_: os.fork() or time.sleep(600))") as p:
 
-        def while_it_lives(*about: Any, **options: Any) -> outside_holders.Around:
+        def while_it_lives(*about: Any, **options: Any) -> outside_holders.OutsideHolders:
             monkeypatch.undo()  # the next look finds nobody
             p.send_signal(signal.SIGUSR1)
             eventually(lambda: bool(procfs.children(p.pid)), "no child was born")
-            found = outside_holders.Around(*about, **options)
+            found = outside_holders.OutsideHolders(*about, **options)
             os.kill(procfs.children(p.pid)[0], signal.SIGKILL)
             eventually(lambda: not procfs.children(p.pid), "the child did not end")
             return found
 
-        monkeypatch.setattr(facts, "Around", while_it_lives)
+        monkeypatch.setattr(facts, "OutsideHolders", while_it_lives)
         assert gather(p.pid).reasons == []
 
 

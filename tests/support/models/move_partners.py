@@ -39,7 +39,7 @@ def steps(rules: Rules, w: World) -> Iterator[Step[World]]:
 
 
 def _destination(rules: Rules, w: World) -> Iterator[Step[World]]:
-    """keeper.py: Keeper._take_in and _keep; keeping.py: KeeperBase._abort."""
+    """keeper.py: Keeper._receive_guest and _supervise; keeper_base.py: KeeperBase._abort."""
     word, rest = w.out[:1], w.out[1:]
     match w.keeper:
         case "prepares":
