@@ -177,7 +177,7 @@ class Config:
     # keep two CPUs busy for two seconds, until the next load report.
     starts: int = 8
     # Guards for checkpointed jobs (mosrun -A) that name none: the first available node of this list.  The guard stores replicas of their
-    # checkpoints and files, and takes them over if this machine stays down (docs/checkpoints.md).  Cost: disk space there.
+    # checkpoints and files, and takes them over if this machine stays down (docs/guards.md).  Cost: disk space there.
     checkpoint_on: tuple[str, ...] = ()
     # Seconds (10 to 86400) for which a host keeps the guest of a silent home, and a home waits for a silent host; the shorter of the two
     # nodes' counts.  Longer: guests survive long outages and a sleeping home; cost: a dead home's guests hold their memory for so long, and
