@@ -1,15 +1,17 @@
-"""Who is in the pool and how loaded they are, as state machines: datagrams and time go in, datagrams and changes come out.
+"""Pool membership, failure detection and load gossip (SWIM with Lifeguard), as pure state machines.
 
-``Pool`` (pool.py) is one node's whole view.  Nothing here opens a socket, reads a clock or draws chance of its own, so the daemon and the
-simulator (``omdev.poolsim``) run the very same code.
+Datagrams and time go in; datagrams and state changes come out. Nothing here opens a socket, reads a clock or has its own randomness, so
+the daemon and the simulator (``omdev.poolsim``) run the same code.
 
-timing      every interval, with its reason; our own preset and memberlist's published one
-message     what a datagram says, as plain objects; ``wire`` turns it into msgpack and back, versioned and append-only
-table       what is known of each node, as columns, so that ten thousand views of ten thousand nodes fit into one process
-loads       which load entries are worth sending: the freshest
-wanted      whose records we lack
-rumors      what changed (joined, suspect, dead, left), passed on a few times by everybody who hears it
-probes      SWIM's probes with Lifeguard's awareness of oneself
-suspicion   how long a node that does not answer may still show that it lives
-repair      digests that two nodes compare now and then, so that a rumour that was lost is found
+A *record* is the rarely changing description of a node, a *sample* its current load, a *rumour* a change of its state, and its
+*incarnation* the version that orders records and rumours. To *knock* is to test by TCP whether a silent node's kernel still responds.
+
+Read ``pool.py`` first, which is one node's whole view, then ``members.py`` for the state transitions. The other modules:
+
+* ``timing``: every interval with its reason.
+* ``message`` and ``wire``: the contents of a datagram, and their versioned, append-only encoding.
+* ``table``: what is known of each node, stored in columns.
+* ``probes`` and ``suspicion``: the failure detector, and the timeout of a suspect.
+* ``rumors``, ``urgent``, ``loads`` and ``wanted``: what to send next.
+* ``repair``: anti-entropy, which recovers lost rumours.
 """

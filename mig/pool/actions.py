@@ -1,4 +1,4 @@
-"""What the pool's machine tells its adapter to do."""
+"""The outputs of the pool's state machine, which the daemon or the simulator carries out."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Changed(NamedTuple):
 
 
 class Knock(NamedTuple):
-    """Try whether the kernel of this node takes a TCP connection, and tell :meth:`mig.pool.pool.Pool.knocked`."""
+    """A request to test whether this node's kernel accepts a TCP connection. The result goes to :meth:`mig.pool.pool.Pool.knocked`."""
 
     node: int
     to: tuple[str, int]
@@ -37,7 +37,7 @@ class Knock(NamedTuple):
 
 @dataclass
 class Actions:
-    """What to do after an input."""
+    """The messages to send, state changes to report and nodes to test by TCP after one input."""
 
     sends: list[Send] = field(default_factory=list)
     changes: list[Changed] = field(default_factory=list)

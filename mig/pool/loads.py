@@ -1,7 +1,7 @@
-"""Which load entries are worth sending: the freshest, because those are most likely news to the other.
+"""Choose which load samples to gossip: the freshest, because the receiver is least likely to have them.
 
-Samples are kept in buckets by the tenth of a second in which they were made, and travel in groups of one age, so that neither taking one
-in nor choosing a hundred of ten thousand sorts anything or makes a new object.
+Samples are kept in buckets by the tenth of a second in which they were taken, and are sent in groups of equal age. So neither adding one
+nor choosing a hundred out of ten thousand sorts anything or allocates an object.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from mig.pool.message import Group, Load, Sample
 from mig.pool.table import Table
 
 OLDEST = 255
-"""Tenths of a second; older samples are not passed on: whoever lacks such a one finds its node silent anyway."""
+"""The maximum age of a forwarded sample, in tenths of a second. A node with only older samples appears silent anyway."""
 _WRAPS = 18_000
-"""Tenths of a second after which the numbers of a silent node may have wrapped: its next sample is taken whatever its number."""
+"""Tenths of a second after which a silent node's sample numbers may have wrapped, so that its next sample is accepted regardless."""
 
 
 class Loads:
-    """The samples that one node knows, its own included.
+    """The load samples that one node knows, including its own.
 
-    Our own are numbered by the tenths of a second since ``epoch`` (of our own time), so that numbers grow over restarts as well.  They are
-    serial numbers of 16 bits (RFC 1982).
+    Its own samples are numbered by the tenths of a second since ``epoch``, so that the numbers keep growing across restarts. They are
+    16-bit serial numbers (RFC 1982).
     """
 
     def __init__(self, table: Table, me: int, epoch: int) -> None:
@@ -31,7 +31,7 @@ class Loads:
         self._buckets: dict[int, list[Sample]] = {}
 
     def publish(self, load: Load, tenths: int) -> None:
-        """A new sample of our own."""
+        """Record a new sample of this node's own load."""
         number = self._epoch + tenths & 0xFFFF
         if self._made is not None and not 0 < (number - self.mine.number) & 0xFFFF < 0x8000:
             number = self.mine.number + 1 & 0xFFFF  # two in one tenth
@@ -40,15 +40,15 @@ class Loads:
             del self._buckets[old]
 
     def own(self, tenths: int) -> Group:
-        """Our own sample."""
+        """Return this node's own sample, as a group with its age."""
         return min(max(tenths - (self._made or 0), 0), OLDEST), [self.mine]
 
     def take(self, groups: list[Group], tenths: int) -> tuple[list[Sample], list[int]]:
-        """Samples came in: which of them were news, and the ids that we have no record of."""
+        """Merge received samples. Return those that were new, and the IDs of nodes without a record."""
         samples, made, records = self.table.samples, self.table.made, self.table.records
         known = len(samples)
         news: list[Sample] = []
-        strangers: list[int] = []
+        unknown: list[int] = []
         for age, items in groups:
             when = tenths - age
             fresh: list[Sample] = []
@@ -63,23 +63,23 @@ class Loads:
                             continue
                     elif records[i] is None:
                         if i != self.me:
-                            strangers.append(i)
+                            unknown.append(i)
                         continue
                     samples[i] = s
                     made[i] = when
                     fresh.append(s)
                 elif i != self.me:
-                    strangers.append(i)
+                    unknown.append(i)
             if fresh:
                 news += fresh
                 if when in self._buckets:
                     self._buckets[when] += fresh
                 else:
                     self._buckets[when] = fresh
-        return news, strangers
+        return news, unknown
 
     def freshest(self, room: int, tenths: int) -> list[Group]:
-        """At most ``room`` samples in groups, the youngest first, our own among them."""
+        """Return at most ``room`` samples grouped by age, youngest first, starting with this node's own."""
         if room <= 0:
             return []
         out = [self.own(tenths)]
@@ -106,6 +106,6 @@ class Loads:
         return out
 
     def as_groups(self, news: list[Sample], tenths: int) -> list[Group]:
-        """Samples with their ages, to be passed on."""
+        """Pair each sample with its age, for forwarding."""
         made = self.table.made
         return [(min(max(tenths - made[s.id], 0), OLDEST), [s]) for s in news]

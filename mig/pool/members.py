@@ -1,11 +1,12 @@
-"""Who is alive, suspect, dead or gone: what records, rumours, signs of life and the end of patience make of the table.
+"""The membership state machine: how records, rumours, signs of life and timeouts make a node alive, suspect, dead or left.
 
-SWIM's order of claims: a greater incarnation wins; in the same one ``left`` and ``dead`` beat ``suspect`` beats ``alive``.  Only a node
-itself makes a new incarnation of itself, to refute a claim or because its record changed.  Beyond SWIM, evidence counts: a load entry that
-was made after the suspicion began, or any datagram of the node itself, clears it here, and a claim of death is not believed by whoever has
-fresher news, nor from one who was cut off himself, nor before its suspicion has lasted here or the node was asked in vain.  A load entry
-that was made after the death takes it back, and any datagram of the node itself: so a node that was cut off finds all others alive as soon
-as one of them tells of them, and none of them has to refute.
+Claims are ordered as in SWIM: a greater incarnation wins, and within one incarnation ``left`` and ``dead`` override ``suspect``, which
+overrides ``alive``. Only a node itself increases its incarnation, to refute a claim or because its record changed.
+
+Beyond SWIM, direct evidence counts. A load sample taken after a suspicion began, or any datagram from the node itself, clears the
+suspicion locally. A claim of death is not believed if fresher evidence exists, if its sender was partitioned off itself, or before the
+suspicion has run its time here or our own probe has failed. A sample taken after the death, or any datagram from the node, revives it.
+So a node that was partitioned off sees all others alive as soon as one of them gossips about them, and none of them has to refute.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from mig.pool.timing import Timing
 from mig.pool.wanted import Wanted
 
 _AFTER_DEATH = 1.0
-"""Seconds by which an entry must be younger than the death of its node: as much as ages may be wrong, and more."""
+"""Seconds by which a sample must postdate its node's death to revive it. This exceeds the error in sample ages."""
 _RECORD = operator.attrgetter(*(name for name, _ in wire.RECORD if name not in ("incarnation", "state")))
 
 
 class Members:
-    """The table, and every rule by which it changes."""
+    """The membership table of one node, and all the rules that change it."""
 
     def __init__(self, me: NodeInfo, timing: Timing) -> None:
         self.timing = timing
@@ -41,35 +42,35 @@ class Members:
         self.id, self.incarnation = me.id, me.incarnation
         self.clash = ""
         self.refuting = False
-        """Whether somebody spoke ill of us and we have to answer."""
+        """Whether another node has made a false claim about this one, which must be refuted."""
         self.changed_record = False
         self.wanted = Wanted()
         self._reviving: set[int] = set()
         self._returned: dict[int, float] = {}
-        """When nodes that we held for dead were heard again."""
+        """The time at which each node that was considered dead was heard from again."""
         self._left = False
         self._incarnations = 0
-        """How many we made in this life."""
+        """The number of incarnations that this node has made since it started."""
         self._own: NodeInfo = dataclasses.replace(me)
         self._words: tuple[object, ...] = ()
         self._next_death = math.inf
         self._judged: dict[int, Suspicion] = {}
-        """Suspicions that end with a death on our word; some are over already."""
+        """The suspicions that end with this node declaring a death; some may already be resolved."""
         self.told: dict[int, None] = {}
-        """Nodes of whose death we were told and that we have to ask, in the order of telling; some live or are dead by now."""
+        """The nodes reported dead that this node has yet to probe itself, in order of the reports; some may already be resolved."""
         self._lived: dict[int, float] = {}
-        """When nodes were seen alive of whose death we had been told, by many perhaps."""
+        """The time at which each node that had been reported dead was seen alive."""
         self._answering: dict[int, float] = {}
-        """When the kernel of a silent node has answered."""
+        """The time at which each silent node's kernel last accepted a TCP connection."""
         self.busy: dict[int, float] = {}
-        """Nodes that do not answer, though their kernels do, and since when we know that: no suspects yet."""
+        """The nodes whose daemon is silent although their kernel responds, and since when. They are not suspects yet."""
         self.look_at(me)
         self.changed_record = False
 
     # -- ourselves ----------------------------------------------------------------------------------------------------------------
 
     def look_at(self, me: NodeInfo) -> None:
-        """Our own entry as it is now: a changed record is a new incarnation."""
+        """Update this node's own entry from ``me``. A changed record starts a new incarnation."""
         words = (_RECORD(me), me.state == "left")
         if words == self._words:
             return
@@ -81,19 +82,19 @@ class Members:
         self.rumors.add(self.own())
 
     def own(self) -> Rumor:
-        """What we say of ourselves."""
+        """Return the rumour that this node spreads about itself."""
         return Rumor(self.id, self.incarnation, LEFT if self._left else ALIVE, self.id)
 
     def own_record(self) -> NodeInfo:
-        """Our own record, never changed once it is out."""
+        """Return this node's own record, which is never modified once it has been sent."""
         return self._own
 
     def young(self) -> bool:
-        """Whether our record is news that is worth its bytes: in the first incarnations of a life."""
+        """Return whether this node is in its first incarnations since starting, in which its record is worth sending unasked."""
         return self._incarnations < 2
 
     def known_record(self, node: int) -> NodeInfo | None:
-        """The record of a node if it is the newest that we have heard of, and the node is not gone."""
+        """Return a node's record if it is the newest known one and the node is neither dead nor left; otherwise None."""
         if node == self.id:
             return self._own
         t = self.table
@@ -116,10 +117,10 @@ class Members:
         self.incarnation = incarnation
         self._incarnations += 1
 
-    # -- what others say ----------------------------------------------------------------------------------------------------------
+    # -- from others --------------------------------------------------------------------------------------------------------------
 
     def record(self, now: float, r: NodeInfo, out: Actions) -> None:
-        """A record came in."""
+        """Merge a received record into the table."""
         if r.id == self.id:
             if (r.addr, r.port) != (self._own.addr, self._own.port) and r.boot != self._own.boot:
                 self.clash = r.addr
@@ -152,7 +153,7 @@ class Members:
             self.rumors.add(Rumor(r.id, r.incarnation, LEFT if r.state == "left" else ALIVE, r.id))
 
     def rumor(self, now: float, r: Rumor, out: Actions) -> bool:
-        """A rumour came in; whether it was news."""
+        """Merge a received rumour into the table, and return whether it was new."""
         if r.id == self.id:
             if not self._left and ((r.state != ALIVE and r.incarnation >= self.incarnation) or r.incarnation > self.incarnation):
                 self._refute(r.incarnation)
@@ -226,41 +227,43 @@ class Members:
             if now - self._lived.get(r.id, -math.inf) < surely:
                 return False
             hearsay = s is None or not s.own
-            if hearsay and (self._was_cut_off(now, r.by) or self._is_back(now, r.id) or not self._ripe(now, r, out)):
+            if hearsay and (self._was_cut_off(now, r.by) or self._is_back(now, r.id) or not self._suspicion_has_lasted(now, r, out)):
                 return False
         t.incarnations[r.id] = r.incarnation
         self._gone(now, r.id, DEAD, out)
         return True
 
-    def _ripe(self, now: float, r: Rumor, out: Actions) -> bool:
-        """Whether we are told of a death after a suspicion that was long enough for all who live to be heard of.  If not, we ask it
-        ourselves, and it has the rest of that time where we do not come to that: the teller may have been cut off from us, and we not
-        know it yet."""
+    def _suspicion_has_lasted(self, now: float, r: Rumor, out: Actions) -> bool:
+        """Return whether a reported death follows a suspicion that lasted long enough here for any live node to be heard from.
+
+        If not, queue the node for a probe of our own, and give it the rest of that time in case the probe does not happen. The reporter
+        may be on the other side of a partition that we have not noticed yet.
+        """
         t = self.table
         shortest, longest = self.timing.suspicion(t.size())
-        s, patience = t.suspects.get(r.id), shortest
+        s, timeout = t.suspects.get(r.id), shortest
         if s is None:
             self._begin(now, r.id, r.by, out)
-            s, patience = t.suspects[r.id], longest
-        if not s.told and now < s.since + patience:
+            s, timeout = t.suspects[r.id], longest
+        if not s.told and now < s.since + timeout:
             s.told = True
             self._judged[r.id] = s
             self.told[r.id] = None
-            self._deadline(s, s.since + patience)
+            self._deadline(s, s.since + timeout)
         return not s.told
 
     def _was_cut_off(self, now: float, node: int) -> bool:
-        """Whether we hold it for dead, or did so a moment ago: it could not hear us either, and has buried all on our side."""
+        """Return whether we consider ``node`` dead or recently did. It could not hear us either, so it has declared our side dead."""
         return (self.table.knows(node) and self.table.states[node] == DEAD) or self._is_back(now, node)
 
     def _is_back(self, now: float, node: int) -> bool:
-        """Whether it was dead for us a moment ago, and still is for others."""
+        """Return whether ``node`` came back from the dead so recently that others may still consider it dead."""
         return now - self._returned.get(node, -math.inf) < self.timing.returned_s
 
     # -- what we see ourselves ----------------------------------------------------------------------------------------------------
 
     def suspect(self, now: float, node: int, out: Actions) -> None:
-        """A probe of ours was not answered, not even through others."""
+        """Suspect a node that answered neither our probe nor the indirect ones."""
         t = self.table
         if self._is_busy(now, node) or not t.knows(node) or t.states[node] > SUSPECT:
             return
@@ -270,14 +273,14 @@ class Members:
                 s.own = True
                 self._deadline(s, now)  # as others have found before us
             else:
-                self._ours(now, node, s)
+                self._adopt_suspicion(now, node, s)
         if news:
             stalled = now - self._answering.pop(node, -math.inf) < 2 * self.timing.probe_s and self.knocked(now, node, True)
             state = STALLED if stalled or t.suspects[node].stalled else SUSPECT
             self.rumors.add(Rumor(node, t.incarnations[node], state, self.id))
 
     def _is_busy(self, now: float, node: int) -> bool:
-        """Its kernel answers, and its daemon has not been silent for long."""
+        """Return whether a node's kernel responds and its daemon has been silent only briefly, so that it is not suspected yet."""
         t = self.table
         if t.knows(node) and t.states[node] == ALIVE and now - self._answering.get(node, -math.inf) < 2 * self.timing.probe_s:
             since = max(self.busy.setdefault(node, now), t.made[node] / 10)  # others may have heard it meanwhile
@@ -287,16 +290,16 @@ class Members:
         return False
 
     def alone(self, now: float, out: Actions) -> None:
-        """Nobody at all has been heard: we are cut off, and probing one after another would take long to find it out."""
+        """Suspect all nodes at once after hearing from none: this node is partitioned off, and probing each in turn would be slow."""
         for node in list(self.table.up()):
             if node not in self.table.suspects:
                 self._begin(now, node, self.id, out)
             s = self.table.suspects[node]
-            self._ours(now, node, s)
+            self._adopt_suspicion(now, node, s)
             self._deadline(s, min(s.deadline, now + self.timing.suspect_s))
 
     def next_told(self) -> int | None:
-        """Whom to ask now of those of whose death we were told."""
+        """Return the next node that was reported dead and still needs a probe of our own, or None."""
         while self.told:
             node = next(iter(self.told))
             del self.told[node]
@@ -305,12 +308,14 @@ class Members:
         return None
 
     def dying(self, now: float, node: int) -> bool:
-        """Whether it is dead soon on our word, so that we go on asking it."""
+        """Return whether this node will soon declare ``node`` dead, and should therefore keep probing it."""
         s = self.table.suspects.get(node)
         return s is not None and s.own and now < s.deadline <= now + self.timing.suspicion(self.table.size())[1]
 
     def knocked(self, now: float, node: int, answered: bool) -> bool:
-        """Its kernel answered, or did not; whether that is to be told."""
+        """Record whether a node's kernel accepted a TCP connection. Return whether the node has newly become stalled, which must be
+        gossiped.
+        """
         s = self.table.suspects.get(node)
         if s is None:
             if answered:
@@ -327,17 +332,17 @@ class Members:
         return False
 
     def confirm(self, now: float, node: int, out: Actions) -> None:
-        """Tell that a node is stalled, not gone."""
+        """Spread the rumour that a node is stalled rather than dead."""
         self.rumors.add(Rumor(node, self.table.incarnations[node], STALLED, self.id))
 
     def alive(self, now: float, node: int, out: Actions) -> None:
-        """It answered us itself."""
+        """Clear the suspicion of a node that has answered our probe."""
         self.busy.pop(node, None)
         if self.timing.evidence and self.table.knows(node) and self.table.states[node] == SUSPECT:
-            self._lives(now, node, out)
+            self._mark_alive(now, node, out)
 
     def signs_of_life(self, now: float, fresh: list[Sample], sender: int, out: Actions) -> None:
-        """Samples that were news, and the datagram itself."""
+        """Clear suspicions and deaths that the ``fresh`` samples, or the datagram from ``sender`` itself, disprove."""
         t = self.table
         if not self.timing.evidence:
             return
@@ -346,9 +351,9 @@ class Members:
         if t.suspects:
             for node in [e.id for e in fresh if e.id in t.suspects]:
                 if t.made[node] > t.suspects[node].since * 10 + 1:
-                    self._lives(now, node, out)
+                    self._mark_alive(now, node, out)
             if sender in t.suspects:
-                self._lives(now, sender, out)
+                self._mark_alive(now, sender, out)
         if t.gone:
             for node in [e.id for e in fresh if e.id in t.gone and t.states[e.id] == DEAD]:
                 if t.made[node] > (t.gone[node] + _AFTER_DEATH) * 10:
@@ -357,7 +362,9 @@ class Members:
                 self._back(now, sender, out)
 
     def shift(self, tenths: int) -> None:
-        """We were away for so long: nobody is older or more suspect for it, and what we asked before says nothing."""
+        """Compensate for this node having been suspended for ``tenths`` tenths of a second: no node ages, and our earlier probes are
+        void.
+        """
         self.table.shift(tenths)
         self.busy.clear()
         for s in self.table.suspects.values():
@@ -366,11 +373,11 @@ class Members:
         self._next_death = min((s.deadline for s in self._judged.values()), default=self._next_death)
 
     def due(self) -> float:
-        """When a suspicion ends or something is to be forgotten."""
+        """Return the next time at which a suspicion expires or a departed node is to be forgotten."""
         return self._next_death
 
     def expired(self, now: float, out: Actions) -> list[int]:
-        """Time has passed: those that are dead now."""
+        """Declare dead the suspects whose time is up, forget long-departed nodes, and return the newly dead."""
         if now < self._next_death:
             return []
         t = self.table
@@ -399,8 +406,8 @@ class Members:
         if self._judges(s):
             self._judged[node] = s
 
-    def _ours(self, now: float, node: int, s: Suspicion) -> None:
-        """We asked it in vain: what we had only heard begins anew, so that it has time to answer us."""
+    def _adopt_suspicion(self, now: float, node: int, s: Suspicion) -> None:
+        """Adopt a suspicion known only by rumour after our own probe failed, restarting its timer so that the node can answer us."""
         if not s.own and not self.timing.hearsay:
             s.own, s.since = True, now
             self._judged[node] = s
@@ -408,7 +415,7 @@ class Members:
             self._deadline(s, max(s.deadline, now + shortest))
 
     def _judges(self, s: Suspicion) -> bool:
-        """Whether it dies on our word when its time is over: hearsay may be long refuted, and its refutation lost."""
+        """Return whether this node declares the death when the suspicion expires. A mere rumour may have a refutation that was lost."""
         return s.own or s.told or self.timing.hearsay
 
     def _deadline(self, s: Suspicion, when: float) -> None:
@@ -426,10 +433,10 @@ class Members:
     def _back(self, now: float, node: int, out: Actions) -> None:
         self._returned[node] = now
         self._reviving.discard(node)
-        self._lives(now, node, out)
+        self._mark_alive(now, node, out)
 
-    def _lives(self, now: float, node: int, out: Actions) -> None:
-        """We have seen that it does, so we tell nobody any more that it does not: it would have to refute, and all to learn of that."""
+    def _mark_alive(self, now: float, node: int, out: Actions) -> None:
+        """Mark a node alive on direct evidence, and stop spreading rumours against it, which would force a needless refutation."""
         self.rumors.take_back(node)
         if (s := self.table.suspects.get(node)) is not None and s.told:
             self._lived[node] = now

@@ -1,4 +1,4 @@
-"""What a datagram says, as plain objects.  ``wire`` gives it its form, and says what has room in one."""
+"""The contents of a gossip datagram, as plain objects. ``wire`` encodes them and knows how much fits into one datagram."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from typing import NamedTuple
 from mig.model import NodeInfo
 
 HELLO, NEWS, PING, ACK, ASK, NACK, REPAIR = range(1, 8)
-"""Kinds.  HELLO wants an answer; PING, ACK, ASK (probe another one for me) and NACK (it did not answer me either) are probes; REPAIR
-carries a digest; NEWS is everything else.  A kind that is unknown is read as NEWS: whatever rides on it is still good."""
+"""The kinds of message. HELLO requests a reply. PING, ACK, ASK (probe another node for me) and NACK (it did not answer me either) are
+probes. REPAIR carries a digest, and NEWS is everything else. An unknown kind is treated as NEWS, so its piggybacked data still counts.
+"""
 
 ALIVE, SUSPECT, DEAD, LEFT, STALLED = range(5)
-"""States of a node.  STALLED on the wire only: a suspect whose kernel answers.  Numbers are for ever."""
+"""The states of a node. STALLED, a suspect whose kernel responds, appears only on the wire. The numbers must never change."""
 NAMES = ("alive", "suspect", "dead", "left", "suspect")
 
 ACCEPTING = 1
 """Bit of ``Load.flags``; bits 1 and 2 are the pool state (0 unknown, 1 in, 2 leaving, 3 out), bits 3 to 7 the memory that nothing uses."""
 UNUSED_SHIFT, UNUSED_STEPS = 3, 30
-"""0 there: not told; n: (n - 1)/30 of the node's memory.  A picture needs no more, and no sample grows by it."""
+"""The encoding of unused memory in ``Load.flags``: 0 is unknown, and n is (n - 1)/30 of the node's memory. That suffices for display and
+adds no bytes to a sample.
+"""
 
 
 class Load(NamedTuple):
@@ -33,7 +36,7 @@ class Load(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """A load as its node has told it, never changed on its way: whose, which one (16 bits, a serial number), and what."""
+    """One load report of node ``id``, with a 16-bit serial ``number``. It is forwarded unchanged."""
 
     id: int
     number: int
@@ -45,7 +48,7 @@ Group = tuple[int, list[Sample]]
 
 
 class Rumor(NamedTuple):
-    """Something that changed: ``id`` is ``state`` in its ``incarnation``, says ``by``."""
+    """A claim by node ``by`` that node ``id`` is in ``state`` in its ``incarnation``."""
 
     id: int
     incarnation: int
@@ -63,7 +66,7 @@ class Digest(NamedTuple):
 
 @dataclass(slots=True)
 class Message:
-    """One datagram.  ``sender`` is the id under the seal."""
+    """One gossip datagram. ``sender`` is the authenticated ID of the sending node."""
 
     kind: int
     sender: int = 0

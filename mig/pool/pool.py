@@ -1,7 +1,7 @@
-"""One node's view of its pool: fed with datagrams and time, it returns what to send, whom to knock at, and what has changed.
+"""One node's view of its pool: takes datagrams and time, and returns messages to send, nodes to test by TCP, and state changes.
 
-``now`` is any clock in seconds that never goes back; it should go on while the machine sleeps, so that a suspended node knows that it was
-away.  Everything else that could surprise (chance, network) comes in from outside as well.
+``now`` is in seconds on any monotonic clock. It should keep running during suspend, so that a suspended node notices its absence.
+Randomness and the network are supplied by the caller too.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from mig.pool.urgent import Urgent
 __all__ = ["GROUP", "Actions", "Changed", "Knock", "Pool", "Send", "Timing"]
 
 _ANSWERS = 8
-"""Nodes that answer a hello to the group, on average: all of a large pool would be a storm."""
+"""The average number of nodes that answer a multicast hello. Answers from all of a large pool would be a storm."""
 _HELLOS = 4
-"""Hellos to the group of all nodes together in ``hello_s``: everybody hears each of them."""
+"""The number of multicast hellos that all nodes together send in ``hello_s``. Every node receives each of them."""
 _PASS_ON = 3
-"""Random nodes to which urgent news are passed on: e^-3 of all do not hear them so, and soon after otherwise."""
+"""The number of random nodes to which urgent news is forwarded. A fraction e^-3 of the pool misses it, and learns it by normal gossip."""
 _WANTED = 32
 """Records asked for in one datagram."""
 _BURST = 8
-"""Datagrams with records in answer to one."""
+"""The maximum number of datagrams with records sent in reply to one request."""
 
 
 class Pool:
-    """The machine.  Inputs are :meth:`tick`, :meth:`datagram`, :meth:`urgent` and :meth:`knocked`."""
+    """The gossip state machine of one node. Its inputs are :meth:`tick`, :meth:`datagram`, :meth:`urgent` and :meth:`knocked`."""
 
     def __init__(self, me: NodeInfo, seeds: Iterable[tuple[str, int]], timing: Timing, rng: random.Random, now: float) -> None:
         self.seeds, self.timing, self.rng = list(seeds), timing, rng
@@ -66,20 +66,20 @@ class Pool:
         return sorted([dataclasses.replace(self.me, age_s=0.0), *(self.table.info(i, t) for i in self.table.ids)], key=lambda n: n.id)
 
     def records(self) -> list[NodeInfo]:
-        """What seldom changes of all known nodes, ourselves included: cheaper than :meth:`nodes`."""
+        """Return the records of all known nodes, including this one, without their loads. Cheaper than :meth:`nodes`."""
         return [self.me, *(self.table.record(i) for i in self.table.ids)]
 
     def due(self) -> float:
-        """When :meth:`tick` is wanted next."""
+        """Return the time at which :meth:`tick` must next be called."""
         own = min(self._hello_due, self._gossip_due, self._probe_due, self._repair_due)
         return min(own, self.probes.due(), self.members.due(), self.news.due())
 
     # -- inputs -------------------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float, me: NodeInfo) -> Actions:
-        """Time has passed; ``me`` is our own fresh entry."""
+        """Run everything that is due at ``now``. ``me`` is this node's current entry."""
         out = Actions()
-        self._look_at_ourselves(now, me)
+        self._update_self(now, me)
         for node in self.members.expired(now, out):
             self._at_once(now, [Rumor(node, self.table.incarnations[node], DEAD, self.me.id)], [], out, but=node)
         if now >= self.news.due():
@@ -96,12 +96,12 @@ class Pool:
             if probe := self.probes.start(now):
                 self._to(*probe, out)
                 self._with_loads(now, probe[1])
-        self._look_at_probes(now, out)
+        self._advance_probes(now, out)
         self._verify(now, out)
         if now - self._heard > self.timing.suspect_s and self.timing.evidence:
             self._heard = now
             self.members.alone(now, out)
-            # on our side of a cut there may be a few others, whom we seldom meet among those that are gone: whoever answers is cleared
+            # A few other nodes may be on our side of the partition, and random probes would rarely find them. Each that answers is cleared.
             for node in self.table.up():
                 self._send(node, Message(PING), out)
         if now >= self._repair_due:
@@ -110,9 +110,9 @@ class Pool:
         return out
 
     def urgent(self, now: float, me: NodeInfo) -> Actions:
-        """Our own entry changed in a way that others must know at once (blocked, a login, leaving)."""
+        """Announce at once a change of this node's entry that cannot wait, such as a block, a login or leaving."""
         out = Actions()
-        self._look_at_ourselves(now, me)
+        self._update_self(now, me)
         self.loads.publish(load_of(me), int(now * 10))
         rumors = [self.members.own()] if me.state == "left" else []
         up = self.table.up()
@@ -124,7 +124,7 @@ class Pool:
         return out
 
     def knocked(self, now: float, node: int, answered: bool) -> Actions:
-        """Whether the kernel of a node answered."""
+        """Handle the result of a :class:`Knock`: whether the node's kernel accepted a TCP connection."""
         out = Actions()
         self._wake(now)
         if self.members.knocked(now, node, answered):
@@ -132,7 +132,7 @@ class Pool:
         return out
 
     def datagram(self, now: float, source: tuple[str, int], m: Message, *, group: bool = False) -> Actions:
-        """A message came in."""
+        """Handle a message received from ``source``. ``group`` says that it came by multicast."""
         out = Actions()
         self._wake(now)
         for r in m.records:
@@ -145,12 +145,12 @@ class Pool:
             return out  # our own hello to the group; another one's record with our id was seen above
         news = [r for r in m.rumors if self.members.rumor(now, r, out)]
         tenths = int(now * 10)
-        fresh, strangers = self.loads.take(m.loads, tenths) if m.loads else ([], [])
+        fresh, unknown = self.loads.take(m.loads, tenths) if m.loads else ([], [])
         self.members.signs_of_life(now, fresh, m.sender, out)
         if m.urgent and (news or fresh):
             self._at_once(now, news, fresh, out, but=m.sender)
         self._answer(now, source, m, out, group=group)
-        self._tell_and_ask(now, source, m, strangers, out)
+        self._exchange_records(now, source, m, unknown, out)
         self._verify(now, out)
         if news or m.records:
             self._hurry(now)
@@ -168,7 +168,7 @@ class Pool:
             self._heard = now
         self._ticked = now
 
-    def _look_at_ourselves(self, now: float, me: NodeInfo) -> None:
+    def _update_self(self, now: float, me: NodeInfo) -> None:
         self._wake(now)
         self.me = me
         self.members.look_at(me)
@@ -199,22 +199,24 @@ class Pool:
                 self._send(node, m, out)
 
     def _interval(self) -> float:
-        """Seconds between two datagrams with news."""
+        """Return the seconds between two gossip datagrams."""
         if not wire.all_fit(self.table.size()):
             return self.timing.gossip_s / self.timing.fanout
-        at_rest = self._probes_tell() and not self.members.rumors
+        at_rest = self._probes_carry_loads() and not self.members.rumors
         return self.timing.gossip_s / (1 if at_rest else self.timing.small_fanout)
 
-    def _probes_tell(self) -> bool:
-        """Where all loads fit into one datagram, probes and their answers carry them too: half as many datagrams, each way."""
+    def _probes_carry_loads(self) -> bool:
+        """Return whether probes and their replies carry the loads, as they do if all loads fit into one datagram. That halves the
+        traffic.
+        """
         return self.timing.loads and wire.all_fit(self.table.size())
 
     def _hurry(self, now: float) -> None:
-        """There may be a rumour to tell."""
-        if self._probes_tell():
+        """Bring the next gossip forward, because there may be a new rumour to spread."""
+        if self._probes_carry_loads():
             self._gossip_due = min(self._gossip_due, now + self._interval())
 
-    def _look_at_probes(self, now: float, out: Actions) -> None:
+    def _advance_probes(self, now: float, out: Actions) -> None:
         if now < self.probes.due():
             return
         sends, knocks, silent = self.probes.look(now)
@@ -230,7 +232,7 @@ class Pool:
             self._hurry(now)
 
     def _verify(self, now: float, out: Actions) -> None:
-        """Ask those of whose death we were told."""
+        """Probe the nodes that others have reported dead."""
         while self.members.told and self.probes.room(now) and (node := self.members.next_told()) is not None:
             self._send(*self.probes.verify(now, node), out)
 
@@ -271,24 +273,24 @@ class Pool:
         if not held:
             return
         reply = Message(REPAIR, number=1)
-        if m.number == 0:  # the first of two: he compares ours as well
+        if m.number == 0:  # the first message of the exchange: send our digest back for comparison
             d = m.digest
             reply.digest = d._replace(sums=repair.sums(self.table, self.members.own(), d.buckets, d.first, len(d.sums)))
         self.rng.shuffle(held)
         reply.rumors = held[: wire.rumors_that_fit(reply)]
         out.sends.append(Send(source, reply))
 
-    def _tell_and_ask(self, now: float, source: tuple[str, int], m: Message, strangers: list[int], out: Actions) -> None:
-        """Answer what is wanted; ask for what we lack; tell one whom we hold for dead that we do."""
+    def _exchange_records(self, now: float, source: tuple[str, int], m: Message, unknown: list[int], out: Actions) -> None:
+        """Send the requested records, request the missing ones, and tell a sender that we consider dead or left, so that it can refute."""
         if m.wants:
             self._give(source, m.wants, out)
         if not self.table.knows(m.sender):
-            strangers.append(m.sender)
+            unknown.append(m.sender)
         elif self.table.states[m.sender] in (DEAD, LEFT):
             accusation = Rumor(m.sender, self.table.incarnations[m.sender], self.table.states[m.sender], self.me.id)
             out.sends.append(Send(source, Message(NEWS, rumors=[accusation], records=[self.members.own_record()])))
         wanted = self.members.wanted
-        for i in strangers:
+        for i in unknown:
             wanted.add(i)
         if wanted and (ask := wanted.ask(now, _WANTED)):
             out.sends.append(Send(source, Message(NEWS, wants=ask)))
@@ -316,7 +318,7 @@ class Pool:
         self.members.refuting = False
         up = self.table.up()
         to = [self.table.address(i) for i in self.rng.sample(up, min(len(up), 2 * _PASS_ON))]
-        for a in dict.fromkeys([*to, source]):  # no set: its order would be chance of our own
+        for a in dict.fromkeys([*to, source]):  # not a set, whose order would be nondeterministic
             m = Message(NEWS, urgent=True, rumors=[self.members.own()], records=[self.members.own_record()])
             m.loads = [self.loads.own(int(now * 10))]
             out.sends.append(Send(a, m))
@@ -340,7 +342,7 @@ class Pool:
                 self._send(node, m, out)
 
     def _fill(self, m: Message, now: float, *, own_record: bool = False) -> None:
-        """Load a message with as much news as has room."""
+        """Add as many rumours and load samples to a message as fit."""
         if own_record:
             m.records.append(self.members.own_record())
         m.rumors += self.members.rumors.take(min(8, wire.rumors_that_fit(m)), self._limit())
@@ -350,15 +352,17 @@ class Pool:
             m.loads = self.loads.freshest(wire.loads_that_fit(m), int(now * 10))
 
     def _with_loads(self, now: float, m: Message) -> None:
-        if self._probes_tell():
+        if self._probes_carry_loads():
             m.loads = self.loads.freshest(wire.loads_that_fit(m), int(now * 10))
 
     def _limit(self) -> int:
         return self.timing.transmissions(self.table.size())
 
     def _to(self, node: int, m: Message, out: Actions) -> None:
-        """A probe, or an answer to one, with rumours on its back; the one about its receiver first, so that he can refute it.  Whoever is
-        dead as others say gets none: most would be lost, and an answer will do."""
+        """Send a probe or its reply with piggybacked rumours, first any about the receiver so that it can refute.
+
+        A node that was reported dead gets no rumours, because most would be lost and a reply is all that is needed.
+        """
         if not self.table.knows(node):
             return  # a probe for somebody of whom we have no record
         s = self.table.suspects.get(node)

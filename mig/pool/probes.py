@@ -1,7 +1,7 @@
-"""SWIM's probes: ask one node whether it lives; if it does not answer, have others ask it; only then suspect it.
+"""SWIM's failure detector: probe one node directly, then indirectly through others, and only then suspect it.
 
-Das, Gupta, Motivala: *SWIM*, DSN 2002, with Lifeguard's awareness of oneself: a node that gets no answers from anybody, not even the "no"
-of its helpers, is itself the slow one, and becomes more patient.
+See Das, Gupta, Motivala: *SWIM*, DSN 2002. Lifeguard's local health awareness is added: a node that gets no replies at all, not even the
+NACKs of its helpers, is probably slow itself and lengthens its timeouts.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from mig.pool.timing import Timing
 from mig.records import record
 
 PATIENT = 8
-"""Awareness stays below: probes then take nine times as long."""
+"""The maximum local health awareness, at which probes take nine times as long."""
 _VERIFIED = 10
-"""Nodes at once that we ask because others say that they are dead: when half of a large pool is lost, thousands wait for it."""
+"""The maximum number of concurrent probes of nodes reported dead. Thousands are queued when half of a large pool is lost."""
 _VERIFY_S = 0.02
-"""Seconds between two of them, as a mean: those who live answer at once, and their answers tell of more deaths."""
+"""The mean interval in seconds between such probes. Live nodes answer at once, and their replies report more deaths."""
 _VERIFY_BURST = 20
-"""So many of them may follow each other without a pause, after a rest: a few deaths are looked into at once."""
+"""The number of such probes that may be sent back to back after an idle period, so that a few deaths are verified at once."""
 
 
 @record()
 class _Probe:
     target: int
-    patience: float
-    """When others are asked."""
+    indirect_at: float
+    """The time at which indirect probes are requested."""
     end: float
     again: float
-    """When it is sent once more."""
+    """The time at which the ping is retransmitted."""
     pause: float
     asked: int = 0
     refused: int = 0
     told: bool = False
-    """Others say that it is dead."""
+    """Whether the target was reported dead by others."""
 
 
 @record()
@@ -49,7 +49,7 @@ class _Relay:
 
 
 class Probes:
-    """The probes of one node.  What it returns is to be sent to a node id."""
+    """The probes that one node has in progress. Methods return messages to send, each with the receiver's node ID."""
 
     def __init__(self, table: Table, timing: Timing, rng: random.Random) -> None:
         self.table, self.timing, self.rng = table, timing, rng
@@ -61,30 +61,32 @@ class Probes:
         self._verify_next = -math.inf
 
     def due(self) -> float:
-        """When something of ours ends; infinity when nothing is under way."""
+        """Return the next deadline of any probe, or infinity if none is in progress."""
         if not self._probes and not self._relays:
             return math.inf
-        ends = [min(p.again, p.end if p.asked else p.patience) for p in self._probes.values()]
+        ends = [min(p.again, p.end if p.asked else p.indirect_at) for p in self._probes.values()]
         return min(ends + [r.end for r in self._relays.values()], default=math.inf)
 
     def start(self, now: float, suspect: int | None = None) -> tuple[int, Message] | None:
-        """A new probe, of a suspect or of whose turn it is; None when there is nobody."""
+        """Start a probe of ``suspect``, or of the next node in turn. Return the target and the ping, or None if there is no node."""
         target = self._choose() if suspect is None else suspect
         if target is None:
             return None
         return self._begin(now, target, 1 + self.awareness, told=False)
 
     def verify(self, now: float, node: int) -> tuple[int, Message]:
-        """A probe of a node that is dead as others say.  They have had helpers and were patient: we need neither."""
+        """Start a probe of a node that was reported dead. It needs no helpers or extended timeout, because the reporter already used
+        both.
+        """
         self._verify_next = max(self._verify_next, now - _VERIFY_BURST * _VERIFY_S) + _VERIFY_S
         return self._begin(now, node, 1, told=True)
 
     def room(self, now: float) -> bool:
-        """Whether one more may be verified now."""
+        """Return whether the rate limit allows another :meth:`verify` now."""
         return now >= self._verify_next and sum(p.told for p in self._probes.values()) < _VERIFIED
 
     def look(self, now: float) -> tuple[list[tuple[int, Message]], list[int], list[int]]:
-        """Time has passed: messages to send, nodes to knock at, and nodes that did not answer."""
+        """Advance the probes to ``now``. Return the messages to send, the nodes to test by TCP, and the nodes that did not answer."""
         sends: list[tuple[int, Message]] = []
         knocks: list[int] = []
         silent: list[int] = []
@@ -92,7 +94,7 @@ class Probes:
             if now >= p.again and now < p.end:
                 sends.append((p.target, Message(PING, number=n)))
                 p.again = now + p.pause
-            if not p.asked and now >= p.patience:
+            if not p.asked and now >= p.indirect_at:
                 helpers = [] if p.told else self._helpers(p.target)
                 sends += [(h, Message(ASK, number=n, subject=p.target)) for h in helpers]
                 p.asked = max(1, len(helpers))
@@ -110,7 +112,7 @@ class Probes:
         return sends, knocks, silent
 
     def asked(self, now: float, m: Message) -> tuple[int, Message] | None:
-        """Somebody asks us to probe ``m.subject`` for him."""
+        """Handle an ASK: probe ``m.subject`` on behalf of the sender."""
         if not self.table.knows(m.subject) or len(self._relays) > 1000:
             return None
         n = self._next()
@@ -118,7 +120,7 @@ class Probes:
         return m.subject, Message(PING, number=n)
 
     def answered(self, m: Message) -> tuple[int, Message] | None:
-        """An ACK or NACK: perhaps to be passed on to whom we asked for."""
+        """Handle an ACK or NACK. Return the ACK to forward if the probe was on another node's behalf."""
         if m.kind == NACK:
             if p := self._probes.get(m.number):
                 p.refused += 1
@@ -130,7 +132,7 @@ class Probes:
         return None
 
     def slept(self) -> None:
-        """We were away: what was under way says nothing."""
+        """Discard the probes in progress after this node was suspended, because their timeouts mean nothing."""
         self._probes.clear()
         self._relays.clear()
         self.awareness = min(PATIENT, self.awareness + 1)
@@ -157,7 +159,7 @@ class Probes:
         return best
 
     def _turn(self) -> int | None:
-        """The next node of the round: everybody once, in an order of our own."""
+        """Return the next node in the round-robin, which visits each node once in a random order."""
         for _ in range(2):
             for node in self._round:
                 if self.table.knows(node) and self.table.states[node] <= 1:
@@ -166,7 +168,7 @@ class Probes:
         return None
 
     def _permuted(self, nodes: list[int]) -> Iterator[int]:
-        """A pseudo-random order without a list of its own: steps of a length that has no divisor in common with the count."""
+        """Yield ``nodes`` in a pseudo-random order without copying the list, using a stride that is coprime to its length."""
         count = len(nodes)
         if not count:
             return

@@ -1,7 +1,7 @@
-"""Digests that two nodes compare now and then: what a lost rumour left different is found and told again.
+"""Anti-entropy: two nodes periodically compare digests of their tables, and resend what a lost rumour left different.
 
-Members fall into buckets by id; a bucket's sum covers id, incarnation and presence of its members.  Only differing buckets are talked
-about, so that equal tables cost one datagram.
+Members are assigned to buckets by ID, and a bucket's sum covers the ID, incarnation and presence of its members. Only differing buckets
+are exchanged, so equal tables cost one datagram.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def digest(table: Table, me: Rumor, part: int) -> Digest:
 
 
 def sums(table: Table, me: Rumor, buckets: int, first: int, width: int) -> tuple[int, ...]:
-    """Sums of the buckets of a window, over everybody who is not gone."""
+    """Return the sum of each bucket in a window, over all nodes that are alive or suspect."""
     out = [0] * width
     for i in _inside(table, buckets, first, width):
         b = i % buckets - first
@@ -41,7 +41,7 @@ def sums(table: Table, me: Rumor, buckets: int, first: int, width: int) -> tuple
 
 
 def differing(table: Table, me: Rumor, theirs: Digest) -> list[Rumor]:
-    """What we hold of the members in the buckets in which we differ."""
+    """Return our state, as rumours, of every member in the buckets where our sums differ from ``theirs``."""
     ours = sums(table, me, theirs.buckets, theirs.first, len(theirs.sums))
     bad = {theirs.first + n for n, (a, b) in enumerate(zip(ours, theirs.sums, strict=True)) if a != b}
     if not bad:
@@ -53,7 +53,7 @@ def differing(table: Table, me: Rumor, theirs: Digest) -> list[Rumor]:
 
 
 def _inside(table: Table, buckets: int, first: int, width: int) -> Iterable[int]:
-    """Everybody in a window who is not gone: of a large pool a small part, found without looking at the others."""
+    """Return the alive and suspect nodes in a window of buckets, without scanning the rest of a large pool."""
     if width == buckets:
         return table.up()
     known = len(table.states)

@@ -1,8 +1,8 @@
-"""How long a node that does not answer may still show that it lives.
+"""The suspicion timeout: how long an unresponsive node has to prove that it is alive.
 
-Lifeguard (Dadgar, Phillips, Currey: *Lifeguard: Local Health Awareness for More Accurate Failure Detection*, DSN-W 2018): the first
-suspicion runs for the longest time; each independent confirmation shortens it, the shortest is reached with ``EXPECTED`` of them.  In a
-pool that is too small to give so many, the shortest holds at once.
+This follows Lifeguard (Dadgar, Phillips, Currey: *Lifeguard: Local Health Awareness for More Accurate Failure Detection*, DSN-W 2018). A
+new suspicion has the longest timeout. Each independent confirmation shortens it, and ``EXPECTED`` confirmations reach the shortest. In a
+pool too small to supply that many, the shortest applies at once.
 """
 
 from __future__ import annotations

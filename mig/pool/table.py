@@ -1,6 +1,7 @@
-"""What one node knows of all nodes, as columns indexed by id.
+"""One node's membership table, stored as columns indexed by node ID.
 
-Columns instead of objects: a pool of 10,000 nodes has 10,000 such tables in a simulation.  Records and loads are shared, never changed.
+Columns are used instead of objects because a simulation of 10,000 nodes has 10,000 such tables. Records and samples are shared and
+immutable.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ POOL_STATES = ("", "in", "leaving", "out")
 
 
 class Table:
-    """All columns.  ``made`` is in tenths of a second of our own time."""
+    """The known state of all other nodes. ``made`` is the time of each node's latest sample, in tenths of a second on our clock."""
 
     def __init__(self) -> None:
         self.ids: list[int] = []
-        """Everybody of whom we have a record, without ourselves."""
+        """The IDs of all nodes with a record, excluding this node."""
         self.records: list[NodeInfo | None] = []
         self.samples: list[Sample | None] = []
         self.made = array("i")
@@ -29,14 +30,14 @@ class Table:
         self.incarnations: list[int] = []
         self.suspects: dict[int, Suspicion] = {}
         self.elsewhere: dict[int, str] = {}
-        """Where we reach nodes that do not answer us at the address which they tell."""
+        """The addresses at which we reach nodes that do not answer at their advertised address."""
         self.gone: dict[int, float] = {}
         """Dead and left nodes, and since when; those that are gone longest first."""
         self._up: list[int] | None = None
         self._lent = False  # somebody goes on reading the list
 
     def grow(self, node: int) -> None:
-        """Make room for this id."""
+        """Extend the columns to cover this node ID."""
         more = node + 1 - len(self.states)
         if more > 0:
             self.records += [None] * more
@@ -46,17 +47,19 @@ class Table:
             self.incarnations += [0] * more
 
     def knows(self, node: int) -> bool:
-        """Whether there is a record."""
+        """Return whether the table has a record of ``node``."""
         return node < len(self.records) and self.records[node] is not None
 
     def up(self) -> list[int]:
-        """Nodes that are alive or suspect, by id.  Not to be changed, nor kept: it changes with them; see :meth:`up_as_it_is`."""
+        """Return the sorted IDs of the alive and suspect nodes. The list is live and must not be modified or kept; see
+        :meth:`up_as_it_is`.
+        """
         if self._up is None:
             self._up, self._lent = sorted(i for i in self.ids if self.states[i] <= SUSPECT), False
         return self._up
 
     def up_as_it_is(self) -> list[int]:
-        """The same, of this moment; costs a copy only when one of them changes."""
+        """Return a snapshot of :meth:`up`. It is copied only when the membership next changes."""
         up, self._lent = self.up(), True
         return up
 
@@ -76,21 +79,24 @@ class Table:
         return len(self.up()) + 1
 
     def address(self, node: int) -> tuple[str, int]:
-        """Where to send what is meant for it; raises ``LookupError`` for a node without record."""
+        """Return the address and port at which to reach ``node``; raise ``LookupError`` if it has no record."""
         r = self.records[node] if node < len(self.records) else None
         if r is None:
             raise LookupError(f"no record of node {node}")
         return self.elsewhere.get(node, r.addr), r.port
 
     def record(self, node: int) -> NodeInfo:
-        """What seldom changes of a node that is known, with the address at which we reach it."""
+        """Return a known node's record, with the address at which we reach it."""
         r = self.records[node]
         assert r is not None
         return dataclasses.replace(r, addr=self.elsewhere[node]) if node in self.elsewhere else r
 
     def heard(self, node: int, addr: str) -> None:
-        """A datagram of the node itself came from ``addr``.  The address that it tells is good for most, perhaps not for us: a node that
-        listens on all that it has, and is silent there, is where it speaks from."""
+        """Record that a datagram from ``node`` came from ``addr``.
+
+        A node's advertised address may be unreachable for us. If the node listens on all addresses and is not known to be alive,
+        ``addr`` is used instead.
+        """
         r = self.records[node] if node < len(self.records) else None
         if r is None or addr == r.addr:
             self.elsewhere.pop(node, None)
@@ -98,7 +104,7 @@ class Table:
             self.elsewhere[node] = addr
 
     def put(self, r: NodeInfo) -> None:
-        """A new or newer record."""
+        """Store a node's first or newer record."""
         self.grow(r.id)
         old = self.records[r.id]
         if old is None or old.boot != r.boot or (old.addr, old.port) != (r.addr, r.port):
@@ -112,7 +118,7 @@ class Table:
         self.incarnations[r.id] = max(self.incarnations[r.id], r.incarnation)
 
     def set_state(self, node: int, state: int) -> None:
-        """Its state from now on."""
+        """Set a node's state, and update the lists of up, suspect and departed nodes."""
         if (self.states[node] <= SUSPECT) != (state <= SUSPECT):
             self._up_changes(node, state <= SUSPECT)
         self.states[node] = state
@@ -122,7 +128,7 @@ class Table:
             self.gone.pop(node, None)
 
     def forget(self, node: int) -> None:
-        """As if it had never been."""
+        """Remove a node from the table completely."""
         self.ids.remove(node)
         self.records[node] = self.samples[node] = None
         self.incarnations[node] = 0
@@ -131,19 +137,19 @@ class Table:
         self._up = None
 
     def adopt(self, other: Table) -> None:
-        """Know what the other one knows: how a simulation begins with a pool that has been up for long."""
+        """Copy the contents of ``other``, so that a simulation can start with an established pool."""
         self.ids, self.records, self.samples = list(other.ids), list(other.records), list(other.samples)
         self.made = other.made[:]
         self.states, self.incarnations = other.states[:], list(other.incarnations)
         self._up = None
 
     def leave_out(self, node: int) -> None:
-        """Nobody is in his own table."""
+        """Remove ``node`` if it is present, because a node must not appear in its own table."""
         if self.knows(node):
             self.forget(node)
 
     def shift(self, tenths: int) -> None:
-        """We were away for so long: all ages are as when we went."""
+        """Shift all timestamps after this node was suspended for ``tenths`` tenths of a second, so that ages stay as they were."""
         for i in self.ids:
             self.made[i] += tenths
         for s in self.suspects.values():
@@ -166,7 +172,7 @@ class Table:
 
 
 def load_of(n: NodeInfo) -> Load:
-    """The changing part of our own entry."""
+    """Extract the load sample from this node's own entry."""
     flags = (ACCEPTING if n.accepting else 0) | (POOL_STATES.index(n.pool) if n.pool in POOL_STATES else 0) << 1
     if n.mem_unused >= 0 and n.mem_total > 0:
         flags |= 1 + min(round(n.mem_unused / n.mem_total * UNUSED_STEPS), UNUSED_STEPS) << UNUSED_SHIFT

@@ -25,8 +25,8 @@ class Timing:
     # probe and its answer carry it too; three as long as there is a rumour to tell.
     fanout: int = 10
     small_fanout: int = 3
-    # Interval of probes and the patience for an answer (times Lifeguard's awareness, 1 to 9).  As memberlist: a LAN answers in 1 ms, but a
-    # node whose CPU is taken may need half a second.
+    # The probe interval and the timeout for a reply (times Lifeguard's awareness, 1 to 9). As in memberlist: a LAN answers in 1 ms, but a
+    # node with busy CPUs may need half a second.
     probe_s: float = 1.0
     timeout_s: float = 0.5
     # A probe is sent so often while it is not answered, evenly over `probe_s`: one lost datagram must not accuse anybody.  In a pool of n
@@ -41,8 +41,8 @@ class Timing:
     dead_s: float = 8.0
     # The same for a node whose kernel still answers a TCP connection: its daemon is starved or stopped, the machine is not gone.
     stalled_s: float = 45.0
-    # ... and so long it is not even suspect, but asked again: a daemon that waits for its turn would be called suspect and alive again in
-    # each busy moment, and everybody be told.  Longer: what stands still is known later.  Whose kernel is silent, too, is suspect at once.
+    # For this long such a node is only probed again, not suspected. Otherwise a daemon that waits for a CPU would flap between suspect and
+    # alive, and each change would be gossiped. Longer: stalls are detected later. A node whose kernel is silent too is suspected at once.
     busy_s: float = 4.0
     # A rumour is sent retransmit x log10(nodes + 1) times by everybody who hears it.  As memberlist: beyond it, repair is cheaper.
     retransmit: int = 4
@@ -50,31 +50,31 @@ class Timing:
     repair_s: float = 10.0
     # For so long after the start hellos go out each interval, so that a pool that is switched on at once finds itself.
     early_s: float = 5.0
-    # A tick that comes later than this was our own absence: nobody is accused for it.
+    # A tick that is later than this means that this node was suspended, so no other node is suspected for the gap.
     slept_s: float = 2.0
-    # For so long nobody is believed who was held for dead himself and tells of the death of a node that we did not ask in vain: the network
-    # was cut between us, and each side has declared the other dead.  Longer than it takes a large pool to be whole again.
+    # For this long after returning from the dead, a node's reports of deaths are not believed unless our own probe has failed: in a
+    # partition, each side declares the other dead. This exceeds the time that a large pool needs to heal.
     returned_s: float = 60.0
     forget_s: float = 3600.0
     # Whether a fresh load entry, or any datagram of its own, clears a suspect: without it (plain SWIM) only its refutation does.
     evidence: bool = True
-    # Whether one who has only heard of a suspicion judges when its time is over, as SWIM; if not, only those do who
-    # asked in vain themselves.
+    # Whether a node that knows a suspicion only by rumour declares the death when it expires, as in SWIM. Otherwise only nodes whose own
+    # probe failed do.
     hearsay: bool = False
-    # Whether a node that does not answer is knocked at by TCP before it is declared dead.
+    # Whether an unresponsive node is tested with a TCP connection before it is declared dead.
     knock: bool = True
     # Whether load entries are told at all, and whether death and leave are passed on at once instead of with the next gossip.
     loads: bool = True
     urgent: bool = True
-    # For so long what comes after it is gathered: news that come one by one wait for nothing, a crowd of them shares datagrams.  Longer:
-    # fewer datagrams when a cut network is whole again, later news then.
+    # After an urgent datagram, further urgent news is batched for this long: isolated news is not delayed, and a burst shares datagrams.
+    # Longer: fewer datagrams when a partition heals, but later news.
     gather_s: float = 0.05
     # memberlist lets the suspicion time grow with the pool: suspect_s x max(1, log10(nodes)).
     grows: bool = False
 
     @classmethod
     def of(cls, config: Config) -> Self:
-        """As a node is configured.  Patience with an answer does not shrink below what a busy node needs."""
+        """Derive the intervals from a node's configuration. The probe timeout never drops below what a busy node needs."""
         probe = max(0.8, config.gossip_s)
         return cls(
             hello_s=config.hello_s, gossip_s=config.gossip_s, fanout=config.fanout, small_fanout=min(3, config.fanout),

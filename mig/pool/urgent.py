@@ -1,7 +1,7 @@
-"""News that do not wait for the next gossip: a block, a login, a leave, a death, a return.
+"""Urgent news, which does not wait for the next gossip: a block, a login, a leave, a death or a return.
 
-What comes alone is passed on in the same moment.  What comes in a crowd (a cut network is whole again, and half of the pool is back) is
-gathered for a moment and shares datagrams: else each node would send three for every other one, in less than a second.
+An isolated item is forwarded at once. A burst, as when a partition heals and half the pool returns, is batched briefly and shares
+datagrams. Otherwise each node would send three datagrams for every other node within a second.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from mig.pool.message import Rumor, Sample
 
 
 class Urgent:
-    """What waits to be passed on; the newest rumour about a node takes the place of the older.  ``gather_s``: between two datagrams."""
+    """The urgent news waiting to be forwarded, at most once every ``gather_s`` seconds. A newer rumour about a node replaces the older."""
 
     def __init__(self, gather_s: float) -> None:
         self._gather_s = gather_s
@@ -22,21 +22,21 @@ class Urgent:
         self._free = -math.inf
 
     def put(self, rumors: Iterable[Rumor], loads: Iterable[Sample]) -> None:
-        """These are news."""
+        """Queue new rumours and load samples for forwarding."""
         self._rumors |= {r.id: r for r in rumors}
         self._loads |= {s.id: None for s in loads}
 
     def due(self) -> float:
-        """When something is to be passed on; infinity when nothing waits."""
+        """Return the time at which news may next be forwarded, or infinity if none is queued."""
         return self._free if self._rumors or self._loads else math.inf
 
     def rumors(self, now: float, room: int) -> list[Rumor]:
-        """At most ``room`` to pass on now, those that came first."""
+        """Remove and return at most ``room`` rumours, oldest first, and start the next batching interval."""
         self._free = now + self._gather_s
         return [self._rumors.pop(i) for i in list(self._rumors)[:room]]
 
     def loads(self, room: int) -> list[int]:
-        """Nodes whose samples are to be passed on with them."""
+        """Remove and return at most ``room`` IDs of nodes whose samples are to be forwarded."""
         chosen = list(self._loads)[: max(room, 0)]
         for i in chosen:
             del self._loads[i]

@@ -1,39 +1,39 @@
-"""Nodes whose record we lack or have an old one of, in the order in which they are asked for.
+"""The queue of nodes whose record is missing or outdated, in the order in which they are requested.
 
-Under heavy loss hundreds are wanted at a time, and each datagram is an occasion to ask: nothing here looks at more than it hands out.
+Under heavy packet loss hundreds are queued, and each datagram is a chance to ask. So no operation examines more entries than it returns.
 """
 
 from __future__ import annotations
 
 _MOST = 4096
-"""Wanted ids that are remembered."""
+"""The maximum number of queued node IDs."""
 _AGAIN = 1.0
-"""Seconds until the same is asked for once more, of whoever is there then."""
+"""Seconds before a record is requested again, from whichever node sends the next datagram."""
 
 
 class Wanted:
-    """The ids.  ``add`` and ``got`` may be called with any id at any time."""
+    """The IDs of the nodes whose records are wanted. ``add`` and ``got`` may be called with any ID at any time."""
 
     def __init__(self) -> None:
         self._new: dict[int, None] = {}
         self._asked: dict[int, float] = {}
-        """Until when it is not asked for again; in the order of these times."""
+        """The time before which each requested record is not requested again, in ascending order."""
 
     def __len__(self) -> int:
         return len(self._new) + len(self._asked)
 
     def add(self, node: int) -> None:
-        """Its record is wanted."""
+        """Queue a request for the record of ``node``."""
         if node not in self._asked and len(self) < _MOST:
             self._new[node] = None
 
     def got(self, node: int) -> None:
-        """It is here, or not wanted any more."""
+        """Remove ``node`` from the queue, because its record has arrived or is no longer needed."""
         self._new.pop(node, None)
         self._asked.pop(node, None)
 
     def ask(self, now: float, most: int) -> list[int]:
-        """At most so many to ask for now: what was never asked for first, then what was asked for longest ago."""
+        """Return at most ``most`` IDs to request now: first those never requested, then those requested longest ago."""
         out: list[int] = []
         for waiting in (self._new, self._asked):
             for i in waiting:

@@ -25,11 +25,11 @@ SPEAKS = 2
 OLDEST = 2
 """The oldest version that we understand."""
 BUDGET = 1310
-"""Bytes of a packed message; with sender, incarnation, counter and seal a datagram stays below 1400."""
+"""The maximum size of a packed message in bytes. With sender, incarnation, counter and encryption, a datagram stays below 1400."""
 FRAME = 24
 """Bytes of ``v``, ``t``, ``n``, ``s``, ``u`` and the map itself."""
 _KEY = 5
-"""Bytes of a key with the length of what follows."""
+"""Bytes of one map key plus the length prefix of its value."""
 
 RECORD: tuple[tuple[str, type[Any]], ...] = (
     ("id", int), ("name", str), ("addr", str), ("port", int), ("incarnation", int), ("boot", str), ("speed", float), ("cpus", float),
@@ -40,7 +40,7 @@ RECORD: tuple[tuple[str, type[Any]], ...] = (
 """Fields of a record in their order; new ones at the end."""
 _NEEDED = 5
 _TEXT = 120
-"""Characters of a text in a record; what is longer is cut."""
+"""The maximum length of a string in a record; longer ones are truncated."""
 _RUMOR_MOST = 16
 _LOAD = struct.Struct("<HHBeHHBBB")
 _MEMORY_STEP = 1024.0
@@ -48,7 +48,7 @@ _ID = 0xFFFF
 
 
 def encode(m: Message) -> dict[str, Any]:
-    """The map to seal."""
+    """Convert a message to the map that is encrypted and sent."""
     body: dict[str, Any] = {"v": SPEAKS, "t": m.kind}
     if m.number:
         body["n"] = m.number
@@ -70,7 +70,7 @@ def encode(m: Message) -> dict[str, Any]:
 
 
 def decode(body: dict[str, Any]) -> Message:
-    """The message in an opened map; raises ``ValueError`` when it makes no sense or is of a version that we do not understand."""
+    """Convert a decrypted map to a message. Raises ``ValueError`` if it is malformed or its version is too old."""
     version = body.get("v")
     if type(version) is not int or version < OLDEST:
         raise ValueError(f"version {version if version is not None else 1} of the gossip is too old: update omdiscd there")
@@ -83,14 +83,14 @@ def decode(body: dict[str, Any]) -> Message:
     m.records = [_record(r) for r in _list(records)]
     m.wants = _list(body.get("w") or [])
     if not all(type(i) is int and 0 < i <= _ID for i in m.wants):
-        raise ValueError("wanted ids that are none")
+        raise ValueError("the list of wanted ids is invalid")
     if body.get("d"):
         m.digest = _digest(body["d"])
     return m
 
 
 def size(m: Message) -> int:
-    """Upper bound of the packed length, quickly: what the simulator counts, and what fits."""
+    """Return a cheap upper bound of a message's packed length, used for filling datagrams and by the simulator."""
     n = FRAME + 5 * _KEY + _RUMOR_MOST * len(m.rumors) + 3 * len(m.wants)
     for _, samples in m.loads:
         n += _LOAD.size * len(samples)
@@ -100,12 +100,12 @@ def size(m: Message) -> int:
 
 
 def rumors_that_fit(m: Message) -> int:
-    """How many more rumours have room."""
+    """Return how many more rumours fit into the message."""
     return (BUDGET - size(m)) // _RUMOR_MOST
 
 
 def loads_that_fit(m: Message) -> int:
-    """How many load entries have room."""
+    """Return how many more load samples fit into the message."""
     return (BUDGET - size(m)) // _LOAD.size
 
 
@@ -127,7 +127,7 @@ def _pack_load(age: int, s: Sample) -> bytes:
 
 
 def _pack_memory(n: int) -> int:
-    """Bytes as a logarithm in 16 bits: within 0.04 %, up to 16 EiB."""
+    """Encode a byte count logarithmically in 16 bits: accurate to 0.04 %, up to 16 EiB."""
     return min(round(math.log2(n) * _MEMORY_STEP), 0xFFFF) if n > 0 else 0
 
 
@@ -139,12 +139,12 @@ def _loads(step: Any, packed: Any) -> list[Group]:
     if not packed:
         return []
     if not isinstance(packed, bytes) or type(step) is not int or step < _LOAD.size or len(packed) % step:
-        raise ValueError("load entries of a length that is none")
+        raise ValueError("the load entries have an invalid length")
     out: list[Group] = []
     for at in range(0, len(packed), step):
         i, number, age, load, memory, guests, flags, cpu, mem = _LOAD.unpack_from(packed, at)
         if not i or not 0 <= load < 65001:
-            raise ValueError("a load entry that is none")
+            raise ValueError("a load entry is invalid")
         if not out or out[-1][0] != age:
             out.append((age, []))
         out[-1][1].append(Sample(i, number, Load(load, _unpack_memory(memory), guests, flags, cpu, mem)))
@@ -154,10 +154,10 @@ def _loads(step: Any, packed: Any) -> list[Group]:
 def _rumors(flat: Any) -> list[Rumor]:
     _list(flat)
     if len(flat) % 4 or not all(type(n) is int and 0 <= n < 1 << 62 for n in flat):
-        raise ValueError("rumours that are none")
+        raise ValueError("the list of rumours is invalid")
     out = [Rumor(*flat[at : at + 4]) for at in range(0, len(flat), 4)]
     if not all(0 < r.id <= _ID and r.by <= _ID for r in out):
-        raise ValueError("a rumour about nobody")
+        raise ValueError("a rumour has an invalid node id")
     return [r for r in out if r.state <= STALLED]  # a newer node may know more states
 
 
@@ -180,7 +180,7 @@ def _record(raw: Any) -> NodeInfo:
         values[name] = v
     r = NodeInfo(**values)
     if not 0 < r.id <= _ID or not 0 < r.port <= 0xFFFF or r.incarnation < 0:
-        raise ValueError("a record of nobody")
+        raise ValueError("a record has an invalid id, port or incarnation")
     return r
 
 
@@ -189,7 +189,7 @@ def _digest(raw: Any) -> Digest:
         raise ValueError("a digest is too short")
     buckets, first, sums = raw[:3]
     if type(buckets) is not int or type(first) is not int or not isinstance(sums, bytes) or len(sums) % 4:
-        raise ValueError("a digest that is none")
+        raise ValueError("a digest is malformed")
     if not 0 < buckets <= _ID + 1 or not 0 <= first <= buckets - len(sums) // 4:
         raise ValueError("a digest of buckets that do not exist")
     return Digest(buckets, first, struct.unpack(f"<{len(sums) // 4}I", sums))

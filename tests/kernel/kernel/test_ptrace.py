@@ -168,7 +168,7 @@ def test_a_signal_between_the_seizing_and_the_stop(start: Start) -> None:
     p = tracee(t)
     os.kill(t.pid, signal.SIGUSR1)
     until(lambda: procfs.state(t.pid) == "t", "stopped")
-    with inject._patience(5):
+    with inject._timeout(5):
         p.stop()
     p.detach()
     assert t.line() == "heard"

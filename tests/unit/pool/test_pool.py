@@ -331,7 +331,7 @@ def test_a_lost_rumor_is_repaired() -> None:
     for q in w.nodes.values():
         q.members.rumors.forget(4)
     p.me.why_not = "repaired"
-    p._look_at_ourselves(w.now + w.offsets[4], p.me)
+    p._update_self(w.now + w.offsets[4], p.me)
     p.members.rumors.forget(4)
     w.run(60)
     assert all(seen(w, v, 4).why_not == "repaired" for v in w.nodes)
