@@ -12,7 +12,8 @@ from pathlib import Path
 from mig import paths
 
 SOURCES = {
-    "deputy": ("deputy/deputy.c",),
+    "deputy": ("deputy/deputy.c", "deputy/syscalls.h"),
+    "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),

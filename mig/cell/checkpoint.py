@@ -138,7 +138,7 @@ class CheckpointSource(HostSource):
         if self._links:
             raise MoveFailed("it has a deleted file open that still has other names")
         self.verify()
-        await self.keeper.ask_agent(home.Mark(number=self.number), home.Marked)
+        await self.keeper.ask_agent(home.Mark(number=self.number, pids=sorted(self.guest.numbers().values())), home.Marked)
         self._sockets = [vars(r) for _, r in self.rests]
 
     async def send(self) -> int:

@@ -20,6 +20,7 @@ from mig import wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, OnHost
+from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
@@ -95,6 +96,7 @@ class DestinationKeeper(KeeperBase):
         self._stay: Stay | None = None
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
+        self.children = ProcessReporter(self.facts, self._tasks)
         self._home_cgroups = HomeCgroups(Cgroups())
         self.host_cgroups: OnHost | None = None
 
@@ -130,10 +132,11 @@ class DestinationKeeper(KeeperBase):
         alike = self.facts.groups is not None and not self.facts.rights.caps
         checked = not alike or not self.request.home_decides
         namespace = self._namespace
-        self._prepared = PreparedCell(
-            self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
-            network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent,
-        )  # fmt: skip
+        with self.children.for_cell() as pids:
+            self._prepared = PreparedCell(
+                self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
+                network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids,
+            )  # fmt: skip
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
             self.host_cgroups = OnHost(self.prepared.cell, self.request.limits or Limits())
@@ -161,6 +164,8 @@ class DestinationKeeper(KeeperBase):
         try:
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
             self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
+            if self.request.children:
+                await self.children.reserve(self.agent)
             for e in self.facts.externals:
                 self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
             if self.home.id == self.node.id:
@@ -409,6 +414,7 @@ class DestinationKeeper(KeeperBase):
         self.memory.close()
         self.shared.close()
         self._home_cgroups.sentinel.close()
+        self.children.close()
         if self._network is not None:
             self._network.close()
         if self._internal is not None:

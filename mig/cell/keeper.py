@@ -16,6 +16,7 @@ import signal
 import socket
 import threading
 import time
+from collections.abc import Callable
 
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
@@ -34,7 +35,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import mount
 from mig.kernel import clocks, priority
 from mig.kernel.cgroup import leave_unit
-from mig.messages import home, keeper_orders
+from mig.messages import children, home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.migration import Failed, KeepersRequest
@@ -87,6 +88,8 @@ class Keeper(DestinationKeeper):
         await self.tell_agent(runs)
         self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
+        self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
+        self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(self._read_agent())
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()
@@ -214,11 +217,20 @@ class Keeper(DestinationKeeper):
             )  # fmt: skip
             self.over.set()
 
+    def _forward(self, pid: int, sig: int, sender: int, deliver: Callable[[], None]) -> None:
+        sender = sender if self._moving is None else 0  # the guest may be gone before a signal that is held back is due
+        self._home_cgroups.sentinel.forward(pid, sig, sender, deliver)
+
     async def _handle_agent_message(self, m: wire.Map) -> None:
-        match read(m, *home.FROM_AGENT):
+        match read(m, *home.FROM_AGENT, *children.FROM_AGENT):
             case home.Signal(sig=sig, group=group, sender=sender):
-                sender = sender if self._moving is None else 0  # it may be gone before a signal that is held back is due
-                self._home_cgroups.sentinel.forward(sig, sender, lambda: self.guest.signal(sig, group=group))
+                self._forward(self.facts.pid, sig, sender, lambda: self.children.signal_root(self.guest, sig, sender, group=group))
+            case children.ChildSignal(pid=pid, sig=sig, sender=sender):
+                self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender))
+            case children.Covered(pids=pids):
+                self.children.covered = set(pids)
+            case children.Pids() as pid_range:
+                self.children.take_range(pid_range)
             case home.Kill():
                 self.over.set()
             case home.Elsewhere():

@@ -18,6 +18,7 @@ from mig.cell.resources.proxies import Proxies
 from mig.homefs.client import mount, prefetch
 from mig.kernel import cgroup, libc, netlink, procfs
 from mig.model import ProcessFacts
+from mig.pids.ranges import PidRange
 
 log = logging.getLogger(__name__)
 
@@ -56,11 +57,12 @@ class PreparedCell:
         used: prefetch.Pieces | None = None,
         network: int = -1,
         unit: Path | None = None,
+        pids: tuple[PidRange, int] | None = None,
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
         ``files`` are the connections to home's file server (mode ``remote``), and ``used`` is what to prefetch from it
-        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network`` and ``unit``, and
+        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit`` and ``pids``, and
         :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
@@ -82,7 +84,7 @@ class PreparedCell:
             given = proxies.given()
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
-            cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit,
+            cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
 import subprocess
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from mig import paths, timeouts
 from mig.deputy import link
@@ -28,15 +28,36 @@ _REMEMBERED_S = 10.0
 """How long the sentinel's report waits for the deputy's, which passes through the agent."""
 
 
+class _Held(NamedTuple):
+    key: tuple[int, int]
+    """Signal and sender."""
+    pid: int
+    deliver: Callable[[], None]
+
+
+class _Report(NamedTuple):
+    key: tuple[int, int]
+    when: float
+    matched: set[int]
+    """The processes whose deputy has reported the same signal."""
+
+    def explains(self, held: _Held) -> bool:
+        """Return whether ``held`` duplicates this signal. That is true at most once for each process."""
+        if held.key != self.key or held.pid in self.matched:
+            return False
+        self.matched.add(held.pid)
+        return True
+
+
 class Sentinel:
     """The sentinel process, and the signals that are held back for it. Until :meth:`start` every signal is delivered at once."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._link: socket.socket | None = None
-        self._seen: dict[tuple[int, int], float] = {}
-        """When the sentinel got a signal that the deputy has not reported yet, by number and sender."""
-        self._held: list[tuple[tuple[int, int], Callable[[], None]]] = []
+        self._seen: list[_Report] = []
+        """The sentinel's recent reports. Each stands for one direct signal to every process of the guest."""
+        self._held: list[_Held] = []
 
     def start(self, uid: int, gid: int) -> int:
         """Start the process; returns its pid once it catches signals.  It is killed with the cell.  Raises ``OSError``."""
@@ -56,21 +77,21 @@ class Sentinel:
         """Match the sentinel's signal reports with the deputy's, until the sentinel exits or the task is cancelled."""
         while self._link is not None and (packet := await asyncio.get_running_loop().sock_recv(self._link, link.MAX_PACKET)):
             if isinstance(got := link.unpack(packet), link.Signal) and _is_manager(got.pid):
-                key = got.sig, got.pid
-                if (held := next((h for h in self._held if h[0] == key), None)) is not None:
-                    self._held.remove(held)
-                else:
-                    self._seen[key] = time.monotonic()
+                report = _Report((got.sig, got.pid), time.monotonic(), set())
+                self._seen.append(report)
+                self._held = [held for held in self._held if not report.explains(held)]
 
-    def forward(self, sig: int, sender: int, deliver: Callable[[], None]) -> None:
-        """Call ``deliver`` for a signal that the deputy received, unless the guest also received it directly."""
+    def forward(self, pid: int, sig: int, sender: int, deliver: Callable[[], None]) -> None:
+        """Call ``deliver`` for a signal that the deputy of process ``pid`` received, unless that process also received it directly."""
+        held = _Held((sig, sender), pid, deliver)
+        self._seen = [report for report in self._seen if time.monotonic() - report.when < _REMEMBERED_S]
         if self._link is None or not _is_manager(sender):
             deliver()
-        elif time.monotonic() - self._seen.pop((sig, sender), -math.inf) >= _REMEMBERED_S:
-            self._held.append(held := ((sig, sender), deliver))
+        elif not any(report.explains(held) for report in self._seen):
+            self._held.append(held)
             asyncio.get_running_loop().call_later(WINDOW_S * timeouts.factor(), self._due, held)
 
-    def _due(self, held: tuple[tuple[int, int], Callable[[], None]]) -> None:
+    def _due(self, held: _Held) -> None:
         if self._process is None or self._link is None or held not in self._held:
             return
         state = procfs.state(self._process.pid)
@@ -84,10 +105,10 @@ class Sentinel:
         for held in list(self._held):
             self._release(held)
 
-    def _release(self, held: tuple[tuple[int, int], Callable[[], None]]) -> None:
+    def _release(self, held: _Held) -> None:
         if held in self._held:
             self._held.remove(held)
-            held[1]()
+            held.deliver()
 
     def close(self) -> None:
         """End the process; idempotent."""

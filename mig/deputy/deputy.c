@@ -4,44 +4,38 @@
  * descriptors, and a signal mask of "all blocked".  It has no libc, no heap, no threads and no policy: one poll loop over a signalfd
  * and a SOCK_SEQPACKET link, whose other end is the home agent's.  x86-64.
  *
- * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>
+ * A child deputy is the same program, started by spawn.c for a child of the guest.  It exits when its link closes.
+ *
+ * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   and for a child deputy CHILD=1
  * packets:     from us  H hello (a = our pid)   S a signal (a = number, b = si_code, data = struct signalfd_siginfo)
  *                       U connected (a = 0, with the socket), or not (a = errno); b as in the order
  *              to us    Z stop by signal a      C close descriptor a      X end as wait status a says      R reap children
  *                       U connect a unix socket of type a to the file that comes with the next packet
  *                       A the same to the address in data (struct sockaddr_un, as long as the packet)
+ *                       S run the spawner that comes with the next packet, on the link that comes with the one after
+ *                       N take the name and arguments in the next packet      G join process group a (see join_group)
  * The layout is mirrored in link.py. */
 
-typedef long L;
-typedef unsigned long U;
+#include "syscalls.h"
 
-enum { /* system calls; a sandbox may forbid those for connections, and is not asked for them then */
-	READ = 0, CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, SETITIMER = 38, GETPID = 39, SENDTO = 44, WAIT4 = 61,
-	KILL = 62, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160, EXIT_GROUP = 231, SIGNALFD4 = 289,
-	SOCKET = 41, CONNECT = 42, SENDMSG = 46, RECVMSG = 47,
+enum { /* system calls; a sandbox may forbid those for connections and children, and is not asked for them then */
+	CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, SETITIMER = 38, GETPID = 39, SENDTO = 44, WAIT4 = 61,
+	KILL = 62, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160, SIGNALFD4 = 289,
+	SOCKET = 41, CONNECT = 42, SENDMSG = 46, DUP2 = 33, CLONE = 56, FCNTL = 72,
 };
-enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_CLOEXEC = 02000000, MSG_CMSG_CLOEXEC = 0x40000000 };
-enum { SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19 };
+enum { AF_UNIX = 1, SOL_SOCKET = 1, SCM_RIGHTS = 1, SOCK_NONBLOCK = 04000, SOCK_CLOEXEC = 02000000 };
+enum { F_SETFD = 2, F_DUPFD_CLOEXEC = 1030, AT_FDCWD = -100 };
+enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19 };
 enum { SIG_UNBLOCK = 1, SIG_SETMASK = 2, SFD_CLOEXEC = 02000000, MSG_NOSIGNAL = 0x4000, POLLIN = 1, RLIMIT_CORE = 4 };
 enum { PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, PR_SET_CHILD_SUBREAPER = 36 };
 enum { WNOHANG = 1, WALL = 0x40000000, SIGSET_BYTES = 8 };
 
 struct pollfd { int fd; short events, revents; };
 struct packet { unsigned char op, pad[3]; int a; L b; int data[32]; };
-struct message { L name, name_size; L *parts, count; L *control, control_size; L flags; }; /* struct msghdr */
 struct siginfo { int signo, err, code, rest[29]; }; /* struct signalfd_siginfo, 128 bytes */
 
 static const U ALL = ~0UL;
 static int link_fd;
-
-static L sc6(L n, L a, L b, L c, L d, L e, L f)
-{
-	L r;
-	register L r10 asm("r10") = d, r8 asm("r8") = e, r9 asm("r9") = f;
-	asm volatile("syscall" : "=a"(r) : "a"(n), "D"(a), "S"(b), "d"(c), "r"(r10), "r"(r8), "r"(r9) : "rcx", "r11", "memory");
-	return r;
-}
-static L sc(L n, L a, L b, L c, L d) { return sc6(n, a, b, c, d, 0, 0); }
 
 /* Send a packet to the agent.  Blocks while the link is full; signals stay pending meanwhile, as for any busy process. */
 static void report(int op, int a, L b, const struct siginfo *si)
@@ -119,13 +113,10 @@ static void connect_to_file(int type, L which)
 {
 	static struct packet p;
 	static char address[32] = "\1\0/proc/self/fd/";
-	L part[2] = { (L)&p, sizeof p }, control[3] = { 0, 0, 0 }; /* struct cmsghdr with one descriptor */
-	struct message m = { 0, 0, part, 1, control, sizeof control, 0 };
-	int digits[10], n = 0, end = 16, file;
+	int digits[10], n = 0, end = 16, file = receive_descriptor(link_fd, &p, sizeof p);
 
-	if (sc(RECVMSG, link_fd, (L)&m, MSG_CMSG_CLOEXEC, 0) < 0 || control[0] != 20)
+	if (file < 0)
 		return;
-	file = control[2];
 	for (int rest = file; n == 0 || rest; rest /= 10)
 		digits[n++] = rest % 10;
 	while (n)
@@ -133,6 +124,23 @@ static void connect_to_file(int type, L which)
 	address[end++] = 0;
 	connect(type, which, address, end);
 	sc(CLOSE, file, 0, 0, 0);
+}
+
+/* If anything fails, the new link is closed, which the agent notices. */
+static void run_spawner(void)
+{
+	static char byte, *argv[] = { "deputy-spawn", 0 };
+	int program = receive_descriptor(link_fd, &byte, 1), link = receive_descriptor(link_fd, &byte, 1);
+
+	if (program >= 0 && link >= 0 && !sc(CLONE, SIGCHLD, 0, 0, 0)) {
+		int moved = sc(FCNTL, program, F_DUPFD_CLOEXEC, 1, 0); /* it may be descriptor 0 */
+		sc(DUP2, link, 0, 0, 0);
+		sc(FCNTL, 0, F_SETFD, 0, 0);
+		sc6(EXECVEAT, moved, (L)"", (L)argv, (L)(argv + 1), AT_EMPTY_PATH, 0);
+		sc(EXIT_GROUP, 1, 0, 0, 0);
+	}
+	sc(CLOSE, program, 0, 0, 0);
+	sc(CLOSE, link, 0, 0, 0);
 }
 
 static U number(char **p, int base)
@@ -155,11 +163,13 @@ __attribute__((used)) void deputy(L *sp)
 	L zero[4] = { 0, 0, 0, 0 };
 	static struct packet order;
 	static struct siginfo si;
-	U drop;
+	U drop, is_child = 0;
 
 	for (; *env; env++)
 		if ((*env)[0] == 'D' && (*env)[5] == 'Y' && (*env)[6] == '=')
 			config = *env + 7;
+		else if ((*env)[0] == 'C')
+			is_child = 1;
 	if (!config)
 		sc(EXIT_GROUP, 2, 0, 0, 0);
 	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
@@ -170,7 +180,7 @@ __attribute__((used)) void deputy(L *sp)
 	while (drop && sc(RT_SIGTIMEDWAIT, (L)&drop, 0, (L)zero, SIGSET_BYTES) > 0)
 		; /* pending when the process was dumped: the guest has them */
 	sc(PRCTL, PR_SET_NAME, (L)config, 0, 0);
-	sc(PRCTL, PR_SET_CHILD_SUBREAPER, 1, 0, 0);
+	sc(PRCTL, PR_SET_CHILD_SUBREAPER, !is_child, 0, 0);
 	reap(); /* their SIGCHLD may be long gone */
 
 	struct pollfd fds[2] = { { sc(SIGNALFD4, -1, (L)&ALL, SIGSET_BYTES, SFD_CLOEXEC), POLLIN, 0 }, { link_fd, POLLIN, 0 } };
@@ -185,7 +195,9 @@ __attribute__((used)) void deputy(L *sp)
 		}
 		if (fds[1].revents) {
 			L size = sc(READ, link_fd, (L)&order, sizeof order, 0);
-			if (size <= 0)
+			if (size <= 0 && is_child)
+				finish(SIGKILL);
+			else if (size <= 0)
 				fds[1].fd = -1; /* impossible while we hold a copy of the agent's end; just wait for signals */
 			else if (order.op == 'Z')
 				stop(order.a);
@@ -198,6 +210,12 @@ __attribute__((used)) void deputy(L *sp)
 				connect_to_file(order.a, order.b);
 			else if (order.op == 'A')
 				connect(order.a, order.b, order.data, size - 16);
+			else if (order.op == 'S')
+				run_spawner();
+			else if (order.op == 'N')
+				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
+			else if (order.op == 'G')
+				join_group(order.a);
 			else if (order.op == 'X')
 				finish(order.a);
 		}

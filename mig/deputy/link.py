@@ -18,6 +18,8 @@ SI_TKILL = -6
 HEAD = struct.Struct("=cxxxiq")
 SIGINFO = struct.Struct("=IiiIIiIIIIiiQ")  # the head of struct signalfd_siginfo, which has 128 bytes
 MAX_PACKET = HEAD.size + 128
+MAX_ARGS = 32768
+"""Bytes of a command line that a child deputy can show."""
 
 SELF_INDUCED = frozenset(
     {
@@ -79,6 +81,26 @@ def stop_packet(sig: int) -> bytes:
 def close_packet(fd: int) -> bytes:
     """Build the request to close a descriptor, so that a pipe's readers see EOF once the guest has closed its end."""
     return HEAD.pack(b"C", fd, 0)
+
+
+def spawn_packet() -> bytes:
+    """Build the request to run a spawner. The next two packets carry its program and the new deputy's link."""
+    return HEAD.pack(b"S", 0, 0)
+
+
+def rename_packet() -> bytes:
+    """Build the request that a child deputy take the name in the next packet, a :func:`name_packet`."""
+    return HEAD.pack(b"N", 0, 0)
+
+
+def name_packet(comm: bytes, args: bytes) -> bytes:
+    """Build the packet with a child deputy's command name and zero-separated arguments."""
+    return b"DEPUTY=0,0,%s\0%s\0" % (comm.partition(b"\0")[0][:15], args[:MAX_ARGS] or comm[:15])
+
+
+def group_packet(pgid: int) -> bytes:
+    """Build the request to join a process group, or to start a session if ``pgid`` is negative."""
+    return HEAD.pack(b"G", pgid, 0)
 
 
 def reap_packet() -> bytes:

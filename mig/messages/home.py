@@ -249,6 +249,8 @@ class Mark(Message, op="mark", by="the keeper", answered=(Marked,)):
     """Set the checkpoint mark in home's logs: the guest is frozen and dumped, and all its output has reached home."""
 
     number: int
+    pids: list[int] | None = None
+    """The processes in the checkpoint, as the guest sees them."""
 
 
 @record(frozen=True, kw_only=True)

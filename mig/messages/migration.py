@@ -158,6 +158,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
     limits: Limits | None = None
     """The hard limits of the guest's cgroups at home."""
+    children: bool | None = None
+    """Whether home reserves PID ranges and creates child deputies (:mod:`mig.messages.children`)."""
 
 
 @record(frozen=True, kw_only=True)

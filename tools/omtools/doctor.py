@@ -52,6 +52,7 @@ def diagnose() -> list[Check]:
         _namespaces(root),
         _network(root),
         _program("deputy"),
+        _program("deputy-spawn", "children of guests are not shown at home"),
         _program("relay"),
         _program("pages.so"),
         _program("mospam", "logins are not reported to omdiscd"),

@@ -17,7 +17,7 @@ EXIT_CODES = """exit status:
 
 JSON_KEYS = (
     *("pid", "home", "where", "state", "nmigs", "locked", "cantmove", "cpu_s", "rss", "uid", "comm"),
-    *("arriving", "holder", "waiting_for", "waiting_s", "ports", "stands"),
+    *("arriving", "holder", "waiting_for", "waiting_s", "ports", "stands", "root"),
 )
 
 COLUMNS: tuple[output.Column, ...] = (
@@ -28,9 +28,9 @@ COLUMNS: tuple[output.Column, ...] = (
     ("STATE", "<", lambda r: state(r)),
     ("MOVES", ">", lambda r: str(r["nmigs"])),
     ("LOCK", "<", lambda r: "L" if r["locked"] else ""),
-    ("CPU", ">", lambda r: output.duration(float(r["cpu_s"]))),
-    ("MEM", ">", lambda r: output.size(float(r["rss"]))),
-    ("COMMAND", "<", lambda r: str(r["comm"])),
+    ("CPU", ">", lambda r: "" if r["root"] else output.duration(float(r["cpu_s"]))),
+    ("MEM", ">", lambda r: "" if r["root"] else output.size(float(r["rss"]))),
+    ("COMMAND", "<", lambda r: ("\\_ " if r["root"] else "") + str(r["comm"])),
     ("ARRIVING", ">", lambda r: output.size(float(r["arriving"])) if r["arriving"] else ""),
     ("PORTS", "<", lambda r: ", ".join(r["ports"])),
     ("CANNOT MOVE", "<", lambda r: "; ".join(r["cantmove"])),
@@ -69,14 +69,14 @@ def _show(everything: bool, pool: bool, json: bool) -> int:
 
     with Client() as client:
         guests = _of_pool(client, everything) if pool else client.call("guests", all=everything)["guests"]
-    rows = sorted((row(g) for g in guests), key=lambda r: (str(r["home"]), int(r["pid"])))
+    rows = [r for g in sorted(guests, key=lambda g: (str(g.get("home", "")), int(g["pid"]))) for r in (row(g), *_child_rows(g))]
     if json:
         output.print_json(rows)
         return 0
     unused = {name for name, key in OPTIONAL_COLUMNS if not any(r[key] for r in rows)}
     output.table(rows, [c for c in COLUMNS if c[0] not in unused])
     for r in rows:
-        if why := why_stalled(r):
+        if not r["root"] and (why := why_stalled(r)):
             output.paragraph(f"{r['pid']} {STANDS if r['stands'] else 'is ' + r['state']}: {why}")
     return 0
 
@@ -91,11 +91,17 @@ def _of_pool(client: Client, everything: bool) -> list[dict[str, Any]]:
     return pool_rows.merge(rows)
 
 
+def _child_rows(guest: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a row for each child of a guest. Its CPU time, memory and problems are in the guest's row."""
+    shared = {key: guest[key] for key in ("home", "where", "state", "nmigs", "locked", "uid") if key in guest}
+    return [row(shared | {"pid": pid, "comm": comm, "root": guest["pid"]}) for pid, comm in guest.get("children", ())]
+
+
 def row(guest: dict[str, Any]) -> dict[str, Any]:
     """Reduce a guest's state to the documented JSON keys, with defaults for missing ones."""
     empty = {"pid": 0, "home": "", "where": "", "state": "", "nmigs": 0, "locked": False, "cantmove": [],
              "cpu_s": 0.0, "rss": 0, "uid": 0, "comm": "", "arriving": 0, "holder": 0,
-             "waiting_for": "", "waiting_s": 0.0, "ports": [], "stands": ""}  # fmt: skip
+             "waiting_for": "", "waiting_s": 0.0, "ports": [], "stands": "", "root": 0}  # fmt: skip
     return {k: guest.get(k, empty[k]) for k in JSON_KEYS}
 
 

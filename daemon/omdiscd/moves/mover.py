@@ -109,6 +109,9 @@ class Mover:
             raise BadInput(f"there is no process {pid}") from None
         if found := self._guest(pid, (status.uids[0], status.uids[2])):
             return found
+        for root in (a.state for a in self.guests.agents() if a.state and any(child == pid for child, _ in a.state.children)):
+            why = f"process {pid} ({st.comm}) belongs to the guest {root.comm} ({root.pid}), and moves only with it"
+            raise BadInput(why, hint=f"name that guest instead: migrate {root.pid} NODE")
         if pid == 1:
             raise BadInput("process 1 is init: it belongs to its machine")
         if status.tgid != pid:

@@ -49,8 +49,11 @@ class Ancestors:
         return self.parent if self.parent != 1 or self.leader in (0, 1) else self.leader
 
 
-def plan(facts: ProcessFacts, pid_max: int) -> Ancestors:
-    """Plan the placeholder processes for a guest. Raises :class:`CellError` if a required PID is unavailable."""
+def plan(facts: ProcessFacts, pid_max: int, first_pid: int = 0) -> Ancestors:
+    """Plan the placeholder processes for a guest. Raises :class:`CellError` if a required PID is unavailable.
+
+    ``first_pid`` starts the cell's PID range, if it has one. CRIU gets that PID, and the kernel continues from there.
+    """
     tree = set(facts.tree) | {facts.pid}
     taken = tree | set(facts.tids)
     parent = facts.ppid if facts.ppid > 1 else 1
@@ -73,7 +76,7 @@ def plan(facts: ProcessFacts, pid_max: int) -> Ancestors:
         )
     own = facts.pgid
     background = next((g for g in (outer_foreground, leader) if g and g != own), 0)
-    worker = free_span(needed | taken, min(pid_max, COMMON_PID_MAX) if highest < COMMON_PID_MAX - SPAN else pid_max)
+    worker = first_pid or free_span(needed | taken, min(pid_max, COMMON_PID_MAX) if highest < COMMON_PID_MAX - SPAN else pid_max)
     return Ancestors(leader, parent, leads_group, joins, group_leaders, outer_group, worker, background)
 
 

@@ -27,6 +27,7 @@ from mig.cell.namespaces import ancestors, mounts, parent, processes, terminal
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
+from mig.cell.namespaces.pid_cursor import PidCursor
 from mig.cell.namespaces.processes import fork_as
 from mig.cell.namespaces.spec import CellSpec
 from mig.criu.session import Worker
@@ -34,6 +35,7 @@ from mig.kernel import clocks, libc
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as messages
+from mig.pids.registry import pid_max
 
 INIT = 1
 
@@ -88,7 +90,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
 def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.socket) -> None:
     """Close all inherited descriptors that the cell does not need, because a stray copy would keep its peer from seeing EOF."""
     keep = {0, 1, 2, control.fileno(), tty_control.fileno(), spec.img_fd}
-    keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else [])}
+    keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else []), *(spec.pids[1:] if spec.pids else ())}
     edges = sorted(keep)
     for a, b in zip(edges, [*edges[1:], 1 << 32], strict=True):
         if b - a > 1:
@@ -131,7 +133,8 @@ class Init:
             if tty is spec.led_terminal:
                 self.slave = terminal.open_slave(self.root, tty.index)
         self.step = "family"
-        layout = ancestors.plan(spec.facts, int(Path("/proc/sys/kernel/pid_max").read_text()))
+        cursor = PidCursor(*spec.pids) if spec.pids else None
+        layout = ancestors.plan(spec.facts, pid_max(), spec.pids[0].first if spec.pids else 0)
         ready, up = os.pipe()
         self._fork_ancestors(layout, up)
         self.step = "CRIU"
@@ -144,7 +147,8 @@ class Init:
         if worker is not None:
             parent.restore(spec, worker, self.control, self.tty_control)
         self._close_guest_ends()
-        parent.serve_forever(spec.facts.pid, self.control, self.tty_control, leader=layout.leader if spec.led_terminal is not None else 0)
+        leader = layout.leader if spec.led_terminal is not None else 0
+        parent.serve_forever(spec.facts.pid, self.control, self.tty_control, leader=leader, cursor=cursor)
 
     # -- ancestors -------------------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from mig import wire
 from mig.cell.namespaces import terminal
+from mig.cell.namespaces.pid_cursor import PidCursor
 from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import shared_memory
@@ -177,11 +178,13 @@ def wait(control: socket.socket, tty_control: TerminalControl | None, *due: type
     return recv_packet(control, *due, fds=fds)
 
 
-def serve_forever(guest: int, control: socket.socket, tty_control: TerminalControl | None, *, leader: int = 0) -> NoReturn:
+def serve_forever(
+    guest: int, control: socket.socket, tty_control: TerminalControl | None, *, leader: int = 0, cursor: PidCursor | None = None
+) -> NoReturn:
     """Reap children and serve terminal requests forever. State changes of the child ``guest`` are reported to the keeper.
 
     ``leader`` is a child of PID 1 that leads the session of the guest's terminal. If someone kills it the guest gets SIGHUP, so the
-    whole cell exits to keep that from being reported as the guest's own exit.
+    whole cell exits to keep that from being reported as the guest's own exit. ``cursor`` is checked at regular intervals.
     """
     wakeup_r, wakeup_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -189,7 +192,9 @@ def serve_forever(guest: int, control: socket.socket, tty_control: TerminalContr
     while True:
         _reap(guest, control, leader)
         sources: list[int | socket.socket] = [wakeup_r, *([tty_control.sock] if tty_control is not None else [])]
-        ready = readable(*sources)
+        ready = readable(*sources) if cursor is None else readable(*sources, cursor.link, seconds=cursor.timeout)
+        if cursor is not None and not cursor.check():
+            cursor = None
         if wakeup_r in ready:
             os.read(wakeup_r, 4096)
         if tty_control is not None and tty_control.sock in ready:

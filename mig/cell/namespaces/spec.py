@@ -11,6 +11,7 @@ from mig import paths
 from mig.errors import MigError
 from mig.kernel.tty_devices import pts_index
 from mig.model import External, ProcessFacts
+from mig.pids.ranges import PidRange
 
 Mode = Literal["remote", "home"]
 
@@ -61,6 +62,8 @@ class CellSpec:
     network: int = -1
     unit: Path | None = None
     """The v2 group under which the guest's group is created, or None for ``cgroup``."""
+    pids: tuple[PidRange, int] | None = None
+    """The PID range to allocate from, and init's end of its link to the keeper (:mod:`mig.cell.namespaces.pid_cursor`)."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -184,7 +184,7 @@ def test_mosps_json_has_exactly_the_documented_keys(daemon: type[Daemon], capsys
     rows = json.loads(capsys.readouterr().out)
     assert [list(r) for r in rows] == [list(mosps.JSON_KEYS)] * 2
     contract = ("pid", "home", "where", "state", "nmigs", "locked", "cantmove", "cpu_s", "rss", "uid", "comm")
-    assert (*contract, "arriving", "holder", "waiting_for", "waiting_s", "ports", "stands") == mosps.JSON_KEYS
+    assert (*contract, "arriving", "holder", "waiting_for", "waiting_s", "ports", "stands", "root") == mosps.JSON_KEYS
 
 
 def test_mosps_tells_for_whose_memory_a_guest_waits(daemon: type[Daemon], capsys: Captured) -> None:

@@ -102,7 +102,7 @@ complete -c mosps -s h -l help -d 'show this help message and exit'
 complete -c mosps -l version -d 'show program\'s version number and exit'
 complete -c mosps -s a -l all -d 'show all users\' processes (the default for root)'
 complete -c mosps -l pool -d 'list the processes of all nodes'
-complete -c mosps -l json -d 'print a list of objects: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands'
+complete -c mosps -l json -d 'print a list of objects: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands, root'
 
 complete -c mosctl -f
 complete -c mosctl -s h -l help -d 'show this help message and exit'

@@ -57,7 +57,7 @@ _mig_mosps() {
         '(-a --all)-a[show all users'\'' processes (the default for root)]' \
         '(-a --all)--all[show all users'\'' processes (the default for root)]' \
         '--pool[list the processes of all nodes]' \
-        '--json[print a list of objects\: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands]'
+        '--json[print a list of objects\: pid, home, where, state, nmigs, locked, cantmove, cpu_s, rss, uid, comm, arriving, holder, waiting_for, waiting_s, ports, stands, root]'
 }
 
 _mig_mosctl() {

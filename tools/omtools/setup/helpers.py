@@ -15,11 +15,13 @@ from pathlib import Path
 from mig import binaries
 from omtools.setup.base import SetupError, put_stamp, reported, run, say, stamped
 
+_NO_LIBC = (
+    *("-O1", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-builtin", "-fcf-protection=none"),
+    *("-fno-pie", "-no-pie", "-Wl,--build-id=none", "-Wl,-z,noseparate-code", "-s"),
+)
 _FLAGS: dict[str, tuple[str, ...]] = {
-    "deputy": (
-        *("-O1", "-static", "-nostdlib", "-ffreestanding", "-fno-stack-protector", "-fno-builtin", "-fcf-protection=none"),
-        *("-fno-pie", "-no-pie", "-Wl,--build-id=none", "-Wl,-z,noseparate-code", "-s"),
-    ),
+    "deputy": _NO_LIBC,
+    "deputy-spawn": _NO_LIBC,
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mosrun": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "shim.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Wno-builtin-declaration-mismatch"),

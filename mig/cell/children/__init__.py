@@ -1,0 +1,5 @@
+"""The keeper's side of a guest's child processes; home's side is :mod:`mig.agent.children`.
+
+``reporter.py`` is the way in: it renews the cell's PID range, and reports the results of the process scan (``scan.py``) to home.
+``signals.py`` decides which processes get a signal that a deputy has received.
+"""

@@ -1,0 +1,271 @@
+"""Reports a guest's processes to home, renews the cell's PID range, and delivers the signals that deputies have received."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterator
+
+from mig import wire
+from mig.cell.agent_link import AgentLink
+from mig.cell.children.scan import MIN_AGE_S, Scanner
+from mig.cell.children.signals import GroupSignals
+from mig.cell.guest import Guest
+from mig.errors import CannotMove
+from mig.kernel import procfs
+from mig.messages.children import AskPids, Cursor, Pids, Process, Processes
+from mig.messages.message import Message
+from mig.model import ProcessFacts
+from mig.pids import registry
+from mig.pids.ranges import PidRange
+from mig.tasks import Tasks
+
+log = logging.getLogger(__name__)
+
+SLOWEST_S = 0.4
+"""Seconds between two scans while nothing changes. Forks and exits start a scan at once; a new name or a stop does not."""
+_SCAN_SHARE = 0.02
+"""The share of a CPU that scans may take."""
+_RETRY_S = 1.0
+_WATCHED = 128
+"""How many processes have a pidfd that reports their exit."""
+_MESSAGE_BYTES = 1 << 19
+_PID_STEP = 32
+"""Home is told of the cursor's progress in steps of this many PIDs."""
+
+
+class ProcessReporter:
+    """The keeper's side of one guest's children. It is inactive unless :meth:`reserve` was called: an older home does not support it."""
+
+    def __init__(self, facts: ProcessFacts, tasks: Tasks) -> None:
+        self.pid_range: PidRange | None = None
+        """The range that the cell allocates from."""
+        self._init_end: socket.socket | None = None
+        self.covered: set[int] = set()
+        """See :class:`mig.messages.children.Covered`."""
+        self._facts, self._tasks = facts, tasks
+        self._link: socket.socket | None = None
+        self._offered: dict[int, PidRange] = {}
+        self._cursor = Cursor(first=0, highest=0)
+        self._overrun = False
+        self._ask_after = 0.0
+        self._scanner, self._group_signals = Scanner(), GroupSignals()
+        self._sent: dict[int, Process] = {}
+        self._sent_cursor: tuple[int, int] | None = None
+        self._host_pids: dict[int, int] = {}
+        self._pidfds: dict[int, int] = {}
+        self._due, self._scanning = asyncio.Event(), asyncio.Lock()
+        self._running: tuple[Guest, Callable[[Message], Awaitable[None]], Callable[[], bool]] | None = None
+
+    async def reserve(self, agent: AgentLink) -> None:
+        """Get the first PID range, while nobody else reads from the agent. Raises :class:`CannotMove`."""
+        f = self._facts
+        needed = sorted({f.pid, f.ppid, f.pgid, f.sid, f.tpgid, *f.tree, *f.tids})
+        answer = await agent.talk(AskPids(limit=registry.pid_max(), avoid=needed), Pids)
+        if not answer.first:
+            raise CannotMove(f"its home cannot reserve PIDs for its children: {answer.why_not}")
+        self.pid_range = PidRange(answer.first, answer.last)
+        self._cursor = Cursor(first=answer.first, highest=answer.first)
+        self._link, self._init_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._link.setblocking(False)
+
+    @contextlib.contextmanager
+    def for_cell(self) -> Iterator[tuple[PidRange, int] | None]:
+        """Yield the value of ``CellSpec.pids``. The cell must be forked within the block."""
+        if self.pid_range is None or self._init_end is None:
+            yield None
+        else:
+            with self._init_end:
+                yield self.pid_range, self._init_end.fileno()
+
+    def start(self, guest: Guest, tell: Callable[[Message], Awaitable[None]], is_held: Callable[[], bool]) -> None:
+        """Begin to serve the running guest. ``is_held``: whether CRIU may be at work in it, or it has left."""
+        if self._link is not None:
+            self._running = guest, tell, is_held
+            asyncio.get_running_loop().add_reader(self._link, self._read_init)
+
+    async def run(self) -> None:
+        """Scan and report until cancelled."""
+        pause = MIN_AGE_S
+        while self._running is not None:
+            self._due.clear()
+            self._renew()
+            before = time.process_time()
+            is_active = await self._scan(everything=self._sent_cursor is None)
+            await asyncio.sleep(max(MIN_AGE_S, min(1.0, (time.process_time() - before) / _SCAN_SHARE)))
+            pause = 0.0 if is_active else min(SLOWEST_S, 2 * pause + MIN_AGE_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause if len(self._sent) > 1 or is_active else 1.0):
+                    await self._due.wait()
+        await asyncio.Future()
+
+    async def flush(self) -> None:
+        """Report all processes now, however young."""
+        await self._scan(everything=True)
+
+    # -- PID ranges ------------------------------------------------------------------------------------------------------------
+
+    def _read_init(self) -> None:
+        assert self._link is not None
+        try:
+            packet = self._link.recv(4096)
+        except BlockingIOError:
+            return
+        except ConnectionError:
+            packet = b""
+        if not packet:
+            asyncio.get_running_loop().remove_reader(self._link)
+            return
+        self._cursor = Cursor.from_map(wire.unpack(packet))
+        self._overrun |= self._cursor.overrun
+        if (new := self._offered.pop(self._cursor.first, None)) is not None:
+            self.pid_range, self._ask_after = new, 0.0
+        self._renew()
+        self._due.set()
+
+    def _renew(self) -> None:
+        if self._running is not None and self._cursor.renew and time.monotonic() >= self._ask_after:
+            self._ask_after = float("inf")
+            self._tasks.spawn(self._running[1](AskPids(limit=registry.pid_max())))
+
+    def take_range(self, m: Pids) -> None:
+        """Pass home's next range on to the cell. Without one the cell reuses its own, and asks again later."""
+        if not m.first:
+            self._ask_after = time.monotonic() + _RETRY_S
+        elif self._link is not None:
+            self._offered[m.first] = PidRange(m.first, m.last)
+            with contextlib.suppress(ConnectionError):  # the cell has ended
+                self._link.send(wire.dumps(m.to_map()))  # atomic: a packet
+
+    # -- the scan --------------------------------------------------------------------------------------------------------------
+
+    async def _scan(self, *, everything: bool) -> bool:
+        """Scan once and report any change; return whether the next scan should follow soon."""
+        if self._running is None:
+            return False
+        guest, tell, is_held = self._running
+        async with self._scanning:
+            own, cursor = self.pid_range, self._cursor
+            if own is None or is_held():
+                return False
+            members = guest.pids()
+            if members == [guest.pid] and self._sent.keys() == {self._facts.pid}:  # most guests have no children: spare them the thread
+                found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
+            else:
+                found, has_young = await asyncio.to_thread(self._scanner.scan, members, lambda pid: everything or not own.has(pid))
+            if is_held():
+                return True
+            now = {p.pid: p for p in found.values()}
+            self._host_pids = {p.pid: here for here, p in found.items()}
+            self._watch_exits(set(found))
+            position = cursor.first, cursor.highest // _PID_STEP
+            has_changed = now != self._sent
+            if has_changed or self._overrun or position != self._sent_cursor:
+                changed = [p for p in now.values() if self._sent.get(p.pid) != p]
+                overrun, self._overrun, self._sent, self._sent_cursor = self._overrun, False, now, position
+                for batch in _batches(changed):
+                    await tell(Processes(pids=list(now), changed=batch, first=cursor.first, highest=cursor.highest, overrun=overrun))
+            return has_changed or has_young
+
+    def _watch_exits(self, pids: set[int]) -> None:
+        for pid in self._pidfds.keys() - pids:
+            self._unwatch(pid)
+        for pid in sorted(pids - self._pidfds.keys())[: _WATCHED - len(self._pidfds)]:
+            with contextlib.suppress(OSError):  # it has exited, or descriptors are short: a later scan notices its exit
+                self._pidfds[pid] = os.pidfd_open(pid)
+                asyncio.get_running_loop().add_reader(self._pidfds[pid], self._exited, pid)
+
+    def _exited(self, pid: int) -> None:
+        self._unwatch(pid)
+        self._due.set()
+
+    def _unwatch(self, pid: int) -> None:
+        fd = self._pidfds.pop(pid)
+        asyncio.get_running_loop().remove_reader(fd)
+        os.close(fd)
+
+    # -- signals ---------------------------------------------------------------------------------------------------------------
+
+    def signal_root(self, guest: Guest, sig: int, sender: int, *, group: bool) -> None:
+        """Deliver a signal that the root's deputy has received."""
+        if self._running is None or (group and sig != signal.SIGCONT):
+            guest.signal(sig, group=group)
+        elif group:  # the deputies of the others report their own SIGCONT, if it was meant for them
+            self._kill(self._group_of(guest.pid) - self.covered, sig)
+        else:
+            others = self._note(self._facts.pid, guest.pid, sig, sender)
+            guest.signal(sig, group=False)
+            self._kill(others, sig)
+
+    def signal_child(self, pid: int, sig: int, sender: int) -> None:
+        """Deliver a signal that the deputy of process ``pid`` has received."""
+        if (here := self._find(pid)) is not None:
+            self._kill({pid, *self._note(pid, here, sig, sender)}, sig)
+        if sig in (signal.SIGSTOP, signal.SIGCONT):
+            self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
+
+    def _note(self, pid: int, here: int, sig: int, sender: int) -> set[int]:
+        if sig == signal.SIGCONT or not self.covered:
+            return set()
+        try:
+            key = os.getpgid(here), sig, sender
+        except ProcessLookupError:
+            return set()
+        return self._group_signals.note(pid, key, time.monotonic(), lambda: self._group_of(here), {self._facts.pid, *self.covered})
+
+    def _group_of(self, here: int) -> set[int]:
+        """Return the PIDs, in the cell, of the process group of the host's process ``here``."""
+        members: set[int] = set()
+        with contextlib.suppress(ProcessLookupError):
+            group = os.getpgid(here)
+            for p in self._running[0].pids() if self._running is not None else ():
+                with contextlib.suppress(ProcessLookupError):
+                    if os.getpgid(p) == group:
+                        members.add(inner := procfs.inner(p))
+                        self._host_pids[inner] = p
+        return members
+
+    def _find(self, pid: int) -> int | None:
+        """Return the host PID of the guest's process ``pid``."""
+        if self._running is None:
+            return None
+        with contextlib.suppress(ProcessLookupError, KeyError):
+            if procfs.inner(here := self._host_pids[pid]) == pid and len(procfs.status(here).nspid) > 1:
+                return here
+        self._host_pids = {inner: p for p, inner in self._running[0].numbers().items()}
+        return self._host_pids.get(pid)
+
+    def _kill(self, pids: set[int], sig: int) -> None:
+        for pid in sorted(pids):
+            with contextlib.suppress(ProcessLookupError):
+                # At home a child may have become another user's by a set-user-ID program: the owner could not signal it directly.
+                if (here := self._find(pid)) is not None and self._facts.uid in (0, *procfs.status(here).uids[0:3:2]):
+                    os.kill(here, sig)
+        self._due.set()
+
+    def close(self) -> None:
+        """Close all descriptors; idempotent."""
+        for pid in list(self._pidfds):
+            self._unwatch(pid)
+        if self._link is not None:
+            if self._running is not None:
+                asyncio.get_running_loop().remove_reader(self._link)
+            self._link.close()
+        self._link = self._running = None
+
+
+def _batches(processes: list[Process]) -> list[list[dict[str, object]]]:
+    """Split ``processes`` into at least one list that fits into a message."""
+    batches: list[list[dict[str, object]]] = [[]]
+    size = 0
+    for p in processes:
+        if (size := size + len(p.args) + 128) > _MESSAGE_BYTES:
+            batches.append([])
+            size = len(p.args)
+        batches[-1].append(p.to_map())
+    return batches

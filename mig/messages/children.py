@@ -1,0 +1,95 @@
+"""Keeper and home agent, about the PIDs and child processes of a guest.
+
+These messages use the connection of :mod:`mig.messages.home`, and only if ``prepare`` has ``children``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from mig.messages.message import Message
+from mig.records import record
+
+
+@record(frozen=True, kw_only=True)
+class Pids(Message, op="pids", by="the agent"):
+    """A PID range that home has reserved for the cell. The keeper passes it on to the cell's init."""
+
+    first: int = 0
+    """0: home has no range to give."""
+    last: int = 0
+    why_not: str = ""
+
+
+@record(frozen=True, kw_only=True)
+class AskPids(Message, op="pids?", by="the keeper", answered=(Pids,)):
+    """Reserve a PID range: before the cell is made, and whenever its range runs low."""
+
+    limit: int
+    """The host's ``kernel.pid_max``."""
+    avoid: list[int] = field(default_factory=list)
+    """The IDs that the arriving guest needs in its cell."""
+
+
+@record(frozen=True, kw_only=True)
+class Cursor(Message, op="cursor", by="the cell"):
+    """Init to keeper: the cell has allocated PIDs, or has switched to a new range."""
+
+    first: int
+    """The start of the current range."""
+    highest: int
+    """The highest PID that was allocated in it."""
+    renew: bool = False
+    overrun: bool = False
+    """Whether PIDs outside the range were allocated."""
+
+
+@record(frozen=True, kw_only=True)
+class Process(Message):
+    """One process of a guest. All IDs are as the guest sees them."""
+
+    pid: int
+    ppid: int
+    pgid: int
+    sid: int
+    uid: int
+    comm: bytes
+    args: bytes = b""
+    """As in ``/proc/PID/cmdline``, possibly truncated."""
+    stopped: bool = False
+
+
+@record(frozen=True, kw_only=True)
+class Processes(Message, op="processes", by="the keeper"):
+    """The result of a process scan. It lists the processes that have lived for a while, and all that are outside the current range."""
+
+    pids: list[int]
+    changed: list[dict[str, object]] = field(default_factory=list)
+    """A :class:`Process` for each of ``pids`` that is new or has changed since this keeper's previous message."""
+    first: int = 0
+    """The start of the cell's current PID range. Older ranges can be released."""
+    highest: int = 0
+    """The highest PID that is known to be allocated in it."""
+    overrun: bool = False
+    """Whether the cell has allocated PIDs outside its range since the previous message."""
+
+
+@record(frozen=True, kw_only=True)
+class ChildSignal(Message, op="child signal", by="the agent"):
+    """The deputy of process ``pid`` has received a signal."""
+
+    pid: int
+    sig: int
+    sender: int = 0
+    """The sender's PID at home."""
+
+
+@record(frozen=True, kw_only=True)
+class Covered(Message, op="covered", by="the agent"):
+    """These processes have a deputy in their process group at home, so a signal to that group reaches them through their deputy."""
+
+    pids: list[int]
+
+
+FROM_KEEPER = (AskPids, Processes)
+FROM_AGENT = (Pids, ChildSignal, Covered)

@@ -1,0 +1,126 @@
+"""Chooses PID ranges, and decides when a cursor must move. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+FIRST_PID = 300
+"""The PID at which a kernel's cursor restarts when it wraps."""
+MIN_SIZE = 64
+"""The smallest usable range: CRIU's own processes need some of it."""
+MAX_SIZE = 32768
+
+
+class PidRange(NamedTuple):
+    """Consecutive PIDs, including both ends."""
+
+    first: int
+    last: int
+
+    @property
+    def size(self) -> int:
+        """The number of PIDs."""
+        return self.last - self.first + 1
+
+    def has(self, pid: int) -> bool:
+        """Return whether ``pid`` is in the range."""
+        return self.first <= pid <= self.last
+
+
+def merge(ranges: Iterable[PidRange]) -> list[PidRange]:
+    """Return the union of ``ranges`` as sorted ranges that neither overlap nor touch."""
+    merged: list[PidRange] = []
+    for r in sorted(ranges):
+        if merged and r.first <= merged[-1].last + 1:
+            merged[-1] = PidRange(merged[-1].first, max(merged[-1].last, r.last))
+        else:
+            merged.append(r)
+    return merged
+
+
+def singles(pids: Iterable[int]) -> list[PidRange]:
+    """Return ranges that hold exactly ``pids``."""
+    return merge(PidRange(p, p) for p in pids)
+
+
+def margin(pid_max: int) -> int:
+    """Return how many unreserved PIDs home's cursor keeps ahead of it: what home may allocate between two checks."""
+    return min(pid_max // 16, MAX_SIZE)
+
+
+def range_size(limit: int, guests: int) -> int:
+    """Return the size of a new range below ``limit``, on a home that has ``guests`` other guests."""
+    return max(2 * MIN_SIZE, min(MAX_SIZE, limit // (16 + 4 * guests)))
+
+
+def choose(size: int, limit: int, cursor: int, taken: Iterable[PidRange], recent: Iterable[PidRange]) -> PidRange | None:
+    """Return a range of at most ``size`` PIDs below ``limit`` that avoids ``taken``, or None if no usable one is left.
+
+    The search starts opposite home's ``cursor``, and skips ``recent`` (used by earlier guests) while there is room. This maximizes the
+    time until a PID is reused, which matters for files that are named after a process and outlive it.
+    """
+    taken = [*taken, PidRange(cursor, cursor + 2 * margin(limit)), PidRange(0, cursor + 2 * margin(limit) - limit + FIRST_PID)]
+    if cursor >= limit:
+        taken.pop()
+    start = (cursor + limit // 2) % limit
+    for avoided in ([*taken, *recent], taken):
+        gaps = _gaps(avoided, limit)
+        later = [PidRange(max(g.first, start), g.last) for g in gaps if g.last >= start]
+        if gap := next((g for g in (*later, *gaps) if g.size >= max(MIN_SIZE, size // 2)), None):
+            return PidRange(gap.first, min(gap.last, gap.first + size - 1))
+    return max((g for g in gaps if g.size >= MIN_SIZE), key=lambda g: g.size, default=None)
+
+
+def _gaps(taken: Iterable[PidRange], limit: int) -> list[PidRange]:
+    gaps, first = [], FIRST_PID
+    for r in merge([*(r for r in taken if r.size > 0), PidRange(limit, limit)]):
+        if first < min(r.first, limit):
+            gaps.append(PidRange(first, min(r.first, limit) - 1))
+        first = max(first, r.last + 1)
+    return gaps
+
+
+def clearance(cursor: int, reserved: Sequence[PidRange], pid_max: int) -> int:
+    """Return how many PIDs home can allocate after ``cursor`` before it reaches one of ``reserved``, which is merged."""
+    for r in reserved:
+        if r.last > cursor:
+            return max(0, r.first - cursor - 1)
+    return max(0, pid_max - 1 - cursor) + max(0, reserved[0].first - FIRST_PID) if reserved else pid_max
+
+
+def steer_home(cursor: int, reserved: Sequence[PidRange], pid_max: int) -> int:
+    """Return where home's cursor should be: unchanged, or past the ``reserved`` ranges (merged) that it is about to reach."""
+    ahead, wanted = clearance(cursor, reserved, pid_max), margin(pid_max)
+    if ahead >= wanted:
+        return cursor
+    best, most = cursor, 2 * ahead
+    for end in sorted((r.last for r in reserved), key=lambda end: (end <= cursor, end)):
+        if (room := clearance(end, reserved, pid_max)) >= 2 * wanted:
+            return end
+        if room > most:
+            best, most = end, room
+    return best
+
+
+class CellAction(Enum):
+    """What a cell does about its cursor."""
+
+    NONE = auto()
+    RENEW = auto()
+    """Ask home for the next range."""
+    REWIND = auto()
+    """Restart at the beginning of the range, because the next one is late. The kernel skips PIDs that are in use."""
+    OVERRUN = auto()
+    """Rewind, and report that PIDs outside the range were allocated."""
+
+
+def steer_cell(cursor: int, previous: int, own: PidRange) -> CellAction:
+    """Decide about a cell's cursor, which was at ``previous`` at the last check."""
+    if not own.first - 1 <= cursor <= own.last:
+        return CellAction.OVERRUN
+    left = own.last - cursor
+    if cursor != previous and left < max(own.size // 4, 3 * (cursor - previous)):
+        return CellAction.REWIND
+    return CellAction.RENEW if left < own.size * 5 // 8 else CellAction.NONE

@@ -1,0 +1,176 @@
+"""The PID ranges that this node has reserved for its guests, in one file that all its agents share.
+
+Agents outlive omdiscd, so they keep the registry themselves. The reservations of an agent end with its process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import field
+from pathlib import Path
+
+from mig import paths
+from mig.checkpoints import disk
+from mig.errors import MigError
+from mig.kernel import pidfd, priority, procfs
+from mig.kernel.fullio import pwrite_all
+from mig.model import ProcessId
+from mig.pids import ranges
+from mig.pids.ranges import PidRange
+from mig.records import record
+
+log = logging.getLogger(__name__)
+
+CURSOR = "/proc/sys/kernel/ns_last_pid"
+_RECENT_RANGES = 2048
+_FORKS_PER_S = 100_000
+"""The highest rate of allocation that the checks of home's cursor allow for."""
+_CHECK_S = 0.01, 0.1
+"""The shortest and the longest time between two checks."""
+
+
+@record()
+class _Table:
+    reserved: dict[str, list[PidRange]] = field(default_factory=dict)
+    """By the PID and start time of the process that has reserved them."""
+    recent: list[PidRange] = field(default_factory=list)
+    """What guests have used, oldest first."""
+
+    def all_reserved(self) -> list[PidRange]:
+        return ranges.merge(r for held in self.reserved.values() for r in held)
+
+
+def pid_max() -> int:
+    """Return ``kernel.pid_max``."""
+    return int(Path("/proc/sys/kernel/pid_max").read_text())
+
+
+def reserved() -> list[PidRange]:
+    """Return all reserved ranges, merged. Raises ``OSError``."""
+    return _without_dead(_load()).all_reserved()
+
+
+def allocate(limit: int, avoid: Iterable[PidRange] = (), *, busy: bool = False) -> PidRange | None:
+    """Reserve a new range below ``limit`` for this process; None if there is no room. Blocks, and raises ``OSError``.
+
+    ``busy``: the guest has used up a range, and gets a larger one.
+    """
+    with _locked() as (table, me):
+        limit = min(limit, pid_max())
+        size = ranges.range_size(limit, len(table.reserved.keys() - {me})) * (2 if busy else 1)
+        taken = [*table.all_reserved(), *avoid, *ranges.singles(_pids_in_use())]
+        found = ranges.choose(size, limit, int(Path(CURSOR).read_text()), taken, table.recent)
+        if found is not None:
+            table.reserved.setdefault(me, []).append(found)
+        return found
+
+
+def retain(held: Iterable[PidRange], used: Iterable[PidRange] = ()) -> None:
+    """Make ``held`` all that this process reserves, and note ``used`` as recently used. Blocks, and raises ``OSError``."""
+    with _locked() as (table, me):
+        table.reserved[me] = list(held)
+        if not table.reserved[me]:
+            del table.reserved[me]
+        table.recent = [*table.recent, *used][-_RECENT_RANGES:]
+        excess = sum(r.size for r in table.recent) - pid_max() // 2
+        while excess > 0:
+            excess -= table.recent.pop(0).size
+
+
+def open_cursor() -> int:
+    """Open this PID namespace's cursor for reading and writing. Raises ``OSError``."""
+    return os.open(CURSOR, os.O_RDWR | os.O_CLOEXEC)
+
+
+def read_cursor(fd: int) -> int:
+    """Return the PID that was allocated last."""
+    return int(os.pread(fd, 16, 0))
+
+
+def write_cursor(fd: int, pid: int) -> None:
+    """Make the kernel allocate the next free PID after ``pid``."""
+    pwrite_all(fd, b"%d" % pid, 0)
+
+
+def steer_cursor(cursor: int) -> None:
+    """Keep home's cursor, open as ``cursor``, away from all reserved ranges. Never returns: run it in a daemon thread.
+
+    One process of the node does this at a time. The others wait for its lock, and so take over the moment it exits.
+    """
+    priority.high()  # of this thread only
+    with open(paths.PIDS / "cursor.lock", "w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX)  # unlike flock, not inherited by children
+        version, held, highest = None, [], 0
+        while True:
+            try:
+                stat = _file().stat()
+                if (now := (stat.st_ino, stat.st_mtime_ns, int(time.monotonic()))) != version:
+                    held, highest, version = _load().all_reserved(), pid_max(), now
+            except OSError as e:
+                log.warning("cannot read the reserved PID ranges: %s", e)
+            at = read_cursor(cursor)
+            if (wanted := ranges.steer_home(at, held, highest)) != at:
+                write_cursor(cursor, min(wanted, highest))
+            time.sleep(min(max(ranges.clearance(wanted, held, highest) / _FORKS_PER_S, _CHECK_S[0]), _CHECK_S[1]))
+
+
+def _pids_in_use() -> set[int]:
+    """Return the IDs of this node's processes, threads, process groups and sessions."""
+    found: set[int] = set()
+    for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            found.add(pid)
+            found.update((os.getpgid(pid), os.getsid(pid), *procfs.threads(pid)))
+    return found
+
+
+def _checkpointed_pids() -> Iterator[int]:
+    """Yield the PIDs in each job's newest checkpoint. After a boot they must not go to the jobs that happen to resume first."""
+    for job in disk.everything():
+        with contextlib.suppress(MigError, OSError):  # the job's own restart reports that
+            for number in job.numbers()[-1:]:
+                yield from job.facts(number).tree
+
+
+def _file() -> Path:
+    return paths.PIDS / "ranges.json"
+
+
+def _load() -> _Table:
+    try:
+        stored = json.loads(_file().read_bytes())
+    except FileNotFoundError:
+        return _Table()
+    held = {owner: [PidRange(*r) for r in its] for owner, its in stored["reserved"].items()}
+    return _Table(held, [PidRange(*r) for r in stored["recent"]])
+
+
+def _without_dead(table: _Table) -> _Table:
+    for owner in list(table.reserved):
+        pid, start = map(int, owner.split("-"))
+        if not pidfd.still(ProcessId(pid, start, pidfd.boot_id())):
+            del table.reserved[owner]
+    return table
+
+
+@contextlib.contextmanager
+def _locked() -> Iterator[tuple[_Table, str]]:
+    """Yield the table and this process's key in it, and store the table afterwards."""
+    paths.PIDS.mkdir(mode=0o700, exist_ok=True)
+    with open(paths.PIDS / "ranges.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            table = _without_dead(_load()) if _file().exists() else _Table(recent=ranges.singles(_checkpointed_pids()))
+            me = pidfd.identity(os.getpid())
+            yield table, f"{me.pid}-{me.start}"
+            new = _file().with_suffix(".new")
+            new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent}))
+            new.replace(_file())
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # a child that another thread has forked shares the lock
