@@ -179,7 +179,7 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     return waiting
 
 
-def let_go(threads: Iterable[Tracee], timeout: float | None = None) -> None:
+def detach_all(threads: Iterable[Tracee], timeout: float | None = None) -> None:
     """Detach from these threads, first completing any pipe write that was cut short. The other threads are detached at once. Blocking."""
     deadline = time.monotonic() + (timeout or WRITTEN())
     held: dict[int, Write] = {}

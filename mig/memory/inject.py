@@ -130,7 +130,7 @@ def begin(pid: int, wanted: Ranges) -> tuple[int, Ranges]:
             os.close(fd)
             raise
     finally:
-        short_writes.let_go(threads.values())
+        short_writes.detach_all(threads.values())
 
 
 def _make(pid: int, t: Tracee) -> int:

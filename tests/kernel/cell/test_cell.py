@@ -336,7 +336,7 @@ def test_a_failed_restore_quotes_criu(within: Callable[[Test], None]) -> None:
         cell = await it.prepare()
         await it.home.dump(it.img)
         (it.img / f"core-{it.home.pid}.img").unlink()
-        with pytest.raises(MigError, match="something of it could not be made anew") as e:
+        with pytest.raises(MigError, match="part of its state could not be recreated") as e:
             cell.tell("restore")
         assert e.value.reasons[0].startswith("CRIU: Error ")
 
