@@ -23,6 +23,10 @@ class Guest:
         """Return the host PIDs of all guest processes."""
         return self.cell.guest_cgroup.procs()
 
+    def orphans(self) -> list[int]:
+        """Return the host PIDs of the guest's processes, other than its root, whose parent is the cell's init."""
+        return sorted(set(procfs.children(self.cell.init_pid)).intersection(self.pids()) - {self.pid})
+
     def numbers(self) -> dict[int, int]:
         """Return a map from each guest process's host PID to its PID inside the cell."""
         out = {}

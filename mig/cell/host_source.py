@@ -35,7 +35,6 @@ from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.facts import gather
 from mig.kernel import filelocks, pidfd, procfs
-from mig.kernel.cgroup import Cgroup
 from mig.memory.modes import LEAVING
 from mig.messages import home
 from mig.messages.file_server import Original
@@ -108,10 +107,9 @@ async def look(keeper: Host) -> ProcessFacts:
             ignore=ours,
             homes_network=at_home or keeper.network.is_homes,
             other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
+            orphans=keeper.guest.orphans,
         )
-        left = _orphans(keeper.prepared.cell.guest_cgroup, root)
-        orphans = [f"process {p} has lost its parent and would be left behind: wait until it has ended" for p in left]
-        if not now.passing and not orphans:
+        if not now.passing:
             break
         await asyncio.sleep(random.uniform(0.01, 0.05))
     of_home = {e.id: e for e in then.externals}
@@ -119,21 +117,10 @@ async def look(keeper: Host) -> ProcessFacts:
         if (home := of_home.get(e.id)) is not None:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
     return dataclasses.replace(
-        now, reasons=[*now.reasons, *orphans], pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
+        now, pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
         **keeper.withheld.whole(now),
     )  # fmt: skip
-
-
-def _orphans(group: Cgroup, root: int) -> list[int]:
-    """Return the in-cell PIDs of the processes in ``group`` that do not descend from ``root``."""
-    unrelated = set(group.procs()) - {*procfs.tree(root)}  # the tree is read second, so a new child is not mistaken for an orphan
-    orphans = []
-    for p in unrelated:
-        with contextlib.suppress(ProcessLookupError):
-            if procfs.state(p) not in (None, "Z", "X"):
-                orphans.append(procfs.inner(p))
-    return sorted(orphans)
 
 
 def _renamed_error(names: set[str]) -> Changed:
@@ -163,6 +150,10 @@ class HostSource(SourceBase):
         saved.
         """
         self._knows = False
+
+    def orphans(self) -> list[int]:
+        """Return the guest's processes that the cell's init has adopted."""
+        return self.guest.orphans()
 
     def cpu_used(self) -> float:
         """Return the CPU seconds used by the keeper and its helpers, excluding the guest."""

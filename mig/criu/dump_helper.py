@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import process_names, wire
-from mig.criu import hide_memory, images, layout, options, warmup
+from mig.criu import hide_memory, images, layout, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_ttys import Terminals
 from mig.criu.links import Links
@@ -137,7 +137,8 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
     hidden = []
     if m.memory.mode == "hidden":
         hidden = hider.hide(m.memory.pids)
-    hider.disguise(tree := procfs.tree(m.pid))
+    hider.disguise(tree := procfs.tree(m.pid, m.orphans))
+    orphans.write(f"/proc/self/fd/{img_fd}", m.pid, m.orphans)
     ready = time.perf_counter()
     terminals = Terminals(m.pid, targets := procfs.targets(tree))
     try:
@@ -152,6 +153,7 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
         starts = pool.submit(_starts, tree)  # while we wait for CRIU
         worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
         links.make()
+        orphans.check_dumped(f"/proc/self/fd/{img_fd}", m.orphans)
         terminals.write(f"/proc/self/fd/{img_fd}")
     finally:
         hider.clean()

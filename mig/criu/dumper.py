@@ -70,18 +70,20 @@ class Dumper:
     async def dump(
         self, pid: int, freeze_cgroup: str, *, memory: Memory | None = None, external: Collection[str] = (), connected: bool = False,
         shared: Collection[tuple[int, int]] = (), plain: Awaitable[Collection[tuple[int, int]]] | None = None,
+        orphans: Collection[int] = (),
     ) -> Dumped:  # fmt: skip
         """Dump the tree under ``pid``, which is frozen in the cgroup v2 directory ``freeze_cgroup`` and stays frozen.
 
         In a cell both are as seen from inside (the guest's cgroup is at ``/.cell/cg``). Without ``memory`` the images contain all
         memory. ``external`` has CRIU's keys for what the restore will supply. ``connected`` says whether the tree has TCP or UDP
         sockets. ``shared`` and ``plain`` give the device and inode of shared memory and connections to omit.
+        ``orphans`` are the tops of further trees in that cgroup (:mod:`mig.criu.orphans`).
 
         Raises :class:`CriuError`, in which case the tree may have run for a moment.
         """
         order = Dump(
             pid=pid, freeze_cgroup=freeze_cgroup, memory=memory or Memory(), external=list(external), connected=connected,
-            shared=list(shared), plain=plain is not None,
+            shared=list(shared), plain=plain is not None, orphans=list(orphans),
         )  # fmt: skip
         await wire.asend(self._sock, **order.to_map())
         if plain is not None:

@@ -42,6 +42,9 @@
  *
  * 12. For a dump of unlinked files.  CRIU tells them apart by 32 bits of their inode numbers, but compares those with all 64: of a file with a
  *    larger number each process would get a copy of its own.  So it is shown a hash of 32 bits (mig.criu.unlinked).
+ *
+ * 13. Orphans (mig.criu.orphans).  At a dump the file "orphans.img" in the directory MIG_FAKE has lines "ROOT ORPHAN": /proc shows CRIU each
+ *    orphan as a child of the root.  At a restore MIG_ORPHANS names that file, and each orphan is cloned by a child that exits at once.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -51,6 +54,7 @@
 #include <linux/inet_diag.h>
 #include <linux/kcmp.h>
 #include <linux/netlink.h>
+#include <linux/sched.h>
 #include <linux/sock_diag.h>
 #include <netinet/in.h>
 #include <stdarg.h>
@@ -63,6 +67,7 @@
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 /* which source this was compiled from: mig.criu.layout compares, because an older shim hides nothing and says nothing */
@@ -127,11 +132,46 @@ static long limits_from_proc(long pid, unsigned long resource, unsigned long out
 	return ret;
 }
 
+/* the root beside which "orphans.img" lists this process, or 0; closes the list */
+static int root_of(int list, int pid)
+{
+	int root, orphan, found = 0;
+	FILE *f = list < 0 ? NULL : fdopen(list, "r");
+
+	while (f && !found && fscanf(f, "%d %d", &root, &orphan) == 2)
+		found = orphan == pid ? root : 0;
+	if (f)
+		fclose(f);
+	return found;
+}
+
+/* clone3 with a given PID.  The intermediate process has no exit signal, so CRIU's SIGCHLD handler never sees it. */
+static long clone_with_pid(struct clone_args *args, long size)
+{
+	const char *orphans = getenv("MIG_ORPHANS");
+	int pid = *(int *)args->set_tid, status;
+
+	if (!orphans || !root_of((int)raw_syscall(SYS_openat, AT_FDCWD, (long)orphans, O_RDONLY | O_CLOEXEC, 0, 0, 0), pid))
+		return raw_syscall(SYS_clone3, (long)args, size, 0, 0, 0, 0);
+	long ret, between = raw_syscall(SYS_clone, (long)args->flags & CLONE_FILES, 0, 0, 0, 0, 0);
+	if (between < 0)
+		return between;
+	if (!between) {
+		if (!(ret = raw_syscall(SYS_clone3, (long)args, size, 0, 0, 0, 0)))
+			return 0;
+		raw_syscall(SYS_exit, ret < 0 ? -ret : 0, 0, 0, 0, 0, 0);
+	}
+	while ((ret = raw_syscall(SYS_wait4, between, (long)&status, __WCLONE, 0, 0, 0)) == -EINTR)
+		;
+	return ret < 0 ? ret : !WIFEXITED(status) ? -ECHILD : WEXITSTATUS(status) ? -WEXITSTATUS(status) : pid;
+}
+
 /* variadic in the headers, so it has a name of its own here */
 long shim_syscall(long nr, long a, long b, long c, long d, long e, long f) __asm__("syscall");
 long shim_syscall(long nr, long a, long b, long c, long d, long e, long f)
 {
-	long ret = raw_syscall(nr, a, b, c, d, e, f);
+	int has_pid = nr == SYS_clone3 && b >= CLONE_ARGS_SIZE_VER1 && ((struct clone_args *)a)->set_tid_size == 1;
+	long ret = has_pid ? clone_with_pid((struct clone_args *)a, b) : raw_syscall(nr, a, b, c, d, e, f);
 
 	if (nr == SYS_prlimit64 && ret == -EPERM && !c && d)
 		ret = limits_from_proc(a, (unsigned long)b, (unsigned long *)d);
@@ -175,6 +215,39 @@ static int open_fake(int dirfd, const char *name)
 		return -1;
 	snprintf(fake, sizeof fake, "%s.%d", kind, pid);
 	return (int)raw_syscall(SYS_openat, atoi(fakes), (long)fake, O_RDONLY | O_CLOEXEC, 0, 0, 0);
+}
+
+/* a copy of /proc/PID/status of an orphan, or of the root's task/PID/children, that makes it the root's child; -1 for any other file */
+static int open_adopting(int dirfd, const char *name)
+{
+	const char *fakes = getenv("MIG_FAKE");
+	int is_status = !strcmp(name, "status"), tid = 0, end = 0, root = 0, orphan, pid, list;
+
+	if (!fakes || !(is_status || (sscanf(name, "task/%d/children%n", &tid, &end) == 1 && end && !name[end])) ||
+	    (list = (int)raw_syscall(SYS_openat, atoi(fakes), (long)"orphans.img", O_RDONLY | O_CLOEXEC, 0, 0, 0)) < 0)
+		return -1;
+	pid = pid_of(dirfd);
+	if (is_status && !(root = root_of(list, pid)))
+		return -1;
+	FILE *orphans = is_status ? NULL : fdopen(list, "r");
+	FILE *real = fdopen((int)raw_syscall(SYS_openat, dirfd, (long)name, O_RDONLY | O_CLOEXEC, 0, 0, 0), "r");
+	int copy = memfd_create("proc", MFD_CLOEXEC), whole = real != NULL;
+	char *line = NULL;
+	size_t size = 0;
+	while (whole && getline(&line, &size, real) > 0)
+		whole = (strncmp(line, "PPid:", 5) ? dprintf(copy, "%s", line) : dprintf(copy, "PPid:\t%d\n", root)) > 0;
+	while (whole && orphans && fscanf(orphans, "%d %d", &root, &orphan) == 2)
+		whole = root != tid || dprintf(copy, "%d ", orphan) > 0;
+	free(line);
+	if (real)
+		fclose(real);
+	if (orphans)
+		fclose(orphans);
+	if (!whole || lseek(copy, 0, SEEK_SET)) {
+		close(copy);
+		return -1; /* the dump fails, or lacks the orphans, which mig.criu.orphans checks */
+	}
+	return copy;
 }
 
 static int is_listed(int list, int own, int fd)
@@ -544,6 +617,8 @@ int openat64(int dirfd, const char *name, int flags, ...)
 	int fake = open_fake(dirfd, name);
 	if (fake < 0)
 		fake = open_without_targets(dirfd, name);
+	if (fake < 0)
+		fake = open_adopting(dirfd, name);
 	if (fake < 0)
 		fake = open_mapped(dirfd, name);
 	if (fake < 0)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from mig import kernel_files
-from mig.criu import images, layout, warmup
+from mig.criu import images, layout, orphans, warmup
 from mig.inspect import rights
 from mig.model import ProcessFacts, Rights
 from mig.network.options import MOST_PRIORITY
@@ -33,6 +33,7 @@ _KINDS = re.compile(
     r"|ghost-file-[0-9a-f]+"
     r"|files|pstree|inventory|stats-dump|seccomp|tty-info|tty-data|pipes-data|fifo-data|filelocks|remap-fpath|memfd|cgroup|sk-queues"
     r"|tcp-stream-[0-9a-f]+|inetsk|reg-files|eventfd|eventpoll|eventpoll-tfd|signalfd|timerfd|pipes|fifo|unixsk|tty|pidfd|fs|ids"
+    r"|orphans"
 )
 """The names of the images, without ``.img``, that a movable tree can have."""
 _FILES = frozenset({"REG", "PIPE", "FIFO", "UNIXSK", "EVENTFD", "EVENTPOLL", "SIGNALFD", "TIMERFD", "TTY", "MEMFD", "PIDFD", "INETSK"})
@@ -97,6 +98,8 @@ class _Validator:
         names = sorted([name[:-4] for name in os.listdir(self.img) if name.endswith(".img")])
         self.found += [f"an image {n!r}, which no guest has" for n in names if not _KINDS.fullmatch(n)]
         pids = self._tree()
+        if strangers := orphans.read(str(self.img)) - pids:
+            self._reject(f"an orphan {min(strangers)} that is not among its processes")
         root_ids = self._inventory()
         exes: set[int] = set()
         for n in names:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from mig.channels.desktop import X11
@@ -35,6 +35,7 @@ _PAUSE_S = 0.001
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
     asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
+    orphans: Callable[[], list[int]] = list,
 ) -> ProcessFacts:  # fmt: skip
     """Return the facts of ``pid`` (in our PID namespace) and its descendants, including every reason against moving them.
 
@@ -48,12 +49,13 @@ def gather(
     * ``homes_network``: whether a guest uses home's network.
     * ``by_hand``: the user requested the move.
     * ``other_mounts``: IDs of mounts outside the tree's namespace on which it may have files open.
+    * ``orphans`` returns the processes of a guest whose parents have exited. They and their descendants count as members of the tree.
 
     Raises ``ProcessLookupError`` if there is no such process.
     """
     for n in range(1 if frozen else _MAX_INSPECTIONS):
         time.sleep(n * _PAUSE_S)
-        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts)
+        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans)
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -62,10 +64,10 @@ def gather(
 
 def _inspect(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
-    other_mounts: Collection[int],
+    other_mounts: Collection[int], orphans: Callable[[], list[int]],
 ) -> ProcessFacts:  # fmt: skip
-    before = procfs.tree(pid)
-    scene, seen = _scene(pid, guest, at_home, known, ignore, asker, homes_network)
+    before = procfs.tree(pid, adopted := orphans())
+    scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network)
     scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
     outer, status = list(seen), list(seen.values())
     externals = _pipes(scene, known)
@@ -110,20 +112,21 @@ def _inspect(
         # A child born meanwhile looks like an outside process, and one that has not called exec yet shares its parent's memory.
         passing=any(m.borrows_memory_of for m in scene.members)
         or _has_unowned_peer(scene)
-        or procfs.tree(pid) != before
+        or procfs.tree(pid, orphans()) != before
         or _holder_exited(scene),  # asked last: a child that the tree has no more has ended by then
     )
 
 
 def _scene(
-    pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool
-) -> tuple[TreeSnapshot, dict[int, procfs.Status]]:
+    pid: int, orphans: list[int], guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int,
+    homes_network: bool,
+) -> tuple[TreeSnapshot, dict[int, procfs.Status]]:  # fmt: skip
     """Return the snapshot of the tree, and each member's status by its PID in our namespace."""
     members = []
     outer: dict[int, procfs.Status] = {}
     diag = sockets.UnixDiag(pid)
     try:
-        for p in [pid] if pid == 1 else procfs.tree(pid):  # init never moves, and its tree is the whole machine
+        for p in [pid] if pid == 1 else procfs.tree(pid, orphans):  # init never moves, and its tree is the whole machine
             try:
                 status = procfs.status(p)
                 m = process.member(p, status, guest=guest, diag=diag)
@@ -146,6 +149,7 @@ def _scene(
         return TreeSnapshot(
             tree, around.held, mapped=around.mapped, mounts=ids, hugetlbfs=huge, guest=True, known_pipes=known, own_sockets=True,
             sysv=objects, homes_network=homes_network,
+            orphan_sessions=frozenset(m.sid for m, p in zip(tree, outer, strict=True) if p in orphans),
         ), outer  # fmt: skip
     around = OutsideHolders(tree, inside)
     return TreeSnapshot(

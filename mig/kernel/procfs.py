@@ -203,9 +203,13 @@ def children(pid: int) -> list[int]:
     return out
 
 
-def tree(pid: int) -> list[int]:
-    """Return ``pid`` and its descendants, including zombies, with every parent before its children."""
-    out, seen = [pid], {pid}
+def tree(pid: int, orphans: Iterable[int] = ()) -> list[int]:
+    """Return ``pid`` and its descendants, including zombies, with every parent before its children.
+
+    The ``orphans`` and their descendants are included as if they were children of ``pid``.
+    """
+    out = [pid, *orphans]
+    seen = set(out)
     for p in out:  # grows while we walk it
         try:
             new = [c for c in children(p) if c not in seen]

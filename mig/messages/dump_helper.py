@@ -112,6 +112,8 @@ class Dump(Message, op="dump", by="the source", answered=(Dumped, Failed)):
     """Device and inode of each shared memory area to omit from the images."""
     plain: bool = False
     """Whether a ``plain`` message follows."""
+    orphans: list[int] = field(default_factory=list)
+    """Processes whose parents have exited, to be dumped with the tree."""
 
 
 @record(frozen=True, kw_only=True)

@@ -41,7 +41,7 @@ from mig.migration import home_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import NEARBY, SERVICES, Destination
+from mig.migration.peer import NEARBY, ORPHANS, SERVICES, Destination
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.network import plain, socket_state, transient_states
@@ -168,10 +168,13 @@ class SourceBase:
                     f"{self.dest.node.name} runs an older version, which cannot carry connections to services at home",
                     hint="update it, or take another node",
                 )
+            if self.dest.restores < ORPHANS and self.orphans():
+                why = f"{self.dest.node.name} runs an older version, which cannot take a process whose parent has exited"
+                raise CannotMove(why, hint="update it, or take another node")
             if self.dest.restores < NEARBY and (self.facts.loopback6 or any(e.x11 for e in self.facts.externals)):
                 why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
                 raise CannotMove(why, hint="update it, or take another node")
-            if any(uring.held(p) for p in procfs.tree(self.pid)):
+            if any(uring.held(p) for p in self.members()):
                 io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
             if self.facts.connected and answer.network:
                 what = f"{self.facts.comm} ({self.facts.pid}) has network connections, and there it would not have its home's network"
@@ -188,6 +191,14 @@ class SourceBase:
             await asyncio.gather(helper, return_exceptions=True)  # it ends what it has started
             raise
 
+    def orphans(self) -> list[int]:
+        """Return the processes that move with the tree although their parents have exited. Only a guest has any."""
+        return []
+
+    def members(self) -> list[int]:
+        """Return all processes that move, zombies included."""
+        return procfs.tree(self.pid, self.orphans())
+
     async def _refuse_shm_users(self) -> None:
         """Raise :class:`CannotMove` if the tree uses a name in /dev/shm, which an older destination cannot provide."""
         # a guest's age counts from its last arrival
@@ -203,7 +214,7 @@ class SourceBase:
             if time.monotonic() > deadline:
                 raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved to {self.dest.node.name} now", reasons=reasons)
             await asyncio.sleep(random.uniform(0.01, 0.05))
-            reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(procfs.tree(self.pid))))
+            reasons = await asyncio.to_thread(lambda: device_users.reasons(procfs.targets(self.members())))
 
     async def start_dumper(self, cell_init: int | None = None) -> None:
         """Create the work directory, start the dump helper, and import everything that is needed during the pause."""
@@ -261,12 +272,12 @@ class SourceBase:
         await self.carrier.frozen()
         if self.at_home:
             self._files = FileIdentities([*prefetch.opened(self.targets), *self._mapped])
-        shared = self.shared.left_out()
+        shared, orphans = self.shared.left_out(), [procfs.inner(p) for p in self.orphans()]
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files]
         dumping = self.dumper.dump(
             pid, freezer, memory=self.carrier.dump_options(), external=external,
-            connected=bool(self.inet), shared=shared, plain=chosen if self.inet else None,
+            connected=bool(self.inet), shared=shared, plain=chosen if self.inet else None, orphans=orphans,
         )  # fmt: skip
         dumped = asyncio.ensure_future(dumping)
         asyncio.get_running_loop().call_soon(self._choose_plain, chosen)  # when the helper has its order, and before all that follows
@@ -423,7 +434,7 @@ class SourceBase:
         deadline = time.monotonic() + timeouts.EXITING()
         members = set(self.group.procs())
         while time.monotonic() < deadline:
-            if all(p in members or procfs.state(p) in (None, "Z", "X") for p in procfs.tree(self.pid)):
+            if all(p in members or procfs.state(p) in (None, "Z", "X") for p in self.members()):
                 return
             time.sleep(POLL)
 

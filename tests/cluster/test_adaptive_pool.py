@@ -196,12 +196,11 @@ def test_who_cannot_be_taken_by_anybody_stands_frozen_and_goes_on_afterwards(des
     (counter,) = counters(desk, 1)
     with servant(desk) as s:
         s.move("n2")
-        # a child that outlives its parent does not belong to the tree any more: with it the tree cannot move
-        s.do("import os, time; k = os.fork(); k or (os.fork() or time.sleep(1000)) and os._exit(0); k and os.waitpid(k, 0)")
+        s.do("import socket, time; k = os.fork() or (socket.socket(socket.AF_NETLINK, socket.SOCK_RAW), time.sleep(1000))")  # cannot move
         visitor = desk.spawn("n2", ["su", "-", "ann", "-c", "sleep 60"])
         wait_state(desk, "out")
         (frozen,) = desk.wait_for(lambda: logins.pool(desk, "n2")["frozen"], what="it stands frozen")
-        assert frozen["pid"] == s.pid and "has lost its parent" in frozen["reasons"][0], frozen
+        assert frozen["pid"] == s.pid and "netlink" in frozen["reasons"][0], frozen
         desk.wait_for(lambda: row(desk, s.pid)["state"] == "frozen", what="home knows")
         s.begin("6 * 7")
         time.sleep(0.5)

@@ -14,13 +14,10 @@ from tests.support.lab.systemd_node import USER, Booted
 # As networkd and NetworkManager do, it takes the address away once network.target has stopped.
 NETWORK = """systemd-run -q --unit=network-manager -p Type=oneshot -p RemainAfterExit=yes -p Before=network.target -p Wants=network.target \
 -p 'ExecStop=ip address flush dev eth0' true"""
-ORPHAN = """import os, time
-while not os.path.exists("/tmp/fork"): time.sleep(0.05)
-if (child := os.fork()) == 0:
-    os.fork() or time.sleep(1000)
-    os._exit(0)
-os.waitpid(child, 0)
-print("forked", flush=True)
+UNMOVABLE = """import os, socket, time
+while not os.path.exists("/tmp/open"): time.sleep(0.05)
+obstacle = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
+print("opened", flush=True)
 time.sleep(1000)"""
 
 
@@ -68,12 +65,12 @@ def test_guests_leave_before_the_network_goes_but_not_when_only_omdiscd_restarts
 @pytest.mark.thorough
 def test_a_guest_that_cannot_move_is_reported_at_home_with_the_reason(own_lab: Callable[..., LabUnderTest]) -> None:
     lab, machine = booted(own_lab)
-    pid = guest(lab, [*PYTHON.split(), "-c", f"print('up', flush=True)\n{ORPHAN}"], lambda pid: lab.output("n2", pid))
-    lab.run("n2", "touch /tmp/fork")
-    lab.wait_for(lambda: "forked" in lab.output("n2", pid), "it has a process without a parent")
+    pid = guest(lab, [*PYTHON.split(), "-c", f"print('up', flush=True)\n{UNMOVABLE}"], lambda pid: lab.output("n2", pid))
+    lab.run("n2", "touch /tmp/open")
+    lab.wait_for(lambda: "opened" in lab.output("n2", pid), "it has a socket that cannot move")
     shut_down(lab, machine)
     (lost,) = lab.wait_for(lambda: lab.events("n2", kind="lost", pid=pid), "home knows")
-    assert "n1 was shut down, and it could not leave" in lost["reason"] and "has lost its parent" in lost["reason"]
+    assert "n1 was shut down, and it could not leave" in lost["reason"] and "netlink" in lost["reason"]
     lab.wait_for(lambda: not lab.alive("n2", pid), "its deputy has ended")
 
 

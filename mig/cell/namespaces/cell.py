@@ -30,7 +30,7 @@ from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import connections, mapped_files, pipe_owners
-from mig.criu import layout, ttys, warmup
+from mig.criu import layout, orphans, ttys, warmup
 from mig.kernel import procfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
@@ -65,6 +65,8 @@ class Cell:
         self.freezer = f"{TOOLBOX}/cg" if spec.mode == "remote" else str(guest.path)
         self.init_pid = 0
         self.guest_pid = 0
+        self.restored: list[int] = []
+        """The host PIDs of all processes that :meth:`restore` has created."""
         self.connections = 0
         """Number of connections that :meth:`connect` has recreated."""
         self.tty_masters: dict[int, int] = {}
@@ -205,9 +207,19 @@ class Cell:
         facts = self.spec.facts
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)
         self._pidfd = os.pidfd_open(self.guest_pid)
-        pipe_owners.chown_pipes(procfs.tree(self.guest_pid), self._pipes_of_home)
+        self.restored = procfs.tree(self.guest_pid, self._restored_orphans())
+        pipe_owners.chown_pipes(self.restored, self._pipes_of_home)
         if self.spec.led_terminal is not None and facts.tpgid > 0:
             await self._terminal(c.Foreground(group=facts.tpgid))
+
+    def _restored_orphans(self) -> list[int]:
+        """Return the host PIDs of the orphans in the images. Raises :class:`CellError` unless init has adopted them all."""
+        if not (listed := orphans.read(f"/proc/self/fd/{self.spec.img_fd}")):
+            return []
+        adopted = [p for p in procfs.children(self.init_pid) if procfs.inner(p) in listed]
+        if len(adopted) != len(listed):
+            raise CellError("restore", "a process whose parent had exited was given a new parent", hint="see: mosctl doctor")
+        return adopted
 
     def check(self) -> None:
         """At the barrier, raise :class:`CellError` if a process that is needed to resume the guest has died."""
@@ -230,10 +242,8 @@ class Cell:
 
     def thaw_criu(self) -> None:
         """Thaw only CRIU, by moving it out of the guest's cgroup, so that the guest stays frozen after CRIU exits. Takes about 10 ms."""
-        guest = procfs.tree(self.guest_pid)
-        for pid in self.guest_cgroup.procs():
-            if pid not in guest:
-                self.own_cgroup.add(pid)
+        for pid in set(self.guest_cgroup.procs()).difference(self.restored):
+            self.own_cgroup.add(pid)
 
     # -- while the guest runs --------------------------------------------------------------------------------------------------
 

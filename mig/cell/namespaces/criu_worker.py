@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from mig.cell.namespaces.processes import next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
-from mig.criu import layout
+from mig.criu import layout, orphans
 from mig.criu.session import Worker
 from mig.kernel import libc
 from mig.kernel.ready import readable
@@ -40,6 +40,7 @@ class WorkerLauncher:
         self.stderr_fd = os.memfd_create("criu-stderr")
         self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         self.env = {**os.environ, **layout.ENVIRONMENT, "MIG_LEADERS": f"/proc/{os.getpid()}/fd/{img_fd}/{LEADERS}"}
+        self.env["MIG_ORPHANS"] = f"/proc/{os.getpid()}/fd/{img_fd}/{orphans.IMAGE}"
         if groups:
             self.env["MIG_OWNER"] = " ".join(map(str, (uid, *groups)))
         self.argv = [*layout.command(criu_dir, shim=True), "swrk", str(self.theirs.fileno())]

@@ -127,5 +127,5 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("ghost", m, m.exe, str(m.exe_ghost >> 20))
     if m.sid == 0 and not scene.guest:
         yield Obstacle("outside-session", m)
-    elif m.sid != scene.root.sid and m.sid not in scene.pids:
+    elif m.sid != scene.root.sid and m.sid not in scene.pids | scene.orphan_sessions:
         yield Obstacle("foreign-session", m, str(m.sid))
