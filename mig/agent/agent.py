@@ -26,6 +26,7 @@ from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources import address_change
 from mig.agent.resources.externals import Externals
 from mig.agent.resources.home_request import RequestBuilder
+from mig.agent.resources.ipc_claims import IpcClaims
 from mig.agent.resources.mmap_conflict import ConflictResolver
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
@@ -81,6 +82,7 @@ class Agent:
             g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report
         )
         self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report)
+        self._ipc_claims = IpcClaims()
         self._done = asyncio.Event()
 
     async def run(self) -> None:
@@ -170,6 +172,13 @@ class Agent:
         self.supervisor.note_connection()
         self.services.serve(self.resources.files, connection, hello)
 
+    def _notify(self, notice: home.Notice) -> None:
+        if notice.unreliable:
+            self.guest.emit(notice.kind, "failed", error=notice.text)
+            self.exit_report.warn(notice.text, unreliable=True)
+        else:
+            self.guest.emit(notice.kind, "warning", reason=notice.text)
+
     def _on_keeper_closed(self, k: KeeperLink) -> None:
         if k.epoch < self.guest.life.epoch:
             self.resources.network.drop(k.epoch)
@@ -209,8 +218,12 @@ class Agent:
                 self.checkpoints.on_saved(saved)
             case home.Duplicated(what=what) if is_current:
                 why = f"it has made {what} on {g.row.where}, and another program has made the same at home: the two are not shared"
-                g.emit("error", "failed", error=why)
-                self.exit_report.warn(f"{why}; run it at home", unreliable=True)
+                self._notify(home.Notice(kind="error", text=f"{why}; run it at home", unreliable=True))
+            case home.IpcObjects() as report if is_current:
+                for notice in self._ipc_claims.update(report):
+                    self._notify(notice)
+            case home.Notice() as notice:
+                self._notify(notice)
             case home.Speaks():
                 g.tasks.spawn(self.network.connect_on_demand(k))
             case home.Bound(protocol=protocol, local=local, address=address):

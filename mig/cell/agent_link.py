@@ -24,6 +24,8 @@ M = TypeVar("M", bound=Message)
 
 _MIN_SAMPLES, _MAX_SAMPLES, _QUICK_NS = 5, 30, 2_000_000
 """Clock synchronization: the minimum and maximum number of samples, and the round-trip time that is accurate enough to stop early."""
+_WALL_SKEW_NS = 5_000_000_000
+"""The difference between wall clocks from which the user is warned."""
 
 
 async def connect(home: NodeInfo, request: HomesPart, *, kind: str, **about: Any) -> socket.socket:
@@ -40,6 +42,8 @@ class AgentLink:
         self.sock = sock
         self._lock = asyncio.Lock()
         self._answers: dict[str, asyncio.Future[wire.Map]] = {}
+        self.wall_skew_s = 0.0
+        """Seconds by which this node's wall clock is ahead of home's, after :meth:`compare_clocks`; 0 if they agree."""
 
     async def tell(self, m: Message) -> None:
         """Send one message to the agent. A send error is only logged, because the reading task detects a lost agent."""
@@ -90,6 +94,8 @@ class AgentLink:
             if took < best:
                 now = clocks.now()
                 best, found = took, (m.monotonic + took // 2 - now[0], m.boottime + took // 2 - now[1])
+                skew = time.time_ns() - m.realtime
+                self.wall_skew_s = (skew - took // 2) / 1e9 if m.realtime and abs(skew) > took + _WALL_SKEW_NS else 0.0
         return found
 
     async def receive(self) -> wire.Map:

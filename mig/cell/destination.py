@@ -71,6 +71,8 @@ class DestinationKeeper(KeeperBase):
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
+        self.lost_locks: list[str] = []
+        """A sentence for each lock that could not be handed to the guest when it came home."""
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
         self.agreed = dataclasses.replace(
@@ -280,6 +282,7 @@ class DestinationKeeper(KeeperBase):
             locks.take_inside(self.guest.pids())
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
         locks.close()
+        self.lost_locks = locks.lost
         await self._answer_go(self.guest.pid, helpers)
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:

@@ -16,7 +16,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
@@ -47,7 +47,7 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
 from mig.os_errors import failure
-from mig.tasks import lasting
+from mig.tasks import beat, lasting
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -86,6 +86,8 @@ class Keeper(DestinationKeeper):
             host_pid=self.guest.pid, proxied=proxied, answers=away, offers=away, saves=away or None, no_network=self._no_network or None
         )
         await self.tell_agent(runs)
+        for notice in self._arrival_notices():
+            await self.tell_agent(notice)
         self._tasks.spawn(self._lease.watch())
         self.network.begin(self.tell_agent)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
@@ -100,6 +102,8 @@ class Keeper(DestinationKeeper):
         self._tasks.spawn(self._home_cgroups.sentinel.watch())
         self._tasks.spawn(lasting(self._enforce_limits, 1.0))
         self._tasks.spawn(self.network.watch())
+        if away:
+            self._tasks.spawn(lasting(self._report_ipc, 1.0))
         await self.over.wait()
         self.services.close()
         self.prepared.end()
@@ -123,6 +127,8 @@ class Keeper(DestinationKeeper):
                 case Exited(status=status):
                     await self.proxies.finish()
                     at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
+                    if left := self.ipc.created():
+                        await self.tell_agent(home.IpcObjects(objects=left, final=True))
                     await self.tell_agent(home.Exit(status=status, positions=at))
                     self.over.set()
                     return
@@ -145,6 +151,21 @@ class Keeper(DestinationKeeper):
             await self._ping()
             await self.tell_agent(home.Stats.from_map(vars(self.row)))
             await asyncio.sleep(1)
+
+    async def _report_ipc(self) -> None:
+        reported: list[str] = []
+        while True:
+            await beat(0.5)
+            if (objects := self.ipc.created()) != reported:
+                await self.tell_agent(home.IpcObjects(objects=objects))
+                reported = objects
+
+    def _arrival_notices(self) -> Iterator[home.Notice]:
+        if skew := self.agent.wall_skew_s:
+            text = f"the clock of {self.node.name} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} that of {self.home.name}"
+            yield home.Notice(kind="clock", text=f"{text}, and the guest sees this time; run `timedatectl set-ntp true` on both")
+        for lost in self.lost_locks:
+            yield home.Notice(kind="error", text=f"{lost}, so another process may have used the file meanwhile", unreliable=True)
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))

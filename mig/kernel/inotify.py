@@ -12,7 +12,7 @@ from mig.kernel.libc import oserror
 from mig.records import record
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
-IN_Q_OVERFLOW, IN_IGNORED = 0x4000, 0x8000
+IN_OPEN, IN_Q_OVERFLOW, IN_IGNORED = 0x20, 0x4000, 0x8000
 IN_ONLYDIR, IN_EXCL_UNLINK = 0x1000000, 0x4000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
@@ -37,12 +37,12 @@ class Watcher:
         if self.fd < 0:
             oserror("inotify_init1")
 
-    def add(self, path: str) -> int:
+    def add(self, path: str, mask: int = NAMES | IN_ATTRIB | IN_MODIFY | IN_ONLYDIR | IN_EXCL_UNLINK) -> int:
         """Watch a directory for changes of names, attributes and contents, and return the watch descriptor.
 
         Raises ``OSError``: ``ENOSPC`` at fs.inotify.max_user_watches, or ``EACCES``.
         """
-        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), NAMES | IN_ATTRIB | IN_MODIFY | IN_ONLYDIR | IN_EXCL_UNLINK))
+        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), mask))
         if watch < 0:
             oserror("inotify_add_watch", path)
         return watch

@@ -18,6 +18,7 @@ _IDS = {"shm": "shmid", "sem": "semid", "msg": "msqid"}
 _CREATE = 0o3000  # IPC_CREAT | IPC_EXCL
 _RMID, _GETPID = 0, 11
 _NR_MQ_OPEN, _NR_MQ_UNLINK = 240, 241
+_NR_FSOPEN, _NR_FSCONFIG, _NR_FSMOUNT, _FSCONFIG_CMD_CREATE, _CLOEXEC = 430, 431, 432, 6, 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -116,3 +117,21 @@ def reserve_queue(name: str) -> None:
 def remove_queue(name: str) -> None:
     """Remove a POSIX message queue if it exists."""
     _libc.syscall(ctypes.c_long(_NR_MQ_UNLINK), os.fsencode(name))
+
+
+def open_queues() -> int:
+    """Open the directory of this namespace's POSIX message queues, without attaching their file system anywhere."""
+    long = ctypes.c_long
+    with contextlib.ExitStack() as opened:
+        context = _checked("fsopen", _libc.syscall(long(_NR_FSOPEN), b"mqueue", long(_CLOEXEC)))
+        opened.callback(os.close, context)
+        _checked("fsconfig", _libc.syscall(long(_NR_FSCONFIG), long(context), long(_FSCONFIG_CMD_CREATE), None, None, long(0)))
+        mount = _checked("fsmount", _libc.syscall(long(_NR_FSMOUNT), long(context), long(_CLOEXEC), long(0)))
+        opened.callback(os.close, mount)
+        return os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=mount)
+
+
+def _checked(call: str, result: int) -> int:
+    if result < 0:
+        libc.oserror(call)
+    return result

@@ -174,6 +174,25 @@ class Duplicated(Message, op="duplicated", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class IpcObjects(Message, op="ipc objects", by="the keeper"):
+    """The IPC objects with a key or name that the guest has created on its host; sent when the set changes."""
+
+    objects: list[str]
+    final: bool = False
+    """Whether the guest has exited, so that these are destroyed with its cell."""
+
+
+@record(frozen=True, kw_only=True)
+class Notice(Message, op="notice", by="the keeper"):
+    """Something that the guest's user must know; it becomes an event of this ``kind``."""
+
+    kind: str
+    text: str
+    unreliable: bool = False
+    """Whether the guest's result is in doubt, so that it must not exit with status 0."""
+
+
+@record(frozen=True, kw_only=True)
 class Lost(Message, op="lost", by="the keeper"):
     """The guest is lost."""
 
@@ -453,6 +472,8 @@ class Clocks(Message, op="clocks", by="the agent"):
     boottime: int
     ahead: tuple[int, int] = (0, 0)
     """The offsets of the two clocks from home's own."""
+    realtime: int = 0
+    """Home's wall clock; 0 from an older agent."""
 
 
 @record(frozen=True, kw_only=True)
@@ -739,6 +760,8 @@ NEWS = (
     Exit,
     Lost,
     Duplicated,
+    IpcObjects,
+    Notice,
     Memory,
     Progress,
     Doubt,

@@ -63,3 +63,17 @@ def test_who_may_have_made_unused_semaphores_stays(lab: Any) -> None:
         s.do(f"{CALLS}\nassert libc.semget(73, 1, 0o1600) >= 0")
         refused = lab.run("n1", ["migrate", str(s.pid), "n2"], 1000)
         assert refused.returncode == 3 and "System V semaphores" in refused.stdout + refused.stderr
+
+
+@pytest.mark.thorough
+def test_keys_that_two_guests_have_made_fail_one_of_them(lab: Any) -> None:
+    with servant(lab) as a, servant(lab) as b:
+        for s, host in ((a, "n2"), (b, "n3")):
+            s.move(host)
+            s.do(f"{CALLS}\nassert get(73) == [0] * 4")
+        errors = lambda: [e for e in lab.events("n1", kind="error") if e["pid"] in (a.pid, b.pid)]  # noqa: E731
+        lab.wait_for(lambda: len(errors()) == 4, "three System V objects and a POSIX queue are reported")
+        assert all("so has another guest" in e["error"] for e in errors())
+        flagged = {e["pid"] for e in errors()}
+        assert [s.end() for s in (a, b)] == [os.EX_IOERR if s.pid in flagged else 0 for s in (a, b)]
+        assert "ended with it on its host" in lab.events("n1", kind="ipc", pid=a.pid)[0]["reason"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import pytest
@@ -44,18 +45,39 @@ def test_unread_data_goes_round(lab: Any, uid: int) -> None:
         assert s.ask("unread(q)") == b"new"
 
 
-@pytest.mark.thorough
-def test_what_others_write_at_home_waits_there(lab: Any) -> None:
+def test_a_guest_comes_home_when_a_program_there_opens_its_pipe(lab: Any) -> None:
     with servant(lab, 1000) as s:
         name = opened(s)
         s.do("os.write(p, b'first ')")
         s.move("n2")
-        lab.run("n1", f"printf 'second ' > {name}", 1000, check=True)
         s.do("os.write(p, b'and ')")
         s.move("n3")
-        lab.run("n1", f"printf third > {name}", 1000, check=True)
-        s.move("home")
-        assert s.ask("unread(p)") == b"first and second third"
+        lab.run("n1", f"printf second > {name}", 1000, check=True)
+        lab.wait_for(lambda: came_home(lab, s, "arrived"), "it comes home")
+        assert s.ask("unread(p)") == b"first and second"
+
+
+def came_home(lab: Any, s: Servant, outcome: str) -> list[Any]:
+    return [e for e in lab.events("n1", kind="move", pid=s.pid, outcome=outcome) if "opened its named pipe" in e["reason"]]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("ends", [False, True])
+def test_data_for_a_guest_that_cannot_come_home_is_kept_or_reported(lab: Any, ends: bool) -> None:
+    point = lab.path("n1", "/run/mig/faults/at_barrier")
+    with servant(lab, 1000) as s:
+        name = opened(s)
+        s.do("os.write(p, b'kept')")
+        s.move("n2")
+        point.write_text("fail")
+        lab.run("n1", f"printf ' later' > {name}", 1000, check=True)
+        lab.wait_for(lambda: len(came_home(lab, s, "rolled-back")) > 1, "it tries again")
+        if ends:
+            assert s.end() == os.EX_IOERR
+        else:
+            point.unlink()
+            lab.wait_for(lambda: came_home(lab, s, "arrived"), "it comes home")
+            assert s.ask("unread(p)") == b"kept later"
 
 
 def test_who_reads_at_home_sees_the_end(lab: Any) -> None:
@@ -73,18 +95,16 @@ def test_who_reads_at_home_sees_the_end(lab: Any) -> None:
 def test_a_move_that_is_rolled_back_changes_nothing(lab: Any) -> None:
     """Away, home, and away again."""
     with servant(lab, 1000) as s:
-        name = opened(s)
+        opened(s)
         for to in ("n2", "home", "n3"):
             point = lab.path("n1" if to == "home" else to, "/run/mig/faults/at_barrier")
             s.do("os.write(p, b'kept')")
-            if to == "home":
-                lab.run("n1", f"printf ' later' > {name}", 1000, check=True)
             for _ in range(2):
                 point.write_text("fail")
                 r = lab.run("n1", ["migrate", str(s.pid), to])
                 assert r.returncode == 4, r.stderr
                 point.unlink()
             s.move(to)
-            assert s.ask("unread(p)") == (b"kept later" if to == "home" else b"kept")
+            assert s.ask("unread(p)") == b"kept"
         s.move("home")
         assert s.ask("unread(p)") == b""

@@ -1,7 +1,8 @@
 """Home's ends of the named pipes (FIFOs) that the guest has open while it is away.
 
 Unread data travels with the guest. Home's FIFO would keep the same bytes, and the guest would read them twice when it comes home, so
-they are removed. What others at home write meanwhile waits here, behind the data that the guest brings back.
+they are removed. If a program at home opens such a pipe, the guest is brought home; what that program writes until then is queued
+behind the bytes that the guest brings back.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ import asyncio
 import contextlib
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from mig.kernel import inotify
+from mig.kernel.ready import readable
 from mig.tasks import Tasks
 
 
@@ -28,7 +31,11 @@ class _Pipe:
 class NamedPipes:
     """The FIFOs held open for one guest; none while it is at home."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_open: Callable[[str], None] = lambda path: None) -> None:
+        """``on_open`` is called with the path of a pipe that a program at home has opened while the guest is away."""
+        self._on_open = on_open
+        self._watcher: inotify.Watcher | None = None
+        self._watched: dict[int, int] = {}  # our descriptor, by inotify watch
         self._held: dict[tuple[int, int], _Pipe] = {}
         self._leaves = self._comes_home = False
         self._tasks = Tasks()
@@ -57,6 +64,7 @@ class NamedPipes:
 
     def settle(self, *, arrived: bool) -> None:
         """After a move, remove the bytes that the guest now has elsewhere, and write back the data that was set aside."""
+        requeued = []
         for p in self._held.values():
             if arrived != self._comes_home:  # the guest has it elsewhere
                 left = _take(p.fd, p.travels)
@@ -66,12 +74,39 @@ class NamedPipes:
             if p.later:
                 self._tasks.spawn(_put(os.dup(p.fd), p.later))
                 p.later = b""
+                requeued.append(_path(p.fd))
         if self._comes_home if arrived else self._leaves:
             self.close()
+        elif self._held:
+            self._watch()
+            for path in {*requeued, *self.unread()}:  # written during the move
+                self._on_open(path)
         self._leaves = self._comes_home = False
+
+    def unread(self) -> list[str]:
+        """Return the paths of the pipes in which data from programs at home waits for the guest."""
+        return [_path(p.fd) for p in self._held.values() if readable(p.fd, seconds=0)]
+
+    def _watch(self) -> None:
+        """Start watching for opens. That must wait until the move is over, because CRIU opens the pipes too."""
+        if self._watcher is not None:
+            return
+        self._watcher = inotify.Watcher()
+        mask = inotify.IN_OPEN | inotify.IN_MODIFY  # a writer may have opened it during the move
+        self._watched = {self._watcher.add(f"/proc/self/fd/{p.fd}", mask): p.fd for p in self._held.values()}
+        asyncio.get_running_loop().add_reader(self._watcher.fd, self._report_opens, self._watcher)
+
+    def _report_opens(self, watcher: inotify.Watcher) -> None:
+        for watch in {event.watch for event in watcher.read()} & self._watched.keys():
+            if not self._comes_home:
+                self._on_open(_path(self._watched[watch]))
 
     def close(self) -> None:
         """Close all FIFOs; idempotent."""
+        if self._watcher is not None:
+            asyncio.get_running_loop().remove_reader(self._watcher.fd)
+            self._watcher.close()
+            self._watcher = None
         for p in self._held.values():
             os.close(p.fd)
         self._held.clear()
@@ -85,6 +120,10 @@ def named(pid: int) -> Iterator[tuple[int, os.stat_result]]:
                 link = f"/proc/{pid}/fd/{fd}"
                 if os.readlink(link).startswith("/") and stat.S_ISFIFO((st := os.stat(link)).st_mode) and st.st_nlink:
                     yield int(fd), st
+
+
+def _path(fd: int) -> str:
+    return os.readlink(f"/proc/self/fd/{fd}")
 
 
 def _take(fd: int, n: int = 1 << 31) -> bytes:

@@ -68,6 +68,7 @@ class ConflictResolver:
         self._asked: dict[int, asyncio.Future[bool]] = {}
         self._is_coming = False  # true from the freeze until the guest is at home
         self._touched: dict[Key, str] = {}  # the shared files of which the host was given pages meanwhile
+        self._recalling = False
         self._wait = WAITS_S[0]
         self._tasks = Tasks()
         self._lacking = set[str]()
@@ -140,6 +141,18 @@ class ConflictResolver:
                     await self._ask(StandStill(id=next(self._numbers), on=False))
             finally:
                 self._is_coming = False
+
+    async def recall(self, reason: str) -> None:
+        """Bring the running guest home, and retry until it is there."""
+        await self._wait_for_move()
+        if self._recalling:
+            return
+        self._recalling = True
+        try:
+            while await self._move_home_or_wait(reason):
+                pass
+        finally:
+            self._recalling = False
 
     async def _ask_dying(self, files: FileServerLink, number: int) -> None:
         """Ask the keeper whether its cell is being killed (:mod:`mig.homefs.locks.killed_cell`)."""

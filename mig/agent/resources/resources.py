@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
+import time
 
 from mig import wire
 from mig.agent import cgroups
@@ -39,7 +40,7 @@ class Resources:
         self._guest, self._keepers = guest, keepers
         self.externals, self.conflicts, self.network = externals, conflicts, network
         self._originals: list[f.Original] = []  # in the move that is under way
-        self.pipes = NamedPipes()
+        self.pipes = NamedPipes(self._pipe_opened)
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
         self.used = ""
@@ -206,7 +207,7 @@ class Resources:
             case home.AskClocks():
                 k.set_clock_offset(self.clock_offset[0])
                 monotonic, boottime = clocks.now(self.clock_offset)
-                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.clock_offset))
+                await k.send(home.Clocks(monotonic=monotonic, boottime=boottime, ahead=self.clock_offset, realtime=time.time_ns()))
             case home.AskEnds():
                 fds, groups = self.externals.numbers(), cgroups.cgroups(self._guest.pid)
                 ends_here = home.Ends(
@@ -243,6 +244,14 @@ class Resources:
             case _:
                 return False
         return True
+
+    def _pipe_opened(self, path: str) -> None:
+        self._tasks.spawn(self.conflicts.recall(f"a program at home has opened its named pipe {path}"))
+
+    def losses(self) -> list[str]:
+        """Describe the data that is lost because the guest has exited on a host."""
+        unread = [f"what a program at home wrote into its named pipe {path} never reached it" for path in self.pipes.unread()]
+        return [*([self.conflicts.unwritten] if self.conflicts.unwritten else []), *unread]
 
     async def stop(self) -> None:
         """Stop the file server, and close FIFOs and network. The externals stay open for the guest's last output. Idempotent."""

@@ -46,8 +46,8 @@ class Terminator:
             log.exception("the guest's last output was not delivered")
             g.report_error(e)
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
-        if unwritten := self._resources.conflicts.unwritten:
-            self._report.warn(unwritten, unreliable=True)
+        for loss in self._resources.losses():
+            self._report.warn(loss, unreliable=True)
         reported = self._report.status(status)
         with g.reporting_errors():
             await self._supervisor.release_locks(status)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 from pathlib import Path
 
 from mig.kernel import ipc
@@ -22,7 +23,7 @@ class IpcPlaceholders:
     def __init__(self, pid: int = 0, work: Path = Path()) -> None:
         """``work`` is a directory of the keeper, in the keeper's mount namespace."""
         self._pid, self._work = pid, work
-        self._settings = -1
+        self._settings = self._queue_dir = -1
         self._objects: dict[tuple[str, int, int], int] = {}  # the number that each has here
         self._queues: set[str] = set()
         self._reported: set[str] = set()
@@ -45,7 +46,7 @@ class IpcPlaceholders:
                 try:
                     self._objects[kind, key, number] = ipc.reserve(kind, key, number, self._open_settings())
                 except FileExistsError:
-                    duplicates.append(f"the System V {ipc.KINDS[kind]} with key {key & 0xFFFFFFFF:#x}")
+                    duplicates.append(_describe(kind, key))
                 except OSError as e:  # at a limit the guest cannot create one either
                     log.warning("home's %s %d has no placeholder: %s", ipc.KINDS[kind], number, e)
             for name in queues - self._queues:
@@ -53,12 +54,26 @@ class IpcPlaceholders:
                     ipc.reserve_queue(name)
                     self._queues.add(name)
                 except FileExistsError:
-                    duplicates.append(f"the POSIX message queue /{name}")
+                    duplicates.append(_describe_queue(name))
                 except OSError as e:
                     log.warning("home's message queue %s has no placeholder: %s", name, e)
         news = [what for what in duplicates if what not in self._reported]
         self._reported.update(news)
         return news
+
+    def created(self) -> list[str]:
+        """Describe the objects with a key or name that the guest has created in this cell."""
+        if not self._pid:
+            return []
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError), ipc.namespace_of(self._pid):  # the cell may have ended
+            ours = {(kind, number) for (kind, _, _), number in self._objects.items()}
+            found = [_describe(kind, key) for kind, key, number in ipc.objects() if key and (kind, number) not in ours]
+            if self._queue_dir < 0:
+                with contextlib.suppress(OSError):  # a kernel without POSIX message queues
+                    self._queue_dir = ipc.open_queues()
+            queues = set(os.listdir(self._queue_dir)) if self._queue_dir >= 0 else set()
+            return sorted([*found, *map(_describe_queue, queues - self._queues)])
+        return []
 
     def _open_settings(self) -> int:
         """Return a descriptor for the namespace's IPC sysctls. It is opened on first use and stays open until the keeper exits."""
@@ -66,3 +81,11 @@ class IpcPlaceholders:
             (empty := self._work / "proc").mkdir(exist_ok=True)
             self._settings = ipc.open_settings(str(empty))
         return self._settings
+
+
+def _describe(kind: str, key: int) -> str:
+    return f"the System V {ipc.KINDS[kind]} with key {key & 0xFFFFFFFF:#x}"
+
+
+def _describe_queue(name: str) -> str:
+    return f"the POSIX message queue /{name}"

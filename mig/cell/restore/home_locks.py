@@ -51,6 +51,8 @@ class HomeLocks:
     def __init__(self, img: str = "", rows: Collection[HeldLock] = ()) -> None:
         """Match the file server's locks ``rows`` with those in the images ``img``, and remove them there so that CRIU skips them."""
         self._transfers: list[LockTransfer] = []
+        self.lost: list[str] = []
+        """A sentence for each lock whose handover failed."""
         if rows := [r for r in rows if "at" in r]:  # an older agent has let go of them
             self._match(img, list(rows))
 
@@ -89,7 +91,7 @@ class HomeLocks:
         for pid, mine in self._by_process(pids):
             for p in mine:
                 if p.flag != FL_POSIX:
-                    _log_failure(p, partial(_transfer, p, pid))
+                    self._hand_over(p, partial(_transfer, p, pid))
 
     def take_inside(self, pids: Iterable[int]) -> None:
         """Make each process take its POSIX locks itself, and retake its flocks so that it is listed as their owner.
@@ -102,11 +104,20 @@ class HomeLocks:
                 try:
                     with injecting(pid) as (thread, scratch):
                         for p in records:
-                            _log_failure(p, partial(_transfer_record, p, OwnLocks(thread, scratch, p.taker[1])))
+                            self._hand_over(p, partial(_transfer_record, p, OwnLocks(thread, scratch, p.taker[1])))
                         for p in flocks:
-                            _log_failure(p, partial(_name_owner, p, thread))
+                            self._hand_over(p, partial(_name_owner, p, thread))
                 except (OSError, TraceeDied) as e:
                     log.error("process %d %s: %s", pid, "has lost its record locks" if records else "is not named as owner of its locks", e)
+                    if records:
+                        self.lost.append(f"process {records[0].taker[0]} lost its record locks when it came home ({e})")
+
+    def _hand_over(self, p: LockTransfer, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except OSError as e:
+            self.lost.append(f"descriptor {p.taker[1]} of process {p.taker[0]} lost its lock when it came home ({e.strerror})")
+            log.error("%s", self.lost[-1])
 
     def _by_process(self, pids: Iterable[int]) -> list[tuple[int, list[LockTransfer]]]:
         here = [(pid, procfs.status(pid).nspid[-1]) for pid in pids] if self._transfers else []
@@ -117,13 +128,6 @@ class HomeLocks:
         for p in self._transfers:
             os.close(p.fd)
         self._transfers.clear()
-
-
-def _log_failure(p: LockTransfer, work: Callable[[], None]) -> None:
-    try:
-        work()
-    except OSError as e:
-        log.error("descriptor %d of %d has lost its lock: %s", p.taker[1], p.taker[0], e)
 
 
 def _transfer(p: LockTransfer, pid: int) -> None:

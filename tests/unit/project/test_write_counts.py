@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[3]
 WRITES = {"write", "pwrite", "writev", "pwritev", "sendfile", "copy_file_range", "splice"}
 SENDS = {"send", "sendmsg"}
 """``sendto`` is for datagrams."""
-NO_SOCKETS = {"self", "wire", "init", "contents", "replicate", "send", "_link"}
+NO_SOCKETS = {"self", "wire", "init", "contents", "replicate", "send", "_link", "keepers", "_keepers", "invalidator"}
 """Receivers whose ``send`` is ours, and sends everything."""
 PACKET, FUSE, PIPE = "a packet", "the device takes a whole message or none", "less than PIPE_BUF into a pipe"
 OURS = "no socket: a method of ours that sends or queues everything"
