@@ -17,6 +17,7 @@ from tests.support.lab.helpers import migrate
 from tests.support.waiting import PATIENCE
 
 DAY = 86400
+SOURCE = Path(__file__).parents[1] / "support" / "faults" / "jumping.c"
 pytestmark = pytest.mark.long
 
 
@@ -25,7 +26,7 @@ def jumpy(own_lab: Callable[..., LabUnderTest], monkeypatch: pytest.MonkeyPatch)
     lab = own_lab()
     lab.let_move(False)
     for n in lab.lab.nodes:
-        subprocess.run(["gcc", "-shared", "-fPIC", "-o", lab.path(n.name, "/tmp/j.so"), Path(__file__).with_name("jumping.c")], check=True)
+        subprocess.run(["gcc", "-shared", "-fPIC", "-o", lab.path(n.name, "/tmp/j.so"), SOURCE], check=True)
         with monkeypatch.context() as m:
             m.setenv("LD_PRELOAD", "/tmp/j.so")
             lab.restart_daemon(n.name)

@@ -68,7 +68,7 @@ def test_home_restarts_with_a_smaller_uptime(own_lab: Callable[..., LabUnderTest
 
 def test_home_is_suspended_for_longer_than_a_lease(own_lab: Callable[..., LabUnderTest], monkeypatch: pytest.MonkeyPatch) -> None:
     lab = own_lab("--set", "auto=none")
-    source = Path(__file__).with_name("suspended.c")
+    source = Path(__file__).parents[1] / "support" / "faults" / "suspended.c"
     subprocess.run(["gcc", "-shared", "-fPIC", "-o", lab.path(HOME, "/var/tmp/suspended.so"), source], check=True)
     with monkeypatch.context() as m:
         m.setenv("LD_PRELOAD", "/var/tmp/suspended.so")
