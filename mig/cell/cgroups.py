@@ -56,7 +56,7 @@ class HomeCgroups:
             _enter(pids, Path(self._groups.v1_cpu))
 
 
-class OnHost:
+class HostCgroups:
     """The cgroups that enforce home's limits on a guest that runs on another node."""
 
     def __init__(self, cell: Cell, limits: Limits) -> None:

@@ -19,7 +19,7 @@ from functools import partial
 from mig import wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
-from mig.cell.cgroups import HomeCgroups, OnHost
+from mig.cell.cgroups import HomeCgroups, HostCgroups
 from mig.cell.children.reporter import ProcessReporter
 from mig.cell.guest import Guest
 from mig.cell.keeper_base import KeeperBase, require
@@ -36,7 +36,7 @@ from mig.cell.restore.lazy_memory import LazyMemory
 from mig.cell.restore.shared_memory import SharedMemory
 from mig.cpu import features
 from mig.cpu.features import Abilities
-from mig.cpu.programs import Stay, together
+from mig.cpu.programs import FeatureTracker, together
 from mig.criu import file_offsets as criu_offsets
 from mig.criu import images, io_uring, layout, opened_paths, pipe_data, warmup
 from mig.criu.credentials import Withheld
@@ -95,12 +95,12 @@ class DestinationKeeper(KeeperBase):
         self._no_network = ""
         self._served = -1  # see mig.homefs.ioctls.hello
         self._connects = False
-        self._stay: Stay | None = None
+        self._cpu_tracker: FeatureTracker | None = None
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
         self.children = ProcessReporter(self.facts, self._tasks)
         self._home_cgroups = HomeCgroups(Cgroups())
-        self.host_cgroups: OnHost | None = None
+        self.host_cgroups: HostCgroups | None = None
 
     @property
     def prepared(self) -> PreparedCell:
@@ -141,7 +141,7 @@ class DestinationKeeper(KeeperBase):
             )  # fmt: skip
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
-            self.host_cgroups = OnHost(self.prepared.cell, self.request.limits or Limits())
+            self.host_cgroups = HostCgroups(self.prepared.cell, self.request.limits or Limits())
         if files is not None:
             self._served = ioctls.hello(self.prepared.root, renumbered=self.prepared.device != self.facts.device)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
@@ -327,13 +327,13 @@ class DestinationKeeper(KeeperBase):
         if (cpu := features.here()) is not None:
             # An older source reports no features; it only sends guests to an identical CPU.
             all_of_it = Abilities.from_text(self.facts.uses) or cpu.started
-            self._stay = Stay(cpu)
-            self._stay.arrived({p: Abilities.from_text(brought.get(n, "")) or all_of_it for p, n in self.guest.numbers().items()})
+            self._cpu_tracker = FeatureTracker(cpu)
+            self._cpu_tracker.arrived({p: Abilities.from_text(brought.get(n, "")) or all_of_it for p, n in self.guest.numbers().items()})
             self.used()
 
     def uses(self) -> dict[int, Abilities]:
         """Return the CPU features that each guest process may be using, by PID. Empty if that cannot be determined."""
-        return self._stay.uses(self.guest.pids()) if self._stay is not None else {}
+        return self._cpu_tracker.uses(self.guest.pids()) if self._cpu_tracker is not None else {}
 
     def used(self) -> str:
         """Return the CPU features that the whole guest may be using, in text form, and update the status row. "" if unknown."""

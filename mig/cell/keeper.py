@@ -140,7 +140,7 @@ class Keeper(DestinationKeeper):
                     await self.tell_agent(home.Continued())
         if not (self.over.is_set() or self.holding or self._without_files):
             name, crashed = self.node.name, self.criu_crash.possible
-            await self._report_lost(f"CRIU died on {name} while it worked in it" if crashed else f"its cell on {name} was killed")
+            await self._report_lost(f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed")
 
     async def _report(self) -> None:
         while True:
@@ -212,7 +212,7 @@ class Keeper(DestinationKeeper):
     async def _end_without_files(self) -> None:
         if self._moving is not None:
             self._moving.cancel("home's files cannot be reached any more")
-        log.error("home's files cannot be reached any more; the guest is ended")
+        log.error("home's files cannot be reached any more; killing the guest")
         await self._report_lost(f"the connection of {self.node.name} to the files of {self.home.name} has ended")
 
     # -- the home agent --------------------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Keeper(DestinationKeeper):
                 self.over.set()
                 return
             # without its home agent the guest has no files, terminal or exit status any more
-            log.error("the home agent is gone (%s): the guest is ended", e or type(e).__name__)
+            log.error("the home agent is gone (%s): killing the guest", e or type(e).__name__)
             await self.watchers.event(
                 t=time.time(), kind="lost", pid=self.facts.pid, comm=self.facts.comm, home=self.home.name, outcome="lost",
                 reason=f"the home agent on {self.home.name} is gone; its guest was ended",
@@ -302,7 +302,7 @@ class Keeper(DestinationKeeper):
             case End(why=str(why)):
                 await self._report_lost(why)
             case End():
-                log.warning("the guard of %s goes on with the guest: this copy is ended", self.home.name)
+                log.warning("the guard of %s has taken the guest over: killing this copy", self.home.name)
                 self.over.set()
             case Look():
                 await reply(Looked(facts=(await look(self)).to_map()))

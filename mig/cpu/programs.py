@@ -31,7 +31,7 @@ def together(each: Mapping[int, Abilities]) -> Abilities:
     return functools.reduce(Abilities.joined, {id(a): a for a in each.values()}.values(), NOTHING)  # mostly all have the same
 
 
-class Stay:
+class FeatureTracker:
     """Tracks the CPU features that a guest may be using while it runs on this machine.
 
     Each process keeps the features that it arrived with. One that execs or loads a library here may also use this CPU's features.

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace as Plain
 
 from omdiscd.balance.shares import Shares, TargetWeight
-from mig.cell.cgroups import OnHost
+from mig.cell.cgroups import HostCgroups
 from mig.kernel.cell_group import CellGroup
 from mig.kernel import cgroup, cgroup_limits, hierarchies
 from mig.kernel.cgroup import Cgroup
@@ -46,7 +46,7 @@ assert cgroup.of(job) == scope, cgroup.of(job)
 
 cell = Plain(cgroup=CellGroup(ROOT / "mig-cell-1"), guest_cgroup=Cgroup(ROOT / "mig-cell-1/guest"))
 guest = process(cell.guest_cgroup.path)
-host = OnHost(cell, limits)
+host = HostCgroups(cell, limits)
 for host.limits in (limits, Limits(pids=9), Limits()):
     assert host.enforce() == []
     assert cgroup_limits.read(hierarchies.of(guest)) == host.limits, host.limits

@@ -211,7 +211,7 @@ def test_what_is_started_or_loaded_on_a_host_has_seen_its_cpu() -> None:
     script = "print(flush=True); input(); import ctypes; print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as p:
         assert p.stdin is not None and p.stdout is not None and p.stdout.readline()
-        stay = programs.Stay(cpu)
+        stay = programs.FeatureTracker(cpu)
         stay.arrived({p.pid: brought})
         assert stay.uses([p.pid]) == {p.pid: brought}
         assert stay.uses([os.getpid()]) == {os.getpid(): cpu.started}  # an exec that it did not bring
