@@ -70,7 +70,7 @@ class About(Mapped):
     every: float = 0.0
     """Seconds from one checkpoint to the next; 0: only by hand."""
     guarded: dict[str, Any] = field(default_factory=dict)
-    """As :class:`mig.guard.state.Guarded`, if it has a guard."""
+    """The job's :class:`mig.guard.state.Guarded` record as a map; empty if it has no guard."""
     root: str = ""
     """The root of the job's replica tree if this node has taken it over as its guard; else empty."""
     keep: int = 0
@@ -107,11 +107,11 @@ class State(Mapped):
     files: list[Any] | None = None
     """The manifest (:mod:`mig.checkpoints.files`); version 0.1 has none."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
-    """As in :class:`mig.messages.migration.Images`; a checkpoint of version 0.1 has no network sockets."""
+    """The guest's network sockets, as in :class:`mig.messages.migration.Images`.  A checkpoint of version 0.1 has none."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:
-        """As :meth:`Mapped.from_map`."""
+        """Decode a stored state, including its nested process facts."""
         s = super().from_map(m)
         s.facts = s.facts if isinstance(s.facts, ProcessFacts) else ProcessFacts.from_map(s.facts)
         return s

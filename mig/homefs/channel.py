@@ -43,7 +43,7 @@ class ReplyOrder(Protocol):
 
 
 class Channel:
-    """Serves one connection; :meth:`run` in a thread of its own, whose credentials and umask it changes."""
+    """The server's end of one request connection.  Call :meth:`run` in a dedicated thread, whose credentials and umask it changes."""
 
     def __init__(self, sock: socket.socket, operations: Operations, groups: Groups, rights: Rights, home: ReplyOrder) -> None:
         self._sock, self._operations, self._groups, self._rights, self._home = sock, operations, groups, rights, home

@@ -155,11 +155,11 @@ class Mount:
         self.invalidator.after(forgotten, locked=locked)
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]:
-        """See :meth:`NodeTable.stale`."""
+        """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
         return self.nodes.stale(directory, name, renamed=renamed)
 
     def all_stale(self) -> list[bytes]:
-        """See :meth:`NodeTable.all_stale`."""
+        """Return invalidations for everything that may be stale."""
         return self.nodes.all_stale()
 
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
@@ -202,7 +202,7 @@ class Mount:
             return False
 
     def misnamed(self, validity: CacheTimeouts, *, tell: bool) -> list[str]:
-        """See :meth:`mig.homefs.server.HomeServer.misnamed`."""
+        """Return the paths of open files that were renamed or removed at home.  With ``tell``, also expire those entries on the host."""
         names = self.nodes.misnamed(ever=tell)
         if names and tell:
             if self.operations.expires_only:

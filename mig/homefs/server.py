@@ -225,7 +225,7 @@ class HomeServer:
             return list(self._mounts.values())
 
     def expire(self, *, heard: bool = True) -> bool:
-        """See :meth:`Mount.expire`; True when all mounts confirmed."""
+        """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether all confirmed."""
         return all([m.expire(heard=heard) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:
@@ -389,7 +389,7 @@ class MountRights:
         return self._server.guest
 
     def access(self, key: Key) -> int | None:
-        """See :meth:`HomeServer.access`."""
+        """Return the access bits with which the guest holds the file outside this mount (:meth:`HomeServer.access`)."""
         return self._server.access(key, self._mount)
 
     def holds(self, key: Key) -> bool | None:

@@ -78,7 +78,7 @@ def take(conn: socket.socket, kept: str, *, apart: str, root: str = "/") -> Outc
     """
     told = replicas.Results.from_map(wire.recv(conn))
     packed_changes = wire.recv_exact(conn, _within(told.size))
-    if (whole := Path(kept, _WHOLE)).exists():  # the guard has not heard of it
+    if (whole := Path(kept, _WHOLE)).exists():  # the guard has missed the acknowledgement
         wire.send(conn, **replicas.Arrived(bytes=0).to_map())
         return Outcome(**wire.unpack(whole.read_bytes()))
     changed = Changes.unpack(packed_changes)

@@ -43,7 +43,7 @@ def table_at_mark(mark: int, began: int, seen: ScanResult, log: Log, used: Set[K
             mode = found.mode if found else fact.st.st_mode if fact else 0
             is_listed = stat.S_ISDIR(mode) and key not in done and (key in seen.names or key in log.removed)
             if stat.S_ISDIR(mode) and key in used and not is_listed and key not in done:
-                lacking.add(key)  # it, or what it is in, was renamed while we looked
+                lacking.add(key)  # the directory or an ancestor was renamed during the scan
                 continue
             entry = _entry(above, name, key, fact, found, used, known=is_listed)
             if entry is None:

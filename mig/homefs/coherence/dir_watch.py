@@ -19,7 +19,7 @@ from mig.kernel import inotify, openers
 log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
-"""Reports POLLPRI once, to each open file, after a mount or unmount."""
+"""The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
 
 
 class WatchedMount(Protocol):
@@ -86,7 +86,7 @@ class DirectoryWatcher:
         """Process all pending events and send their invalidations, without waiting for acknowledgement."""
         if self._watcher is None:
             return
-        with self._lock:  # also waits for another thread that has read something and not told it yet
+        with self._lock:  # also waits for a thread that has read events and not sent their invalidations yet
             if self._mounted.poll(0):  # inotify reports nothing for a mount point
                 for mount in self._mounts():
                     mount.send_invalidations(mount.all_stale())

@@ -57,10 +57,10 @@ class NullListener:
     """A listener that ignores all reports, for a server without a home agent."""
 
     def opened(self, key: Key, path: str, pid: int) -> None:
-        """See :class:`Listener`."""
+        """Ignore the report of an open."""
 
     def unwritten(self, why: str) -> None:
-        """See :class:`Listener`."""
+        """Ignore the report of a failed write-back."""
 
 
 def never_mapped(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
@@ -75,7 +75,7 @@ class SharedMappings:
         self._who_shares, self._ask, self.unwritten = who_shares, ask, unwritten
         self._reading: dict[Key, tuple[int, float]] = {}  # by file: which thread is in read(2), and since when
         self._looking: set[Key] = set()
-        self._answers: dict[Key, list[tuple[int, bytes]]] = {}  # what was given to a guest that stands still: offset, data
+        self._answers: dict[Key, list[tuple[int, bytes]]] = {}  # replies sent to a frozen guest: offset, data
         self._lock = threading.Lock()
 
     def begins_to_read(self, key: Key, pid: int) -> None:

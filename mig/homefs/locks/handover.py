@@ -165,7 +165,7 @@ class GuestLocks:
                 return
             self._old = before + left
             for o in self._old:
-                o.take_again()  # a copy that died may have let go of it
+                o.take_again()  # a copy that died may have released the lock
 
     def keep_for_restart(self, mount: MountLocks) -> None:
         """Keep the locks of a mount whose host may be dead, until the guest is restarted or :meth:`free` is called."""

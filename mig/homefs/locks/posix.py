@@ -91,7 +91,7 @@ class RecordLocks:
         o = self._owner(a)
         self._assign_description(o, a)
         o.wanted.append(a.lock)
-        fd = os.dup(o.fd)  # the owner may let go of everything meanwhile
+        fd = os.dup(o.fd)  # the owner may release all its locks meanwhile
 
         def wait() -> None:
             handover.take(fd, *a.lock, wait=True)

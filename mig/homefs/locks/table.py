@@ -34,7 +34,7 @@ Later = tuple[Callable[[], None], Callable[[], None]]
 
 
 class LockTable:
-    """All locks and waiting requests of one mount.  ``dying``: see :mod:`mig.homefs.locks.killed_cell`."""
+    """All locks and waiting requests of one mount.  ``dying`` tells whether the guest's cell is being killed (:mod:`.killed_cell`)."""
 
     def __init__(self, mount: str, nodes: NodeTable, handles: HandleTable, guest: GuestLocks, dying: Callable[[], bool]) -> None:
         self._mount, self._nodes, self._handles, self._guest, self._dying = mount, nodes, handles, guest, dying
@@ -43,7 +43,7 @@ class LockTable:
         self._records = RecordLocks(nodes, handles, guest)
         self._waiters: dict[int, Waiter] = {}  # by the request's unique number
         self._early: dict[int, float] = {}
-        self._closing: set[int] = set()  # handles of which a descriptor was closed: perhaps the last one, which is told later
+        self._closing: set[int] = set()  # handles that got a FLUSH, and whose RELEASE may follow
         self.leaving = False
         """Whether this mount's guest is frozen and will resume elsewhere with these locks."""
         guest.join(self)

@@ -49,9 +49,9 @@ class Description:
         self.readable = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY
         self.lock = threading.Lock()
         self.seeks = False
-        """The guest sets the position before it reads, so a request at the end of the previous one means that very offset."""
+        """Whether the guest sets the position before it reads, so that a request at the end of the previous one means that exact offset."""
         self.contended = False
-        """Others have moved the position between two uses by the guest."""
+        """Whether another process has moved the position between two uses by the guest."""
         self._left: int | None = None
         self._marks: dict[int, int | None] = {}  # by checkpoint: the position before the guest's first use since
         self._mixed: set[int] = set()  # checkpoints since which others have moved it after the guest
@@ -258,7 +258,8 @@ class SharedPositions:
                 raise result
             return result
 
-        # A new thread has the credentials of this one, the guest's.  This one goes on: the keeper may be waiting for a request of its own.
+        # A new thread inherits this one's credentials, the guest's.  This one must keep serving: the keeper may be waiting for a request of
+        # its own.
         return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
 
     def _uses_position(self, tid: int, ino: int) -> bool:

@@ -17,7 +17,7 @@ from mig.kernel.fullio import pread_all, pwrite_all
 
 S = 10**9
 _PUNCH = 0x3
-"""FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE"""
+"""The fallocate(2) mode FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE."""
 
 
 def xattrs(fd: int) -> dict[bytes, bytes]:

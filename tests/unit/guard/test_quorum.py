@@ -161,7 +161,7 @@ def _alone(*_: object) -> bool:
 
 @pytest.mark.parametrize(
     ("name", "slip"),
-    [("promise", _hasty), ("heard", _stubborn), ("begin", _impatient), ("begin", _forgetful), ("may_take", _alone)],
+    [("promise", _hasty), ("on_lease_request", _stubborn), ("begin", _impatient), ("begin", _forgetful), ("may_take", _alone)],
     ids=["word", "claim", "wait", "free", "majority"],
 )
 def test_what_would_be_wrong_is_found(name: str, slip: Callable[..., object], monkeypatch: pytest.MonkeyPatch) -> None:

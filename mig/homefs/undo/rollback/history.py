@@ -308,7 +308,7 @@ class History:
         replaced_one = into.take(rename.new_name) if rename.replaced_directory else None
         within = moved and into.is_in(moved)
         if within or (rename.exchange and replaced_one and step.place.is_in(replaced_one)):
-            # a directory in itself: home's kernel has refused that, and a power failure came before it was told
+            # a rename of a directory into itself: the kernel refused it, and power failed before that was logged
             if moved:
                 step.place.put(rename.name, moved)
             if replaced_one:

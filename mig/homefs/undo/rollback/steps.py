@@ -122,7 +122,7 @@ class Rollback:
             self._tree.make_directory(place, name)
         elif not self._link(key, place, name):
             if self._progress.is_resumed and self._tree.key(place, name) != NOTHING:
-                self._tree.remove(place, name, is_directory=False)  # a copy, which power has failed to tell of
+                self._tree.remove(place, name, is_directory=False)  # a restored copy whose progress record was lost in a power failure
             files.bring_back(kept_as(self._directory, step.generation, kept), key, self._tree.fd(place), name)
         self.files += 1
         now = self._tree.key(place, name)

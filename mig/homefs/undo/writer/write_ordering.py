@@ -98,7 +98,7 @@ def with_tail(directory: str) -> bytes:
             pieces[_AT.unpack_from(piece)] = piece[_AT.size :]
     begun = r.begun(log) or next((begun for begun, at in pieces if not at), 0)
     for (its, at), piece in pieces.items():
-        if its == begun:  # and not of one that was written anew
+        if its == begun:  # skip pieces of a log that has since been rewritten
             log.extend(bytes(max(0, at + len(piece) - len(log))))
             log[at : at + len(piece)] = piece
     return bytes(log)
