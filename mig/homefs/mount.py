@@ -164,12 +164,12 @@ class Mount:
 
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
-        self.invalidator.send(messages)
+        self.invalidator.notify(messages)
         gone = self.nodes.stale_entries(new=True)
         if gone and self.operations.expires_only:
             names = [invalidate.stale_name(parent, name) for g in gone for parent, name in g.names]
             # they stay recorded until a path walk that was already under way has ended: begin_anew()
-            self.invalidator.send(names, in_order=False)
+            self.invalidator.notify(names, in_order=False)
 
     def expire(self, *, heard: bool = True) -> bool:
         """Expire the host's cached entries and attributes, and return whether it confirmed in time.  Without ``heard``, watched
@@ -194,7 +194,7 @@ class Mount:
     def _invalidate_and_wait(self, messages: list[bytes]) -> bool:
         """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self.invalidator.send(messages, answers.put, in_order=False)
+        self.invalidator.notify(messages, answers.put, in_order=False)
         try:
             return answers.get(timeout=timeouts.BARRIER())
         except queue.Empty:

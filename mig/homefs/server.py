@@ -264,7 +264,7 @@ class HomeServer:
                 then()
 
         for mount, node in told:
-            mount.invalidator.send([invalidate.stale_file(node)], dropped)
+            mount.invalidator.notify([invalidate.stale_file(node)], dropped)
 
     def invalidate_mapped(self, key: Key) -> bool:
         """Invalidate a shared mapped file on every host while the guest is frozen, and return whether all acknowledged in time."""

@@ -2,7 +2,7 @@
 
 Invalidations have their own connection and never queue behind replies: to drop a page the host's kernel waits for a pending read of it,
 and to drop an entry it waits for the directory's lock.  For the same reason no request thread may block on an invalidation; it registers
-a callback instead (:meth:`Invalidator.send`).
+a callback instead (:meth:`Invalidator.notify`).
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Invalidator:
             for sent in left:
                 _finish(sent, False)
 
-    def send(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
+    def notify(self, messages: Iterable[bytes], then: Callable[[bool], None] | None = None, *, in_order: bool = True) -> None:
         """Send ``messages``.  ``then`` is called once, in any thread: with True when the host has processed them, with False if it is
         gone.
 

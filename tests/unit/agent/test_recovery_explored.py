@@ -150,10 +150,10 @@ def test_at_most_one_copy_runs_and_one_can(capsys: pytest.CaptureFixture[str]) -
 
 SLIPS: dict[str, tuple[Callable[..., object], str]] = {
     "begins": (lambda until: math.inf, TWICE),
-    "stands_in": (lambda *_: 0.0, TWICE),
-    "stands_after": (lambda: TICK, TWICE),
+    "remaining_s": (lambda *_: 0.0, TWICE),
+    "longest_s": (lambda: TICK, TWICE),
     "ended": (lambda *_: Leases(), TWICE),
-    "given_up": (lambda dead, silent_s, doubt_s: dead and silent_s > lease.SILENT_S, STUCK),
+    "is_lost": (lambda dead, silent_s, doubt_s: dead and silent_s > lease.SILENT_S, STUCK),
 }
 
 
