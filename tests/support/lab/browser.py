@@ -17,9 +17,9 @@ from tests.support.waiting import PATIENCE, until
 
 _OPTIONS = (
     "--remote-debugging-pipe", "--no-sandbox", "--no-zygote", "--disable-gpu", "--no-proxy-server", "--disable-background-networking",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--disable-dev-shm-usage", "--lang=en-US",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--disable-dev-shm-usage", "--lang=en-US", "--force-prefers-reduced-motion",
 )  # fmt: skip
-_KEYS = {"Enter": 13, "Escape": 27, "Tab": 9}
+_KEYS = {"Enter": 13, "Escape": 27, "Tab": 9, "End": 35}
 # Cockpit shows a page in a frame; `all` searches the frame and the document around it.
 _PRELUDE = """
 const frame = document.querySelector("iframe[name$='/openmosix']");
@@ -168,8 +168,7 @@ class Tab:
 
     def press(self, *keys: str) -> None:
         for key in keys:
-            text = {"Enter": "\r"}.get(key, key if len(key) == 1 else "")
-            code = _KEYS.get(key) or ord(key.upper())
+            text, code = "\r" if key == "Enter" else "", _KEYS[key]
             self.call("Input.dispatchKeyEvent", type="keyDown", key=key, text=text, windowsVirtualKeyCode=code)
             self.call("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
 

@@ -19,9 +19,8 @@ const frame = (title, ...content) => h("svg.chart", {
 export const chartTop = value => Math.ceil(Math.max(1, ...pool.history.map(sample => value(sample) ?? 0)));
 
 /** Describe an area chart of `value(sample)`, which is undefined where there was no reading. */
-export function areaChart(title, value) {
+export function areaChart(title, value, top = chartTop(value)) {
     const seconds = chartSpan();
-    const top = chartTop(value);
     const runs = [];
     let last = -Infinity;
     for (const sample of pool.history.filter(s => value(s) !== undefined)) {

@@ -34,7 +34,7 @@ function toolbar() {
         }),
         h("label", null,
             h("input", { type: "checkbox", checked: ui.onlyMine, onchange: e => setUi({ onlyMine: e.target.checked }) }), "Only mine"),
-        h("p.muted.wide", null, "Drag a process to a node, or select it."),
+        h("p.muted", null, "Drag a process to a node, or select it."),
         button("Other process…", openPicker));
 }
 

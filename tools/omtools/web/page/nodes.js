@@ -1,8 +1,8 @@
 // The map of the pool: a card for each node with the processes that run there, or a small tile in a large pool.
 
-import { areaChart } from "./chart.js";
+import { areaChart, chartTop } from "./chart.js";
 import { h } from "./dom.js";
-import { count, percent, processName, size, span } from "./format.js";
+import { byName, count, percent, processName, size, span } from "./format.js";
 import { isBusy } from "./orders.js";
 import { openPanel } from "./selection.js";
 import { colorOf, isUp, matches, memoryUsed, pool, ui } from "./store.js";
@@ -15,8 +15,11 @@ export function nodeMap(processes) {
     const running = new Map(pool.nodes.map(node => [node.name, []]));
     processes.forEach(p => running.get(p.where)?.push(p));
     const compact = pool.nodes.length > MAX_CARDS;
-    return h("div.map", { id: "map" },
-        h("div", { class: compact ? "node-tiles" : "node-cards" }, pool.nodes.map(n => (compact ? tile : card)(n, running.get(n.name)))),
+    const top = compact ? 0 : chartTop(sample => Math.max(...sample.loads.values())); // one scale, so that the cards can be compared
+    const describe = node => compact ? tile(node, running.get(node.name)) : card(node, running.get(node.name), top);
+    return h("div.map", null,
+        h("div", { class: compact ? "node-tiles" : "node-cards" }, pool.nodes.map(describe)),
+        compact && h("p.hint", null, "A tile shows the node's number of processes, its load (upper bar) and its memory (lower bar)."),
         h("svg.links", { id: "links", "aria-hidden": true }));
 }
 
@@ -62,17 +65,17 @@ function common(node, processes) {
     return { key: node.id, "data-node": node.id, "data-name": node.name, "--color": node.color, class: classes.filter(Boolean).join(" ") };
 }
 
-function card(node, processes) {
+function card(node, processes, top) {
     const hidden = processes.length - CHIPS_PER_CARD;
     const away = pool.sorted.filter(p => p.home === node.name && p.where !== node.name);
-    const hosts = [...new Set(away.map(p => p.where))];
+    const hosts = [...new Set(away.map(p => p.where))].sort(byName);
     const places = hosts.length > 3 ? count(hosts.length, "node") : hosts.join(", ");
     return h("section.card.node", common(node, processes),
         h("header", null,
             h("h3", null, h("button.link", { type: "button", title: "Details and orders", onclick: open(node) }, nodeName(node.name))),
             node.name === pool.self && h("span.muted", null, "this node"), label(...nodeState(node))),
         h("p.muted", null, hardware(node)),
-        isUp(node) && [areaChart(`Load of ${node.name}`, sample => sample.loads.get(node.id)), gauges(node)],
+        isUp(node) && [areaChart(`Load of ${node.name}`, sample => sample.loads.get(node.id), top), gauges(node)],
         whyClosed(node) && h("p.why-closed", null, whyClosed(node)),
         h("div.chips", null,
             processes.slice(0, CHIPS_PER_CARD).map(chip),

@@ -90,11 +90,13 @@ export function unblock(node) {
 
 export function expel(node) {
     track(node.id, `Expel the guests of ${node.name}`, async order => {
+        let total;
         const onItem = item => {
             if (item.outcome)
                 order.lines.push(`${processName(item)} of ${item.home} ${destiny(item)}`);
-            order.progress = order.lines.length / (order.lines.length + item.left || 1);
-            order.text = `${count(item.left, "guest")} to go`;
+            total ??= item.left; // later counts may still include the guest that has just left
+            order.progress = order.lines.length / (total || 1);
+            order.text = `${count(Math.max(0, total - order.lines.length), "guest")} to go`;
             changed();
         };
         const { moved } = await request("expel", { node: node.id }, { admin: true, onItem });
