@@ -47,7 +47,7 @@ echo root >/etc/cockpit/disallowed-users
 # These pages need systemd.
 echo '{{"menu": {{"index": null, "logs": null, "services": null}}}}' >/etc/cockpit/systemd.override.json
 echo '{user} ALL=(ALL) ALL' >/etc/sudoers.d/moslab
-echo {profile} >/etc/profile.d/moslab.sh
+echo {profile} >>~{user}/.bashrc # for Cockpit's terminal
 {python} -I -c 'import sys, pathlib; from omtools.web.install import *; write(local_directory(), pathlib.Path(sys.executable))'
 chpasswd
 """

@@ -21,7 +21,7 @@ export function drawLinks() {
     };
     const anchor = name => {
         const node = find("data-name", name);
-        return node && point(node, 0.5, node.matches(".node-tile") ? 0.5 : 0);
+        return node?.offsetParent && point(node, 0.5, node.matches(".node-tile") ? 0.5 : 0);
     };
 
     const ties = tiedProcesses().map(p => {

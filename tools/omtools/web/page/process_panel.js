@@ -11,7 +11,7 @@ const GONE = "The pool no longer lists this process: it has exited, or its nodes
 
 /** Return the title and content. `panel.unlisted` stands in for a process that the pool does not list before its first move. */
 export function processPanel(panel) {
-    if (pool.processes.has(panel.key))
+    if (pool.processes.get(panel.key)?.state === "running") // not during a first move, which may fail
         panel.unlisted = null;
     const p = pool.processes.get(panel.key) ?? panel.unlisted;
     if (!p)
