@@ -49,6 +49,10 @@ class ControlSocket:
         self._tasks.spawn(lasting(self._accept, 0.2))
         self._tasks.spawn(self._tick())
 
+    def rename(self, path: Path) -> None:
+        """Give the socket another name. Its connections stay open."""
+        self.path = self.path.rename(path)
+
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
         while True:

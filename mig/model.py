@@ -256,4 +256,5 @@ class GuestState(Mapped):
     uses: str = ""  # the CPU features that it may use, as in ProcessFacts
     ports: list[str] = field(default_factory=list)  # agent: ports on which home accepts connections for it while it is away ("tcp 8080")
     stands: str = ""  # why it is stalled until a node returns or somebody acts, and what to do; its state stays `running`
+    survivors: list[int] = field(default_factory=list)  # agent: after its root has exited, the top process of each remaining tree
     children: list[tuple[int, str]] = field(default_factory=list)  # agent: PID at home and name of each child deputy

@@ -45,6 +45,15 @@ class Condition(Enum):
     UNREACHABLE = "unreachable"  # its host is silent, and it has no checkpoint
 
 
+class Root(Enum):
+    """What has become of the guest's root. The guest itself lives until its last process has exited."""
+
+    ALIVE = auto()
+    EXITING = auto()  # it has exited before other processes, and its status is on its way to its parent
+    REAPED = auto()  # its parent has the status, and a successor of its deputy stands for the other processes
+    DEFERRED = auto()  # its parent gets the status when the last process has exited
+
+
 # -- events -----------------------------------------------------------------------------------------------------------------------
 
 
@@ -136,6 +145,22 @@ class Exited:
 
 
 @record(frozen=True)
+class RootExited:
+    """The keeper of ``epoch`` reports that the guest's root has exited, and that other processes live on."""
+
+    epoch: int
+    status: int
+
+
+@record(frozen=True)
+class RootReported:
+    """The root's exit has been dealt with. ``may_restart`` is false if the remaining processes get no checkpoints."""
+
+    root: Root
+    may_restart: bool = True
+
+
+@record(frozen=True)
 class DeputyDied:
     """The deputy is gone.  Unless the agent has ended it, it got SIGKILL, which was meant for the guest."""
 
@@ -157,7 +182,7 @@ class Finished:
 
 Event = (
     MoveAdvanced | OrderAnswered | InputHeld | Arrived | KeeperConnected | KeeperGone | ConditionChanged | HostReported | CellLost
-    | Restarted | RestartFailed | Exited | DeputyDied | GuardTookOver | HomeShutsDown | Finished
+    | Restarted | RestartFailed | Exited | RootExited | RootReported | DeputyDied | GuardTookOver | HomeShutsDown | Finished
 )  # fmt: skip
 
 
@@ -205,6 +230,13 @@ class ReportExit:
 
 
 @record(frozen=True)
+class ReportRootExit:
+    """Deliver the root's output and ``status``, and keep serving the other processes; answer with :class:`RootReported`."""
+
+    status: int
+
+
+@record(frozen=True)
 class ReportLoss:
     """Tell the user, and kill the deputy; answer with :class:`Finished`.  ``after_restart``: a restart was tried and has failed."""
 
@@ -238,8 +270,8 @@ class Quit:
 
 
 Instruction = (
-    AnswerMove | SendSignals | DropKeepers | Restart | CancelRestart | ReportExit | ReportLoss | KillGuest | FollowGuard | ShutDown
-    | StayAtHome | Quit
+    AnswerMove | SendSignals | DropKeepers | Restart | CancelRestart | ReportExit | ReportRootExit | ReportLoss | KillGuest | FollowGuard
+    | ShutDown | StayAtHome | Quit
 )  # fmt: skip
 
 _OVER = (State.EXITING, State.LOST, State.KILLED, State.DONE)
@@ -264,6 +296,9 @@ class Life(NamedTuple):
     """Whether the pool has declared the guest's host dead."""
     may_restart: bool = True
     """False once the job's checkpoints must not be used any more."""
+    root: Root = Root.ALIVE
+    root_status: int = 0
+    """The root's wait status, once it has exited."""
 
     @property
     def word(self) -> str:
@@ -276,8 +311,8 @@ class Life(NamedTuple):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a move or a restart is in progress, so that no other can begin."""
-        return self.is_moving or self.state is State.RESTARTING
+        """Whether a move, a restart or the report of the root's exit is in progress, so that no move can begin."""
+        return self.is_moving or self.state is State.RESTARTING or self.root is Root.EXITING
 
     @property
     def is_over(self) -> bool:
@@ -289,9 +324,15 @@ class Life(NamedTuple):
         return self.condition is Condition.STORED
 
     @property
+    def trusts_checkpoints(self) -> bool:
+        """Whether a checkpoint may be used. One from before the root's exit must not be, once its parent may have the status."""
+        return self.may_restart and self.root is not Root.EXITING
+
+    @property
     def can_checkpoint(self) -> bool:
-        """Whether a checkpoint of the guest can be taken now."""
-        return self.state is State.ACTIVE and not self.is_moving and self.condition in (Condition.RUNNING, Condition.STOPPED)
+        """Whether a checkpoint of the guest can be taken now. None is taken that would lack a deferred exit status."""
+        is_resting = self.state is State.ACTIVE and not self.is_moving and self.condition in (Condition.RUNNING, Condition.STOPPED)
+        return is_resting and self.trusts_checkpoints and self.root is not Root.DEFERRED
 
     @property
     def can_signal(self) -> bool:
@@ -332,7 +373,12 @@ class Life(NamedTuple):
                 return self._replace(state=State.LOST), [ReportLoss(why, after_restart=True)]
             case State.ACTIVE, Exited(epoch=epoch, status=status, positions=positions) if epoch == self.epoch:
                 unmoved = self._fail_move(f"ended on {self.host} before it was moved") if self.source == epoch else []
+                status = status if self.root is Root.ALIVE else self.root_status
                 return self._replace(state=State.EXITING), [*unmoved, ReportExit(status, positions)]
+            case State.ACTIVE, RootExited(epoch=epoch, status=status) if epoch == self.epoch and self.root is Root.ALIVE:
+                return self._replace(root=Root.EXITING, root_status=status), [ReportRootExit(status)]
+            case _, GuardTookOver() | HomeShutsDown() if self.root is Root.EXITING:
+                return self, []  # the job must not run a second time
             case State.ACTIVE | State.RESTARTING | State.TAKEN_OVER, DeputyDied():
                 return self._replace(state=State.KILLED), [*cancel, KillGuest()]
             case State.ACTIVE | State.RESTARTING, GuardTookOver():
@@ -349,6 +395,8 @@ class Life(NamedTuple):
         match event:
             case MoveAdvanced(phase=phase):
                 return self._advance(phase)
+            case RootReported(root=root, may_restart=may_restart) if self.root is Root.EXITING:
+                return self._replace(root=root, may_restart=self.may_restart and may_restart)
             case KeeperConnected(epoch=epoch):
                 return self._replace(keepers=self.keepers | {epoch})
             case KeeperGone(epoch=epoch):
@@ -363,7 +411,7 @@ class Life(NamedTuple):
                     return self._replace(condition=condition)
             case HostReported(state=state):
                 life = self._replace(is_host_dead=state == "dead")
-                if self.epoch and state == "dead" and self.word == "running" and not (has_checkpoint and self.may_restart):
+                if self.epoch and state == "dead" and self.word == "running" and not (has_checkpoint and self.trusts_checkpoints):
                     return life._replace(condition=Condition.UNREACHABLE)  # with a checkpoint, the lease decides: lease_server.py
                 if state == "alive" and self.condition is Condition.UNREACHABLE:
                     return life._replace(condition=Condition.RUNNING)
@@ -380,7 +428,7 @@ class Life(NamedTuple):
         return self._replace(move=phase, source=0, is_input_held=False)
 
     def _lose(self, why: str, has_checkpoint: bool) -> tuple[Life, list[Instruction]]:
-        if has_checkpoint and self.may_restart:
+        if has_checkpoint and self.trusts_checkpoints:
             failed = self._fail_move(f"was lost: {why}; it is started again from its last checkpoint")
             life = self._replace(state=State.RESTARTING, condition=self._resting(), keepers=frozenset())
             return life, [*failed, DropKeepers(), Restart(why)]

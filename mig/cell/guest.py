@@ -18,6 +18,14 @@ class Guest:
     def __init__(self, cell: Cell) -> None:
         self.cell = cell
         self.pid = cell.guest_pid
+        self.has_root = True
+        """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
+
+    def lose_root(self) -> None:
+        self.has_root = False
+
+    def elect(self, pid: int) -> None:
+        self.pid = pid
 
     def pids(self) -> list[int]:
         """Return the host PIDs of all guest processes."""
@@ -37,6 +45,8 @@ class Guest:
 
     def ends(self) -> bool:
         """Return whether the guest or the whole cell is exiting, in which case a closed descriptor is not a deliberate close."""
+        if not self.has_root:
+            return self.cell.is_dying()
         try:
             return any(procfs.stat(p).is_exiting for p in (self.pid, self.cell.init_pid))
         except ProcessLookupError:

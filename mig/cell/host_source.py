@@ -94,7 +94,7 @@ async def look(keeper: Host) -> ProcessFacts:
     then, root = keeper.facts, keeper.guest.pid
     at_home = keeper.mode == "home"
     # a move has its shared memory open, the agent its named pipes, and the deputy what it had
-    ours = [os.getpid(), keeper.proxies.agent_pid, *procfs.tree(then.pid)] if at_home else []
+    ours = [os.getpid(), keeper.proxies.agent_pid, *procfs.tree(keeper.row.pid)] if at_home else []
     for _ in range(_MAX_INSPECTIONS):
         # In a thread: inspecting a file blocks while the guest waits for one of its pages, possibly until we have answered a query from
         # home.
@@ -116,8 +116,9 @@ async def look(keeper: Host) -> ProcessFacts:
     for e in now.externals:
         if (home := of_home.get(e.id)) is not None:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
+    pid, ppid = (then.pid, then.ppid) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
-        now, pid=then.pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=then.ppid,
+        now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
         **keeper.withheld.whole(now),
     )  # fmt: skip

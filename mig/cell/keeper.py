@@ -20,13 +20,14 @@ from collections.abc import Callable, Iterator
 
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
-from mig.cell import checkpoint, lease
+from mig.cell import checkpoint, lease, survivors
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.stored import StoredKeeper
+from mig.cell.survivors import Survivors
 from mig.checkpoints import CUT_OFF
 from mig.checkpoints.lease import SILENT_S
 from mig.control_socket import Reply
@@ -38,7 +39,7 @@ from mig.kernel.cgroup import leave_unit
 from mig.messages import children, home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
-from mig.messages.migration import Failed, KeepersRequest
+from mig.messages.migration import Failed, HomesPart, KeepersRequest
 from mig.messages.units import Unit
 from mig.messages.watch import Costs, Look, Looked
 from mig.migration.journal import ABORTED
@@ -65,6 +66,7 @@ class Keeper(DestinationKeeper):
         self._kept = threading.Event()
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = False
+        self._survivors: Survivors | None = None
         self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
     async def _receive_guest(self) -> None:
@@ -76,6 +78,8 @@ class Keeper(DestinationKeeper):
 
     async def _supervise(self) -> None:
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
+        if self.request.root_group is not None:
+            self._survivors = Survivors(self.guest, self.proxies, self.request.root_group)
         self.row.hold_until = self.row.since + self.request.hold_s
         if self.positions is not None:
             self._tasks.spawn(asyncio.to_thread(self.positions.park))
@@ -118,29 +122,89 @@ class Keeper(DestinationKeeper):
                 await self._report_lost("; ".join([error.message, *error.reasons]))
 
     async def _follow_guest(self) -> None:
+        """Report the guest's end to home: its exit when its last process has exited, or its loss."""
+        status = await self._follow_root() if self._survivors is None else 0
+        if status is not None and self._survivors is not None:
+            await self._survivors.follow(self._report_survivors)
+            if self.prepared.cell.is_dying() or await self.criu_crash.explains(signal.SIGSEGV):  # their statuses are not known
+                status = None
+        if self.over.is_set() or self.holding:
+            return  # the guest has moved on; only the frozen original has exited
+        if status is not None:
+            await self.proxies.finish()
+            at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
+            if left := self.ipc.created():
+                await self.tell_agent(home.IpcObjects(objects=left, final=True))
+            await self.tell_agent(home.Exit(status=status, positions=at))
+            self.over.set()
+        elif not self._without_files:
+            name, crashed = self.node.name, self.criu_crash.possible
+            await self._report_lost(f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed")
+
+    async def _follow_root(self) -> int | None:
+        """Report the root's stops until it exits, and return its wait status; None if it was lost or has moved on."""
         async for e in self.prepared.cell.events():
             match e:
-                case Exited() if self.over.is_set() or self.holding:
-                    return  # the guest has moved on; only the frozen original has exited
-                case Exited(status=status) if await self.criu_crash.explains(status):
-                    break
                 case Exited(status=status):
-                    await self.proxies.finish()
-                    at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
-                    if left := self.ipc.created():
-                        await self.tell_agent(home.IpcObjects(objects=left, final=True))
-                    await self.tell_agent(home.Exit(status=status, positions=at))
-                    self.over.set()
-                    return
+                    if self.over.is_set() or self.holding or await self.criu_crash.explains(status):
+                        break
+                    if await survivors.any_left(self.guest):
+                        if self.prepared.cell.is_dying():
+                            break
+                        await self._report_root_exit(status)
+                    return status
                 case Stopped(sig=sig):
                     self.row.state = "stopped"
                     await self.tell_agent(home.Stopped(sig=sig))
                 case _:
                     self.row.state = "running"
                     await self.tell_agent(home.Continued())
-        if not (self.over.is_set() or self.holding or self._without_files):
-            name, crashed = self.node.name, self.criu_crash.possible
-            await self._report_lost(f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed")
+        return None
+
+    async def _report_root_exit(self, status: int) -> None:
+        """Tell home that the root has exited before other processes, after the root's output."""
+        if not self.request.survivors:
+            why = f"its first process has exited, and its others are killed because its home {self.home.name} runs an older version"
+            await self.watchers.event(
+                t=time.time(), kind="lost", pid=self.row.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
+            )
+            return
+        self._survivors = Survivors(self.guest, self.proxies, None)
+        self._survivors.elect()
+        if self._moving is not None:
+            self._moving.cancel("its first process has exited")
+        if self.row.state == "stopped":  # it was killed while it was stopped
+            self.row.state = "running"
+            await self.tell_agent(home.Continued())
+        await self.proxies.sync()
+        await self.children.flush()
+        await self.tell_agent(home.RootExit(status=status))
+
+    async def _report_survivors(self, m: home.Survivors) -> None:
+        if not self.holding:
+            self.row.host_pid, self.row.comm = self.guest.pid, m.comm
+            await self.watchers.changed()
+            await self.tell_agent(m)
+
+    def _take_successor(self, m: home.Successor) -> None:
+        """Continue under the PID that the guest has at home after its root's exit."""
+        if self._survivors is not None:
+            self._survivors.set_root_group(m.root_group)
+            self.proxies.report_closes()
+            self.row.pid = m.pid
+            self.watchers.rename(self.socket_path(m.pid))
+            self._tasks.spawn(self.watchers.changed())
+
+    def _signal(self, sig: int, sender: int, *, group: bool) -> None:
+        if self._survivors is None:
+            self.children.signal_root(self.guest, sig, sender, group=group)
+        else:
+            self._tasks.spawn(self._survivors.signal(sig, sender, group=group, uid=self.facts.uid))
+
+    def _check_request(self, order: home.Move | home.Save) -> None:
+        """Raise :class:`MoveFailed` if home has sent its order before it learnt of the root's exit."""
+        if self._survivors is not None and HomesPart.from_map(order.request).root_group is None:
+            raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
 
     async def _report(self) -> None:
         while True:
@@ -245,8 +309,12 @@ class Keeper(DestinationKeeper):
     async def _handle_agent_message(self, m: wire.Map) -> None:
         match read(m, *home.FROM_AGENT, *children.FROM_AGENT):
             case home.Signal(sig=sig, group=group, sender=sender):
-                self._forward(self.facts.pid, sig, sender, lambda: self.children.signal_root(self.guest, sig, sender, group=group))
+                self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, group=group))
+            case home.Successor() as successor:
+                self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender):
+                if self._survivors is not None:
+                    self._survivors.note_signal(pid, sig, sender)
                 self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender))
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
@@ -347,6 +415,7 @@ class Keeper(DestinationKeeper):
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
+            self._check_request(order)
             await self.tell_agent(await checkpoint.take(self, order))
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
@@ -370,6 +439,7 @@ class Keeper(DestinationKeeper):
         self.row.state = "moving"
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
         self._home_cgroups.sentinel.flush()
+        self._check_request(order)
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
         try:

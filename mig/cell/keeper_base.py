@@ -73,7 +73,11 @@ class KeeperBase:
             comm=self.facts.comm, start=self.facts.start, since=time.time(), helper=os.getpid(), rss=self.facts.rss, cpu_s=self.facts.cpu_s,
             nmigs=request.nmigs,
         )  # fmt: skip
-        self.watchers = ControlSocket(paths.KEEPERS / f"{self.home.id}-{known}-{self.epoch}.sock", lambda: self.row, self._order)
+        self.watchers = ControlSocket(self.socket_path(known), lambda: self.row, self._order)
+
+    def socket_path(self, pid: int) -> Path:
+        """Return the name of the control socket for a guest with this PID at home."""
+        return paths.KEEPERS / f"{self.home.id}-{pid}-{self.epoch}.sock"
 
     @property
     def work(self) -> Path:

@@ -32,6 +32,7 @@ class CellPipe:
     def __init__(self, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         self._link = Link(sock, self._frame, on_lost)
         self._ends = ends
+        self._withheld: Kind | None = None
 
     def start(self) -> None:
         """Start forwarding data, because the guest runs in this cell now."""
@@ -49,6 +50,21 @@ class CellPipe:
 
     def resume(self) -> None:
         """Resume forwarding after an aborted move."""
+
+    async def sync(self) -> None:
+        """Wait until the home agent knows all that the running guest has written or read so far. Raises ``ConnectionError``."""
+        raise NotImplementedError
+
+    def report_close(self) -> None:
+        """Report a close of the guest's end that was withheld while its root exited, because the guest turns out to live on."""
+        if self._withheld is not None:
+            self._link.send(self._withheld)
+            self._withheld = None
+
+    def _on_close(self, report: Kind) -> None:
+        self._withheld = report
+        if not self._ends():
+            self.report_close()
 
     async def finish(self) -> None:
         """Send the exited guest's remaining output, and wait until the home agent has acknowledged the end of the stream.
@@ -90,6 +106,11 @@ class CellOutput(CellPipe):
         if self._source.open:
             self._source.resume()
 
+    async def sync(self) -> None:
+        """Forward all output in the pipe, wait for the home agent's acknowledgment, and continue."""
+        await self.drain()
+        self.resume()
+
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
         self._take_all()
@@ -110,8 +131,7 @@ class CellOutput(CellPipe):
         self._link.send(Kind.DATA, data)
 
     def _end(self) -> None:
-        if not self._ends():
-            self._link.send(Kind.EOF)
+        self._on_close(Kind.EOF)
 
     def _frame(self, frame: Frame) -> None:
         if frame.kind is Kind.CREDIT:
@@ -166,6 +186,13 @@ class CellInput(CellPipe):
         if self._unconfirmed:
             await self._link.request(Kind.SYNC)
             self._unconfirmed = False
+
+    async def sync(self) -> None:
+        """Withdraw any preview, and wait until home has consumed the part that the guest has read. Home then offers the rest again."""
+        if self._preview.shown:
+            self._withdraw()
+            self._link.send(Kind.RETRACT)
+        await self._link.request(Kind.SYNC)
 
     @property
     def ended(self) -> bool:
@@ -289,8 +316,7 @@ class CellInput(CellPipe):
             self._reader_gone = True
             self._preview.settle()
             self._close_sink()
-            if not self._ends():
-                self._link.send(Kind.BROKEN)
+            self._on_close(Kind.BROKEN)
 
 
 def cell_pipe(

@@ -81,6 +81,9 @@ class HomePipe:
         """Whether nothing is buffered, so that a guest that comes home may get the real descriptor."""
         return True
 
+    async def synced(self) -> None:
+        """Wait until the output that has arrived so far has reached home's descriptor, however much more arrives meanwhile."""
+
     async def finished(self) -> None:
         """Wait until all output of the exited guest has reached home's descriptor, or that has no reader left."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import socket
@@ -31,6 +32,7 @@ class HomeOutput(HomePipe):
         self._dedup: OutputDedup | None = None
         self._ended = False  # the guest had closed it, which its reader has seen
         self._sink: Sink | None = None
+        self._written, self._progress = 0, asyncio.Event()
         self._watch: HangupWatch | None = None
         try:
             own = reopen(fd, os.O_WRONLY)
@@ -39,7 +41,7 @@ class HomeOutput(HomePipe):
                 raise
             self.closed = True
         else:
-            self._sink = Sink(own, lambda _: self._grant_credit(), self._broken)
+            self._sink = Sink(own, self._on_written, self._broken)
             self._watch = HangupWatch(own, self._broken)
 
     @property
@@ -59,6 +61,19 @@ class HomeOutput(HomePipe):
         for sock in self._next:
             sock.close()
         self._next.clear()
+
+    async def synced(self) -> None:
+        """Wait until the output that is buffered now has been written to home's pipe, or that has no reader left."""
+        if (sink := self._sink) is not None:
+            target = self._written + sink.pending
+            while sink.open and self._written < target:
+                self._progress.clear()
+                await self._progress.wait()
+
+    def _on_written(self, n: int) -> None:
+        self._written += n
+        self._progress.set()
+        self._grant_credit()
 
     async def finished(self) -> None:
         """Wait until all output of the exited guest has been written to home's pipe."""
@@ -199,4 +214,5 @@ class HomeOutput(HomePipe):
             self._watch.close()
         if self._sink is not None:
             self._sink.close()
+        self._progress.set()
         self._resume_output()

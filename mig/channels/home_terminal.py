@@ -84,6 +84,10 @@ class HomeTerminal:
         self._next.append(sock)
         self._switch()
 
+    def set_deputy(self, pid: int) -> None:
+        """Judge by this process from now on whether the guest has the terminal."""
+        self._deputy = pid
+
     def detach(self) -> None:
         """Close all connections, because the guest runs nowhere or in a cell without this hung-up terminal. See :meth:`attach`."""
         self._source.pause()

@@ -226,6 +226,7 @@ class CheckpointReceiver:
         head = Images.from_map(m)
         assert head.facts is not None
         facts = dataclasses.replace(head.facts, **{name: getattr(self.facts, name) for name in _HOMES})
+        facts.pid = facts.pid or head.facts.pid  # after the root's exit, the host chooses the process that stands in for it
         if (self._pages is None) != (head.lacking is None):
             raise wire.WireError("the images and the memory that was sent ahead do not belong together")
         img = self.kept.begin(self.number, sum(int(size) for _, size in head.files), memory=self._pages is not None)

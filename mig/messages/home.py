@@ -167,6 +167,38 @@ class Exit(Message, op="exit", by="the keeper"):
 
 
 @record(frozen=True, kw_only=True)
+class RootExit(Message, op="root exit", by="the keeper"):
+    """The guest's root has exited, and other processes live on. ``exit`` follows when the last of them has exited."""
+
+    status: int
+    """The root's wait(2) status."""
+
+
+@record(frozen=True, kw_only=True)
+class Successor(Message, op="successor", by="the agent"):
+    """Home has dealt with the root's exit."""
+
+    pid: int
+    """The guest's PID at home from now on."""
+    root_group: int
+    """The root's process group, which gets the terminal's signals."""
+
+
+@record(frozen=True, kw_only=True)
+class Survivors(Message, op="survivors", by="the keeper"):
+    """The processes that have outlived the guest's root; sent whenever one of these fields changes."""
+
+    pids: list[int]
+    """The top process of each tree."""
+    comm: str
+    """The name of the first of them."""
+    in_root_group: bool = True
+    """Whether any process is still in the root's process group."""
+    closed: list[int] = field(default_factory=list)
+    """At home: the externals whose real descriptors they have closed."""
+
+
+@record(frozen=True, kw_only=True)
 class Duplicated(Message, op="duplicated", by="the keeper"):
     """The guest has made an IPC object under a key or name that one at home has too."""
 
@@ -758,6 +790,8 @@ NEWS = (
     Continued,
     Shelved,
     Exit,
+    RootExit,
+    Survivors,
     Lost,
     Duplicated,
     IpcObjects,
@@ -775,5 +809,5 @@ QUESTIONS = (
 )  # fmt: skip
 FROM_AGENT = (
     Elsewhere, Signal, Kill, MayRun, Pong, Foreground, Move, Save, Look, Offer, Mapped, Dying, StandStill, AskBound, Network, InUse,
-    Datagram, Unit, Caller,
+    Datagram, Unit, Caller, Successor,
 )  # fmt: skip

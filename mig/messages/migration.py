@@ -140,6 +140,10 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """The deputy's PID, if it differs from the guest's because that PID was in use at a restart from a checkpoint."""
     hold_s: float = 0.0
     """Seconds for which no balancer may move the guest again."""
+    survivors: bool | None = None
+    """Whether home can serve processes that outlive the guest's root."""
+    root_group: int | None = None
+    """The process group of the guest's root, if that has exited. The facts then describe one of the other processes."""
     store: bool = False
     """Whether the kind is ``store``."""
     home_decides: bool = False

@@ -87,13 +87,13 @@ class Destination:
         self.looks_up = False
         self.device = -1
         """The device number of home's files at the destination (:attr:`mig.model.ProcessFacts.device`), or -1 if it did not report one."""
-        self._saves = self._needs_pins = False
+        self._saves = self._needs_pins = self._has_no_root = False
         self.connects = False
         """Whether the destination accepts plain TCP connections ahead of the images, which then omit them."""
 
     async def ask_for_cell(self, request: dict[str, Any]) -> None:
         """Connect, and send the prepare message; raises :class:`MoveFailed` when the node cannot be reached."""
-        self._saves = bool(request.get("saves"))
+        self._saves, self._has_no_root = bool(request.get("saves")), request.get("root_group") is not None
         self._needs_pins = self._saves and bool(request.get("facts", {}).get("connected"))
         try:
             self.sock = await self._connect()
@@ -114,6 +114,9 @@ class Destination:
         self.connects, self.device = m.connects, m.device
         if self._needs_pins and not m.pins:  # home may know nothing of the connections of a job that has resumed
             why = f"{self.node.name} runs an older version, which takes no checkpoints of a job with network sockets"
+            raise CannotMove(why, hint="update it, or take another node")
+        if self._has_no_root and m.restores < ORPHANS:  # there all would be killed when the first one exits
+            why = f"{self.node.name} runs an older version, which cannot take a process whose parent has exited"
             raise CannotMove(why, hint="update it, or take another node")
         if self._saves and m.restores < SERVICES:  # there the job would die with the node
             raise CannotMove(f"{self.node.name} runs an older version, which takes no checkpoints", hint="update it, or take another node")

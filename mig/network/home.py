@@ -154,6 +154,10 @@ class HomeNetwork:
             self._changes = self._changes or addresses.Changes(self._routes_changed)
             self._routes = addresses.of_home(self._sender.uid)
 
+    def set_deputy(self, pid: int) -> None:
+        """Take the guest's cgroup at home from this process from now on."""
+        self._pid = pid
+
     def _as_sender(self) -> sender.Sender:
         """The user and groups with which the guest left, and the cgroup that it has at home now."""
         with contextlib.suppress(ProcessLookupError):  # the deputy was killed, and the guest is about to end

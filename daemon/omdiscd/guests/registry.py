@@ -37,6 +37,7 @@ class Link:
 
     def __init__(self, path: Path, role: str, sock: socket.socket) -> None:
         self.path, self.role, self.sock = path, role, sock
+        self.inode = _inode(path)
         self.state: GuestState | None = None
         self.known = asyncio.Event()  # set with the first state
         self.closed = False
@@ -79,6 +80,13 @@ class Link:
             q.put_nowait(None)
 
 
+def _inode(path: Path) -> int:
+    try:
+        return path.stat().st_ino
+    except FileNotFoundError:
+        return 0
+
+
 def _is_alive(pid: int) -> bool:
     try:
         return not procfs.stat(pid).is_exiting
@@ -95,6 +103,8 @@ class Guests:
         """Callback for every agent that exits, for any reason. It gets the guest's home PID and last state."""
         self.on_costs: Callable[[Costs], None] = lambda costs: None
         """Callback that gets the measured cost of each guest's move away from this node."""
+        self.on_renamed: Callable[[GuestState, GuestState], None] = lambda old, new: None
+        """Callback for each of this node's guests that gets another PID, because its root has exited and other processes live on."""
         self.links: dict[Path, Link] = {}
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._refused: dict[Path, float] = {}
@@ -109,8 +119,18 @@ class Guests:
         """Connect to every socket that is not connected yet."""
         for directory, role in ((paths.AGENTS, "agent"), (paths.KEEPERS, "keeper")):
             for f in directory.iterdir():
-                if f.suffix == ".sock" and f not in self._tasks:
+                if f.suffix == ".sock" and f not in self._tasks and not self._follow_rename(f):
                     self._tasks[f] = asyncio.ensure_future(self._serve(f, role))
+
+    def _follow_rename(self, path: Path) -> bool:
+        """Return whether ``path`` is the new name of a connected socket, and file its link under that name."""
+        inode = _inode(path)
+        for link in self.links.values():
+            if link.inode == inode != 0 and _inode(link.path) != inode:
+                self.links[path], self._tasks[path] = self.links.pop(link.path), self._tasks.pop(link.path)
+                link.path = path
+                return True
+        return False
 
     async def _serve(self, path: Path, role: str) -> None:
         loop = asyncio.get_running_loop()
@@ -134,7 +154,7 @@ class Guests:
         except (EOFError, OSError) as e:
             log.info("%s %s has ended the connection: %s", role, path.stem, e)
         finally:
-            del self.links[path]
+            del self.links[path := link.path]
             self._tasks.pop(path, None)
             link.end()
             self._changed()
@@ -155,7 +175,11 @@ class Guests:
     def _message(self, link: Link, m: wire.Map) -> None:
         match read(m, *NEWS):
             case State(state=state):
-                link.state = state
+                old, link.state = link.state, state
+                if old is not None and old.pid != state.pid:
+                    self.look()
+                    if link.role == "agent":
+                        self.on_renamed(old, state)
                 link.known.set()
                 self._changed()
             case Event(event=event):

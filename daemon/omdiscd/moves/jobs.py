@@ -69,6 +69,12 @@ class Jobs:
         self._tasks: set[asyncio.Task[None]] = set()
         self._held = set[int]()
         mover.checkpoints = self._checkpoints
+        mover.guests.on_renamed = self._rename
+
+    def _rename(self, old: GuestState, new: GuestState) -> None:
+        """Apply a job's options to the processes that have outlived its root."""
+        if (job := self.table.get(old.pid)) is not None and job.start == old.start:
+            self.register(dataclasses.replace(job, pid=new.pid, start=new.start, guarded={}))
 
     def _checkpoints(self, pid: int) -> dict[str, Any]:
         job = self.of(pid, self.mover.sampler.table.ancestors(pid))
@@ -92,7 +98,7 @@ class Jobs:
 
     def sweep(self) -> None:
         """Forget jobs that have ended."""
-        gone = [p for p, j in self.table.items() if not runs(j.pid, j.start)]
+        gone = [p for p, j in self.table.items() if not runs(j.pid, j.start) and not self.mover.guests.agent(p)]
         for p in gone:
             del self.table[p]
         if gone:

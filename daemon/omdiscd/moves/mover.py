@@ -110,6 +110,8 @@ class Mover:
         if found := self._guest(pid, (status.uids[0], status.uids[2])):
             return found
         for root in (a.state for a in self.guests.agents() if a.state and any(child == pid for child, _ in a.state.children)):
+            if pid in root.survivors and (found := self._guest(root.pid, (status.uids[0], status.uids[2]))):
+                return found
             why = f"process {pid} ({st.comm}) belongs to the guest {root.comm} ({root.pid}), and moves only with it"
             raise BadInput(why, hint=f"name that guest instead: migrate {root.pid} NODE")
         if pid == 1:

@@ -117,6 +117,28 @@ class Externals:
         end = self._ends[number] = self._socket(number, service, [])
         return number, end
 
+    def set_deputy(self, pid: int) -> None:
+        """Act for this process from now on."""
+        self.pid = pid
+        for end in self._ends.values():
+            if isinstance(end, HomeTerminal):
+                end.set_deputy(pid)
+
+    def release(self, ids: Collection[int]) -> None:
+        """Close our copies of these pipes, whose real descriptors the guest at home has closed."""
+        for i in ids:
+            if isinstance(self._ends.get(i), HomePipe):
+                self._ends.pop(i).close()
+
+    async def synced(self) -> None:
+        """Wait until the output that the running guest has sent so far is written to the pipes and terminals at home."""
+        for end in list(self._ends.values()):
+            if isinstance(end, HomePipe):
+                await end.synced()
+            elif isinstance(end, HomeTerminal):
+                with contextlib.suppress(ConnectionError):  # the keeper has exited, and has flushed the terminal before
+                    await end.sync()
+
     def numbers(self) -> dict[int, int]:
         """Return our descriptor of each pipe by external id, for a cell at home to duplicate."""
         return {i: p.fd for i, p in self._ends.items() if isinstance(p, HomePipe) and p.fd >= 0}

@@ -23,8 +23,8 @@ class FileServerLink:
 
     def __init__(self, proc: spawn.Process, control: socket.socket, questions: socket.socket, addr: str, port: int) -> None:
         self.proc, self.control, self.questions, self.addr, self.port = proc, control, questions, addr, port
-        self.again: Callable[[], Awaitable[FileServerLink]]
-        """Starts a replacement server with the same settings and the present credentials."""
+        self.again: Callable[[int], Awaitable[FileServerLink]]
+        """Starts a replacement server with the same settings and the present credentials, for the deputy with this PID."""
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
 
@@ -60,7 +60,7 @@ class FileServerLink:
             raise MigError("the file server of the guest did not start", hint="see the agent's log under /run/mig/log") from e
         server = cls(proc, ours, questions, addr, hello.port)
         await server.serve(guest)
-        server.again = lambda: cls.start(server.addr, token, groups, server._guest, stand_in, root)
+        server.again = lambda deputy: cls.start(server.addr, token, groups, server._guest, deputy, root)
         if groups:
             await server.ask(Groups(groups=groups), GroupsKnown)
         return server

@@ -70,6 +70,11 @@ class Resources:
         """Have the file server track the guest's files for its checkpoints from the start.  Call before :meth:`open`."""
         self._is_tracked = True
 
+    def set_deputy(self, pid: int) -> None:
+        """Act for this process at home from now on."""
+        self.externals.set_deputy(pid)
+        self.network.set_deputy(pid)
+
     def set_clock_offset(self, offset: clocks.Pair) -> None:
         self.clock_offset = offset
 
@@ -105,7 +110,7 @@ class Resources:
         if self.files.proc.poll() is not None:
             log.warning("the guest's file server was killed: another takes its place")
             await self.files.stop()
-            self._files = await self.files.again()
+            self._files = await self.files.again(self._guest.pid)
             await self._configure_server()
             await self._share()
 

@@ -154,7 +154,8 @@ class ProcessReporter:
             if own is None or is_held():
                 return False
             members = guest.pids()
-            if members == [guest.pid] and self._sent.keys() == {self._facts.pid}:  # most guests have no children: spare them the thread
+            # most guests have no children: spare them the thread
+            if guest.has_root and members == [guest.pid] and self._sent.keys() == {self._facts.pid}:
                 found, has_young = {guest.pid: self._sent[self._facts.pid]}, False
             else:
                 found, has_young = await asyncio.to_thread(self._scanner.scan, members, lambda pid: everything or not own.has(pid))

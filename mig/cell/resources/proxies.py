@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from mig.cell.guest import Guest
 from mig.cell.namespaces.spec import GuestEnd
@@ -19,7 +19,7 @@ from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
-from mig.kernel import libc
+from mig.kernel import libc, procfs
 from mig.model import External
 
 log = logging.getLogger(__name__)
@@ -39,6 +39,8 @@ class Proxies:
         self._real: dict[int, int] = {}  # home's own end (mode home)
         self._home_keys: dict[int, str] = {}
         self._keys: dict[int, str] = {}
+        self._missing: set[int] = set()
+        self._released: list[int] = []
         self._live: dict[int, CellPipe | CellTerminal | CellSocket] = {}
 
     def connected(self, e: External, sock: socket.socket) -> None:
@@ -170,6 +172,33 @@ class Proxies:
         """Whether one of these processes is blocked reading one of these pipes."""
         keys = {key for i, key in self._keys.items() if i in ids}
         return bool(keys) and any(d.tid for d in demand.waiting(pids, lambda pid, fd, target: target in keys))
+
+    async def sync(self) -> None:
+        """Wait until the agent knows all that the running guest has written to its pipes, or read from them."""
+        for p in list(self._live.values()):
+            if isinstance(p, CellPipe):
+                await p.sync()
+
+    def report_closes(self) -> None:
+        """Report the pipes that were closed while the guest's root exited."""
+        for p in list(self._live.values()):
+            if isinstance(p, CellPipe):
+                p.report_close()
+
+    def release_closed(self, pids: Callable[[], list[int]]) -> list[int]:
+        """Forget home's real pipes that the guest no longer has open, and return the IDs of all that were ever forgotten.
+
+        A running guest may move a descriptor during one scan, so a pipe must be missing in two.
+        """
+        if direct := {i: key for i, key in self._keys.items() if i not in self.proxied}:
+            scanned = pids()
+            held = {target for its in procfs.targets(scanned).values() for target in its.values()}
+            missing = {i for i, key in direct.items() if key not in held} if pids() == scanned else set()
+            for i in missing & self._missing:
+                del self._keys[i]
+                self._released.append(i)
+            self._missing = missing
+        return list(self._released)
 
     async def finish(self) -> None:
         """Flush all output of the exited guest to the agent. Raises ``ConnectionError`` if a pipe's output may be incomplete."""

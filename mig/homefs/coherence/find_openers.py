@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from mig.homefs.guest import Key
-from mig.kernel import openers, procfs
+from mig.kernel import openers, pidfd, procfs
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class OpenerScanner:
     """
 
     def __init__(self, guest: int) -> None:
-        self._guest = guest
+        self._guest = pidfd.identity(guest) if guest and procfs.state(guest) else None
         self._open: list[_Question] = []
         self._wakeup = threading.Condition()
         self._over = False
@@ -88,8 +88,8 @@ class OpenerScanner:
     def _ours(self) -> set[int]:
         """Return the PIDs to ignore: this process, the agent's tree, and the deputy's tree, which holds the guest's old memory."""
         ours = {os.getpid()}
-        if self._guest:
-            for root in (os.getppid(), self._guest):
+        if self._guest is not None:  # the deputy exits with the guest's root, and its PID may be another's while the guest lives on
+            for root in (os.getppid(), *[self._guest.pid] * pidfd.still(self._guest)):
                 with contextlib.suppress(ProcessLookupError):  # the guest has ended
                     ours.update(procfs.tree(root))
         return ours

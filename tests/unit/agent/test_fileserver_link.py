@@ -99,7 +99,7 @@ def test_a_server_in_the_place_of_a_killed_one_serves_the_same_tree(monkeypatch:
 
     async def twice() -> None:
         first = await FileServerLink.start("127.0.0.1", b"token", {}, Guest(), 1, "/the/copy")
-        for server in (first, await first.again()):
+        for server in (first, await first.again(os.getpid())):
             await server.stop()
 
     controls: list[socket.socket] = []

@@ -1,7 +1,7 @@
 """Every order in which events can reach a home agent: its deputy ends once, no caller waits for ever, and no signal is stranded.
 
 The state machine is the product's own.  Around it is a model of the code that executes its instructions, and of keepers, guard, pool and
-user, which may do anything at any time.  The bound is three epochs.
+user, which may do anything at any time.  The only bound is the number of epochs.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ from typing import NamedTuple
 import pytest
 
 from mig.agent import lifecycle as lc
-from mig.agent.lifecycle import Condition, Life, Move, State
+from mig.agent.lifecycle import Condition, Life, Move, Root, State
 from tests.support.models.explore import Explored, Step, explore
 
-EPOCHS = 3
 WORDS = {"running", "moving", "in-doubt", "settling", "stopped", "frozen", "stored", "unreachable"}
 ENDINGS = (lc.ReportExit, lc.ReportLoss, lc.KillGuest, lc.FollowGuard, lc.ShutDown)
 Filter = Callable[[lc.Instruction], bool]
@@ -29,6 +28,8 @@ class World(NamedTuple):
     tasks: frozenset[type] = frozenset()
     """The instructions that are being executed."""
     has_queued_signal: bool = False
+    is_root_pending: bool = False
+    """Whether ``ReportRootExit`` is being executed."""
     has_quit: bool = False
     error: str = ""
 
@@ -47,7 +48,13 @@ def post(w: World, event: lc.Event, executes: Filter) -> World:
                 w = w._replace(has_queued_signal=False)
             case lc.Restart() if not (w.has_checkpoint and life.may_restart) or life.keepers or lc.DropKeepers() not in todo:
                 w = w._replace(error="a restart without a usable checkpoint, or beside the old keeper")
-            case lc.ReportLoss(after_restart=False) if w.has_checkpoint and life.may_restart:
+            case lc.Restart() | lc.FollowGuard() | lc.ShutDown() if w.is_root_pending:
+                w = w._replace(error="a job whose exit status is on its way runs again")
+            case lc.ReportRootExit():
+                w = w._replace(is_root_pending=True, error="" if before.root is Root.ALIVE else "the root exits twice")
+            case lc.ReportExit(status=status) if (status == 7) == (life.root is Root.ALIVE):
+                w = w._replace(error="the exit status is not the root's")
+            case lc.ReportLoss(after_restart=False) if w.has_checkpoint and life.may_restart and not w.is_root_pending:
                 w = w._replace(error="a job with a checkpoint is given up")
             case lc.CancelRestart():
                 w = w._replace(tasks=w.tasks - {lc.Restart})
@@ -62,10 +69,10 @@ def post(w: World, event: lc.Event, executes: Filter) -> World:
     return w
 
 
-def happenings(w: World) -> Iterator[tuple[World, lc.Event | None, bool]]:
+def happenings(w: World, epochs: int) -> Iterator[tuple[World, lc.Event | None, bool]]:
     """What may happen next: the world just before the event, the event, and whether it is a mishap."""
     life, e = w.life, w.life.epoch
-    is_connected, can_advance = e in life.keepers, e < EPOCHS
+    is_connected, can_advance = e in life.keepers, e < epochs
     if not life.is_busy and can_advance and (e == 0 or (is_connected and not life.is_over)):
         yield w._replace(hop="waits" if e else ""), lc.MoveAdvanced(Move.RUNNING), False
     if life.is_moving:
@@ -79,7 +86,11 @@ def happenings(w: World) -> Iterator[tuple[World, lc.Event | None, bool]]:
             yield w, lc.Arrived(e + 1, "", stored=True), False
         if is_connected:
             yield done, lc.Restarted(), False
-    if w.tasks & {*ENDINGS} and not (life.is_moving and w.tasks <= {lc.ReportExit, lc.FollowGuard}):
+    if w.is_root_pending and not life.is_moving:
+        yield w._replace(is_root_pending=False, has_checkpoint=False), lc.RootReported(Root.REAPED), False
+        yield w._replace(is_root_pending=False), lc.RootReported(Root.DEFERRED), False
+    waits = (life.is_moving and w.tasks <= {lc.ReportExit, lc.FollowGuard}) or (w.is_root_pending and lc.KillGuest not in w.tasks)
+    if w.tasks & {*ENDINGS} and not waits:
         yield w._replace(tasks=frozenset()), lc.Finished(), False
     yield w, lc.OrderAnswered(), False
     for k in life.keepers:
@@ -87,6 +98,7 @@ def happenings(w: World) -> Iterator[tuple[World, lc.Event | None, bool]]:
         yield w, lc.InputHeld(k), False
         if k >= e and not life.is_stored:
             yield w, lc.Exited(k, 0), False
+            yield w, lc.RootExited(k, 7), False
         for condition in (Condition.RUNNING, Condition.STOPPED, Condition.FROZEN):
             yield w, lc.ConditionChanged(k, condition, by_freezer=condition is not Condition.STOPPED), False
     if e:
@@ -132,17 +144,18 @@ def wrong(w: World) -> str:
     return w.error
 
 
-def explored(executes: Filter = lambda instruction: True, mishaps: int = 99) -> Explored[World]:
+def explored(executes: Filter = lambda instruction: True, mishaps: int = 99, epochs: int = 2) -> Explored[World]:
     def steps(w: World) -> Iterator[Step[World]]:
         if not w.has_quit:
-            for before, event, is_mishap in happenings(w):
+            for before, event, is_mishap in happenings(w, epochs):
                 yield Step(type(event).__name__, before if event is None else post(before, event, executes), is_mishap)
 
     return explore(World(), steps, wrong, lambda w: w.has_quit, mishaps)
 
 
-def test_every_order_of_events_ends_the_guest_once() -> None:
-    found = explored()
+@pytest.mark.parametrize("epochs", [2, pytest.param(3, marks=pytest.mark.thorough)])
+def test_every_order_of_events_ends_the_guest_once(epochs: int) -> None:
+    found = explored(epochs=epochs)
     assert not found.wrong, str(found)
     assert found.ends
 
