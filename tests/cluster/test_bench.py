@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from omdev.bench import pages, saving
+from omdev.bench import away_work, pages, saving
 from omdev.bench.memory import HEAP, RANDOM
 from omdev.bench.network import COMPARED
 from omdev.bench.samples import CRIU, LAZY, OURS, RUNC
@@ -49,5 +49,8 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert spread["total"] > 0 and spread["ideal"] > 0 and "ten loops" in said
     (saved,) = result["checkpoints"].values()
     assert saved.keys() == {*saving.COMPARED, *saving.COMPARED.values()} and "checkpoints" in said
+    assert result["away"].keys() == away_work.kinds(away_work.SIZES["quick"]).keys() and "guest ÷ ssh" in said
+    (builds,) = result["farm"].values()
+    assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
     seen = result["connections"]
     assert seen.keys() == {*COMPARED, *COMPARED.values()} and all(value > 0 for (value,) in seen.values()) and "connections" in said

@@ -20,7 +20,7 @@ from typing import Any
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError, NotPermitted
-from omdev.bench import files, lab, machine, memory, network, peers, saving, shapes, spread, starts, table, target
+from omdev.bench import away, away_work, files, lab, machine, memory, network, peers, saving, shapes, spread, starts, table, target
 from omdev.bench.samples import PEERS, RUNC, Sample, rows
 
 OUT = Path(__file__).parents[3] / "out"
@@ -40,7 +40,7 @@ CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 5}
 """The checkpoint benchmark's number of rounds for each process size in MiB."""
 SAVED_QUICK = {4: 1}
-PARTS = "moves", "shapes", "link", "connections", "checkpoints"
+PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away"
 Saved = dict[int, saving.Seen]
 
 
@@ -194,6 +194,19 @@ def measure_saving(quick: bool, failures: list[str]) -> Saved:
         return {}
 
 
+def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
+    """Measure ordinary work and the compile farm against ssh; a part that fails is empty."""
+    found = []
+    for what, measure in (("ordinary work at home, as a guest and by ssh", away.kinds), ("the compile farm", away.farm)):
+        _say(what)
+        try:
+            found.append(measure(quick))
+        except MigError as e:
+            failures.append("; ".join(e.lines()))
+            found.append({})
+    return found
+
+
 def _saving(saved: Saved) -> str:
     return "\n\n".join(table.compared(f"checkpoints, {mib} MiB", seen, saving.COMPARED) for mib, seen in saved.items())
 
@@ -247,6 +260,8 @@ def run_part(part: str, quick: bool) -> int:
             print(table.compared(part, seen, network.COMPARED))
     elif part == "checkpoints":
         print(_saving(measure_saving(quick, failures)))
+    elif part == "away":
+        print(away.report(*measure_away(quick, failures)))
     else:
         print(shapes.report(measure_shapes(shapes.QUICK if quick else shapes.SHAPES, failures)))
     if failures:
@@ -271,6 +286,7 @@ def run(quick: bool, out: Path) -> int:
     connections = measure_network(quick, failures)
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
+    work, builds = measure_away(quick, failures)
     result |= {"load_after": machine.load(), "seconds": round(time.monotonic() - began, 1), "failures": failures, "starts": times}
     result["rows"] = [dataclasses.asdict(r) for r in rows(samples)]
     result |= {
@@ -281,11 +297,14 @@ def run(quick: bool, out: Path) -> int:
         "files": home,
         "connections": connections,
         "checkpoints": saved,
+        "away": work,
+        "farm": builds,
     }
     result["samples"] = [dataclasses.asdict(s) for s in samples]
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(result, indent=1) + "\n")
     print(_report(result, samples, times, links, tracked, spreads, home, connections, saved, shaped))
+    print(f"\n{away.report(work, builds)}")
     print(f"\n{result['seconds']:.0f} s; all samples: {out}")
     if failures:
         raise MigError(f"{len(failures)} measurement(s) failed", reasons=failures)

@@ -18,7 +18,7 @@ GROUPS: dict[str, Signs] = {
         **({} if importlib.util.find_spec("ensurepip") else {"python3-venv": ""}),
     },
     "demo": {"povray": "povray", "povray-includes": "", "povray-examples": ""},
-    "bench": {"runc": "runc"},
+    "bench": {"runc": "runc", "sshfs": "sshfs", "g++": "g++", "python3-numpy": ""},
     # what only tests of logins, and those with a kernel of their own, need is unpacked, not installed: omdev.setup.unpacked
     "test": {
         "zsh": "zsh",
@@ -39,6 +39,7 @@ GROUPS: dict[str, Signs] = {
     "soak": {
         "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
         "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",
+        "sshfs": "sshfs", "g++": "g++", "python3-numpy": "",  # the benchmark's quick round
     },
 }  # fmt: skip
 

@@ -1,0 +1,108 @@
+"""Compares ordinary work at home, as a guest, and by ssh with sshfs; and a compile farm with GNU parallel.
+
+The workloads are in :mod:`omdev.bench.away_work`. The account, its keys and sshd exist only on the disks of the lab's nodes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+from omtools.moslab import lab as labs
+
+from mig.errors import MigError
+from omdev.bench import lab, table
+from omdev.bench.away_work import DATA, GUEST, HOME, ONE_NODE, PLACES, SSH, Times
+
+UID = 1500
+_OPENSSH = Path(sys.prefix) / "logins"  # see omdev.setup.unpacked; empty if the machine has OpenSSH installed
+
+_ACCOUNT = f"""
+if [ -d {_OPENSSH}/usr ]; then
+    for part in {_OPENSSH}/usr/*bin {_OPENSSH}/usr/lib; do cp -r --remove-destination $part /usr; done
+    ldconfig
+fi
+id sshd || useradd -r -d /run/sshd -s /usr/sbin/nologin sshd
+useradd -o -m -u {UID} -s /bin/bash -p '*' away
+install -d -o away -m 700 /home/away/.ssh
+install -d -o away {DATA}
+"""
+_KEYS = """
+cd /home/away/.ssh
+ssh-keygen -q -t ed25519 -N '' -f id_ed25519
+ssh-keygen -q -t ed25519 -N '' -f host
+cp id_ed25519.pub authorized_keys
+echo "* $(cat host.pub)" > known_hosts
+printf '%s\\n' 'BatchMode yes' 'LogLevel error' 'Ciphers aes128-gcm@openssh.com' 'ControlPath /tmp/ssh-%h' \\
+    'IdentityFile /home/away/.ssh/id_ed25519' 'UserKnownHostsFile /home/away/.ssh/known_hosts' > config
+printf '%s\\n' 'HostKey /home/away/.ssh/host' 'AllowUsers away' 'PasswordAuthentication no' 'Subsystem sftp internal-sftp' > sshd_config
+tar -c .
+"""
+_SSHD = """
+tar -C /home/away/.ssh -x
+chown -R away /home/away/.ssh
+mkdir -p /run/sshd
+/usr/sbin/sshd -f /home/away/.ssh/sshd_config
+"""
+_DETACHED = "</dev/null >/tmp/start-$$ 2>&1 || { cat /tmp/start-$$ >&2; exit 1; }"  # a daemon must not keep our pipes open
+
+
+def _run(nodes: labs.Lab, node: labs.Node, *argv: str, uid: int = 0, given: bytes = b"") -> bytes:
+    """Run a command in a node with ``given`` as its input, and return its output. Raises :class:`MigError` if it fails."""
+    moslab = str(Path(sys.prefix) / "bin" / "moslab")
+    command = [moslab, "--lab", nodes.name, "run", node.name, "-u", str(uid), "--", *argv]
+    done = subprocess.run(command, input=given, capture_output=True, cwd="/")
+    if done.returncode:
+        raise MigError(f"the comparison with ssh failed on {node.name}", reasons=done.stderr.decode(errors="replace").splitlines()[-3:])
+    return done.stdout
+
+
+def _set_up_ssh(nodes: labs.Lab) -> None:
+    """Start sshd on all nodes, mount n1's data directory on the others by sshfs, and open a master connection from n1 to each."""
+    home, *hosts = nodes.nodes
+    for node in nodes.nodes:
+        _run(nodes, node, "sh", "-ec", _ACCOUNT)
+    keys = _run(nodes, home, "sh", "-ec", _KEYS)
+    for node in nodes.nodes:
+        _run(nodes, node, "sh", "-ec", _SSHD, given=keys)
+    for host in hosts:
+        _run(nodes, host, "sh", "-c", f"sshfs -F /home/away/.ssh/config -o allow_other away@{home.addr}:{DATA} {DATA} {_DETACHED}")
+        _run(nodes, home, "sh", "-c", f"ssh -fNM {host.addr} {_DETACHED}", uid=UID)
+
+
+def _measure(part: str, quick: bool, *options: str) -> Times:
+    with lab.up(*options) as nodes:
+        _set_up_ssh(nodes)
+        home, *hosts = nodes.nodes
+        argv = [sys.executable, "-m", "omdev.bench.away_work", part, "quick" if quick else "full", *(host.addr for host in hosts)]
+        found: Times = json.loads(_run(nodes, home, "env", "HOME=/home/away", *argv, uid=UID))
+    return found
+
+
+def kinds(quick: bool) -> Times:
+    """Time each workload in each place, on nodes without CPU quotas. Raises :class:`MigError`."""
+    return _measure("kinds", quick, "--cpus", str(len(os.sched_getaffinity(0))))
+
+
+def farm(quick: bool) -> Times:
+    """Time the build in each way, on three nodes with equal CPU quotas. Raises :class:`MigError`."""
+    return _measure("farm", quick, "--set", "auto=mosrun")
+
+
+def report(work: Times, builds: Times) -> str:
+    """Return the results of :func:`kinds` and :func:`farm` as Markdown tables of medians."""
+    tables, body = [], []
+    for title, times in work.items():
+        ms = {place: statistics.median(times[place]) * 1e3 for place in PLACES}
+        body.append([title, *map(table.ms, ms.values()), f"{ms[GUEST] / ms[HOME]:.2f}", f"{ms[GUEST] / ms[SSH]:.2f}"])
+    if body:
+        tables.append(table.table(["work", *(f"{place}, ms" for place in PLACES), "guest ÷ home", "guest ÷ ssh"], body))
+    for title, times in builds.items():
+        seconds = {way: statistics.median(t) for way, t in times.items()}
+        body = [[way, f"{s:.1f}", f"{seconds[ONE_NODE] / s:.2f}"] for way, s in seconds.items()]
+        tables.append(table.table([f"{title}, three nodes", "time, s", "speedup"], body))
+    return "\n\n".join(tables)

@@ -1,0 +1,164 @@
+"""The workloads of :mod:`omdev.bench.away`, and the program that times them inside node n1 as an ordinary user.
+
+``python -m omdev.bench.away_work kinds|farm full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses are those
+of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+DATA = Path("/var/tmp/away")
+PLACES = HOME, GUEST, SSH = "at home", "guest", "ssh + sshfs"
+FARMS = ONE_NODE, BEST, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun make", "parallel --sshlogin"
+Times = dict[str, dict[str, list[float]]]
+"""Seconds by workload and place."""
+JOBS_PER_NODE = 2
+_SETTLE_S = 0.2  # a guest's helpers exit after it, and would compete with the next run
+
+
+class Size(NamedTuple):
+    """The amount of work. ``tree`` is the directory below /usr/include that is untarred, and ``mib`` the size of the copied file."""
+
+    rounds: int
+    sources: int
+    tree: str
+    lines: int
+    commits: int
+    mib: int
+
+
+SIZES = {"full": Size(3, 24, "linux", 20_000, 200, 256), "quick": Size(1, 3, "linux/netfilter", 200, 5, 4)}
+
+_CXX = """#include <algorithm>
+#include <iostream>
+#include <map>
+#include <vector>
+int main() { std::map<int, std::vector<int>> m; m[1].push_back(2); std::cout << m.size(); }
+"""
+_C = """#include <math.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+int NAME(int x) { char b[32]; sprintf(b, "%f", sqrt(x)); return strlen(b); }
+"""
+_IMPORTS = "import asyncio, json, decimal, email.message, http.client, xml.dom.minidom, unittest, sqlite3, ssl, argparse, logging, numpy"
+_SQLITE = """import sqlite3, sys
+c = sqlite3.connect("db")
+c.execute("create table t(x)")
+for i in range(int(sys.argv[1])):
+    c.execute("insert into t values(?)", (i,))
+    c.commit()
+"""
+_GIT = "git init -q .; git add .; git -c user.name=a -c user.email=a@example.org commit -qm x; git status -s"
+
+
+def kinds(size: Size) -> dict[str, str]:
+    """Return the bash script of each workload by its title."""
+    return {
+        "start and end of a job": ":",
+        "Python with numpy's imports": f"/usr/bin/python3 -c '{_IMPORTS}'",
+        "one C++ file": "g++ -O2 -c one.cc -o one.o",
+        f"make, {size.sources + 1} C files": "rm -f src/*.o; make -s -C src CFLAGS=-O2",
+        "untar and remove": "mkdir t$$; tar -C t$$ -xf tree.tar; rm -r t$$",
+        "git commit": f"mkdir g$$; cd g$$; tar -xf ../tree.tar linux/netfilter; {_GIT}; cd ..; rm -rf g$$",
+        f"{size.lines:,} lines to a log": f'for i in $(seq {size.lines}); do echo "step $i"; done > log',
+        f"{size.commits} commits of SQLite": f"rm -f db; /usr/bin/python3 -c '{_SQLITE}' {size.commits}",
+        f"copy {size.mib} MiB": "cat large > large2; rm large2",
+        f"{2 * size.mib} MiB into a pipe": f"head -c {2 * size.mib}M /dev/zero",
+    }
+
+
+def _time(argv: list[str]) -> float:
+    """Run a command, discard its output, and return its wall time in seconds. Raises ``CalledProcessError``."""
+    began = time.perf_counter()
+    with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as run:
+        assert run.stdout is not None
+        while os.read(run.stdout.fileno(), 1 << 20):
+            pass
+    took = time.perf_counter() - began
+    if run.returncode:
+        raise subprocess.CalledProcessError(run.returncode, argv)
+    time.sleep(_SETTLE_S)
+    return took
+
+
+def _prepare_kinds(size: Size) -> None:
+    Path("one.cc").write_text(_CXX)
+    Path("src").mkdir()
+    for i in range(size.sources):
+        Path(f"src/f{i}.c").write_text(_C.replace("NAME", f"f{i}"))
+    Path("src/main.c").write_text("int main(void) { return 0; }\n")
+    Path("src/Makefile").write_text("all: $(patsubst %.c,%.o,$(wildcard *.c))\n\tcc -o prog $^ -lm\n")
+    subprocess.run(["tar", "-C", "/usr/include", "-cf", "tree.tar", size.tree], check=True)
+    Path("large").write_bytes(os.urandom(size.mib << 20))
+
+
+def measure_kinds(size: Size, host: str) -> Times:
+    """Time each workload at home, as a guest of n2, and by ssh to ``host``, in interleaved rounds."""
+    _prepare_kinds(size)
+    found: Times = {}
+    for title, script in kinds(size).items():
+        bash = ["bash", "-ec", script]
+        commands = {HOME: bash, GUEST: ["mosrun", "-N", "n2", *bash], SSH: ["ssh", host, f"cd {DATA} && exec {shlex.join(bash)}"]}
+        found[title] = {place: [] for place in PLACES}
+        for _ in range(size.rounds):
+            for place, argv in commands.items():
+                found[title][place].append(_time(argv))
+    return found
+
+
+def _check_started_away() -> None:
+    """Exit if a job started at home because its move failed: its time would pass for a guest's."""
+    events = subprocess.run(["mosctl", "events", "--json"], stdout=subprocess.PIPE, text=True, check=True).stdout
+    if "starts at home" in events:
+        sys.exit("a job could not be moved to n2 and ran at home")
+
+
+def measure_farm(size: Size, hosts: list[str]) -> Times:
+    """Time one build of independent C++ files on this node alone, and in each way of spreading it over this node and ``hosts``."""
+    names = [f"f{i}" for i in range(size.sources)]
+    for name in names:
+        Path(f"{name}.cc").write_text(_CXX)
+    Path("Makefile").write_text(f"CXXFLAGS = -O2\nall: {' '.join(f'{name}.o' for name in names)}\n")
+    make = ["make", "-s", f"-j{JOBS_PER_NODE * (len(hosts) + 1)}"]
+    logins = ["--will-cite", f"-j{JOBS_PER_NODE}", "--sshlogin", ",".join([":", *hosts]), "--workdir", str(DATA)]
+    commands = {
+        ONE_NODE: make,
+        BEST: [*make, "CXX=mosrun -b g++"],
+        BALANCED: ["mosrun", *make],
+        PARALLEL: ["parallel", *logins, "g++ -O2 -c -o {}.o {}.cc", ":::", *names],
+    }
+    _time(["make", "-s", "f0.o"])  # reads the compiler and the headers into the page cache
+    found: dict[str, list[float]] = {}
+    for way, argv in commands.items():
+        for built in Path().glob("*.o"):
+            built.unlink()
+        found[way] = [_time(argv)]
+        if len({Path(f"{name}.o").stat().st_size for name in names}) > 2:  # the size depends only on the length of the name
+            sys.exit(f"{way}: the object files differ in size")
+    return {f"{size.sources} compiles": found}
+
+
+def main() -> None:
+    """Measure the part that the command line names, and print the times as JSON."""
+    part, size, *hosts = sys.argv[1:]
+    os.chdir(DATA)
+    if part == "farm":
+        found = measure_farm(SIZES[size], hosts)
+    else:
+        found = measure_kinds(SIZES[size], hosts[0])
+        _check_started_away()
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main()
