@@ -89,7 +89,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.AskReplaced():
             return f.Misnamed(misnamed=server.replaced())
         case f.AskMisnamed():
-            return f.Misnamed(misnamed=server.misnamed(tell=True))
+            return f.Misnamed(misnamed=server.misnamed(tell=True), databases=server.split_databases())
         case f.Keep(names=names):
             return f.Kept(count=server.names.keep(names, server.guest, server.groups))
         case f.Names(back=back, done=done):

@@ -172,7 +172,9 @@ class HostSource(SourceBase):
             case Step.HOLD:
                 ports = self.listening()
                 hold = home.Hold(ports=ports, quiet=not self.inet)
-                self._look_up((await self.keeper.ask_agent(hold, home.Held)).misnamed)
+                held = await self.keeper.ask_agent(hold, home.Held)
+                self._refuse_split_databases(held.databases)
+                self._look_up(held.misnamed)
                 await self.let_connect(ports)
             case Step.FREEZE:
                 self.keeper.held = True
@@ -324,6 +326,13 @@ class HostSource(SourceBase):
         if self.keeper.mode != "remote":
             return filelocks.has_records(self.group.procs())
         return any(lock["kind"] != "flock" for lock in await self._held())
+
+    def _refuse_split_databases(self, paths: list[str]) -> None:
+        """Refuse to dump SQLite connections that only home's file server keeps apart. See :mod:`mig.homefs.special.databases`."""
+        if paths:
+            why = "from before and after its last move, which would no longer exclude each other: wait until it has closed one"
+            reasons = [f"it has connections to the SQLite database {path} {why}" for path in paths]
+            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved", reasons=reasons)
 
     def _refuse_copies(self, originals: list[Original]) -> None:
         """Refuse a move that would copy a deleted file which the guest shares with a process at home. See

@@ -35,7 +35,7 @@ from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
 from mig.homefs.mount import Layer, Mount
 from mig.homefs.node import CacheTimeouts
-from mig.homefs.special import unlinked
+from mig.homefs.special import databases, unlinked
 from mig.homefs.special.file_offsets import Descriptions
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, no_proxies
 from mig.homefs.special.socket_names import SavedSockets
@@ -240,6 +240,10 @@ class HomeServer:
         """Return the guest's unlinked files that a process at home holds too (:mod:`mig.homefs.special.unlinked`)."""
         self._drop_dumped()
         return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
+
+    def split_databases(self) -> list[str]:
+        """Return the SQLite databases that the guest has open under two lock owners (:mod:`mig.homefs.special.databases`)."""
+        return [path for m in self.mounts() for path in databases.split_owners(m.handles)]
 
     def _drop_dumped(self) -> None:
         """Invalidate the pages of shared unlinked files, which CRIU's dump has read into the host's cache, where a mapping could find

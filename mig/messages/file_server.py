@@ -6,6 +6,7 @@ and sends one reply to each.
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import Any
 
 from mig.errors import ErrorMap
@@ -106,6 +107,8 @@ class Misnamed(Message, op="misnamed", by="the file server"):
     """The paths under which hosts know open files that were renamed or replaced at home. Hosts look these up again."""
 
     misnamed: list[str]
+    databases: list[str] = field(default_factory=list)
+    """SQLite databases that the guest has open under two device numbers (:mod:`mig.homefs.special.databases`)."""
 
 
 @record(frozen=True, kw_only=True)

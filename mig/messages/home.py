@@ -332,6 +332,8 @@ class Held(Message, op="held", by="the agent"):
 
     misnamed: list[str] = field(default_factory=list)
     """Open files of the guest that were renamed or replaced at home."""
+    databases: list[str] = field(default_factory=list)
+    """SQLite databases that the guest has open under two device numbers, which a restore would not keep apart."""
 
 
 @record(frozen=True, kw_only=True)

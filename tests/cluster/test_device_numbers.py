@@ -65,6 +65,9 @@ def test_sqlite_connections_from_before_and_after_a_move_exclude_each_other(lab:
         s.do("try: two.execute('begin immediate'); said = 'got in'\nexcept sqlite3.OperationalError as e: said = str(e)")
         assert s.ask("said") == "database is locked"
         s.do("one.execute('commit'); two.execute('insert into t values (2)')")
+        refused = lab.run("n1", ["migrate", str(s.pid), "n3"], 1000)
+        assert refused.returncode == 3 and "connections to the SQLite database" in refused.stderr
+        s.do("two.close()")
         s.move("home")
         assert s.ask("one.execute('select sum(n) from t').fetchone()") == (3,)
 

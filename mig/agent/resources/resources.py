@@ -176,7 +176,7 @@ class Resources:
                 if quiet:
                     self.network.hold_there([])
                 told, _ = await all_of(self.files.ask(f.AskMisnamed(), f.Misnamed), self.externals.hold())
-                await k.send(home.Held(misnamed=told.misnamed))
+                await k.send(home.Held(misnamed=told.misnamed, databases=told.databases))
             case home.HoldNetwork(connections=connections, pids=pids):
                 if pids is None:
                     self.network.hold_there(_connections(connections))

@@ -11,6 +11,7 @@ import contextlib
 import os
 
 from mig.homefs.guest import Key
+from mig.homefs.handles import HandleTable
 from mig.homefs.node import Node
 
 _HEADER = b"SQLite format 3\0"
@@ -36,3 +37,14 @@ class Databases:
             with contextlib.suppress(OSError):  # the guest will meet the same error
                 return _SALT * (node.name.endswith(b"-shm") or os.pread(fd, len(_HEADER), 0) == _HEADER)
         return 0
+
+
+def split_owners(handles: HandleTable) -> list[str]:
+    """Return the databases that are open under two lock owners. A restore would merge the owners, so the guest must not be dumped."""
+    files = list(handles.files.values())
+    restored, paths = {f.key for f in files if not f.salt}, set()
+    for f in files:
+        if f.salt and f.key in restored:
+            with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+                paths.add(os.readlink(f"/proc/self/fd/{f.fd}"))
+    return sorted(paths)
