@@ -48,19 +48,19 @@ def explain_exception(e: BaseException) -> MigError:
         return e
     details = [f"{type(e).__name__}: {e}"] if str(e) else []
     if isinstance(e, ProcessLookupError):
-        return MigError("a process of it ended just then", reasons=details, hint=_AGAIN)
+        return MigError("one of its processes exited at that moment", reasons=details, hint=_AGAIN)
     if isinstance(e, TimeoutError):
-        return MigError("its time ran out", reasons=details, hint="a node is very busy, or the link is slow: try again later")
+        return MigError("it timed out", reasons=details, hint="a node is very busy, or the link is slow: try again later")
     if isinstance(e, EOFError):
         return MigError("the connection to the other node ended", reasons=details, hint=_NODES)
     if isinstance(e, ConnectionError):
         return MigError("the connection to the other node broke", reasons=details, hint=_NODES)
     if (short := shortage(e)) and short.errno:
-        hint = "mount it for writing; dmesg may tell why" if short.errno == errno.EROFS else "free some on both nodes, or take another node"
+        hint = "mount it for writing; dmesg may show why" if short.errno == errno.EROFS else "free some on both nodes, or take another node"
         return MigError(_SHORTAGES[short.errno], reasons=details, hint=hint)
     if isinstance(e, PermissionError) and e.filename:
         return MigError(f"there is no permission for {e.filename}", reasons=details, hint="see its owner, mode and attributes (lsattr)")
     return MigError(
-        "something happened that this program does not foresee", reasons=details or [type(e).__name__],
+        "an unexpected error occurred", reasons=details or [type(e).__name__],
         hint="try again; if it happens again, report this with /run/mig/log of both nodes",
     )  # fmt: skip

@@ -54,7 +54,7 @@ async def lasting(part: Callable[[], Awaitable[None]], again_s: float = 5.0) -> 
         try:
             await part()
         except Exception:
-            log.exception("%s failed, and begins anew in %g s", getattr(part, "__qualname__", part), again_s)
+            log.exception("%s failed, and restarts in %g s", getattr(part, "__qualname__", part), again_s)
         await asyncio.sleep(again_s)
 
 

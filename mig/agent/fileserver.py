@@ -205,7 +205,7 @@ def main() -> None:
 
             parts = BlankFiller.of(questions.lacks)
     server = HomeServer(
-        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, stand_in=args.stand_in, parts=parts,
+        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, deputy_pid=args.stand_in, parts=parts,
         ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
     if not args.bare:

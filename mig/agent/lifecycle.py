@@ -351,7 +351,7 @@ class Life(NamedTuple):
         if life.is_moving and life.epoch > life.source > 0 and life.source not in life.keepers and life != self:
             todo.append(AnswerMove())  # the source died after the guest had arrived
         if life.state is State.ACTIVE and life.epoch and life.epoch not in life.keepers and not life.awaits_next_keeper:
-            how = "died right after it had arrived" if isinstance(event, Arrived) else "ended without a word"
+            how = "died right after it had arrived" if isinstance(event, Arrived) else "exited unexpectedly"
             life, more = life._lose(f"its keeper on {life.host} {how}", has_checkpoint)
             todo += more
         if life.can_signal and not (self.can_signal and self.epoch == life.epoch):

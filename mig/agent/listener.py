@@ -89,7 +89,7 @@ class KeeperListener:
             if peer.id != self.hosts.get(epoch):
                 raise wire.WireError(f"{peer.name} is not where the guest's cell {epoch} is")
             if hello.mid not in (None, self.moves.get(epoch)):
-                raise wire.WireError(f"{peer.name} comes late: the move {hello.mid} was given up")
+                raise wire.WireError(f"{peer.name} connects too late: the move {hello.mid} was aborted")
         except (OSError, EOFError, TimeoutError, TypeError) as e:
             self._strangers.say(log, source, f"connections are turned away: {e or 'no greeting in time'}")
             s.close()

@@ -303,7 +303,7 @@ class HostSource(SourceBase):
         if now.reasons:
             raise CannotMove(f"{now.comm} ({now.pid}) cannot be moved", reasons=now.reasons)
         if self.store and await self._held():
-            raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=["it holds file locks, which nobody could keep meanwhile"])
+            raise CannotMove(f"{now.comm} ({now.pid}) cannot be stored", reasons=["it holds file locks, which a stored guest cannot keep"])
         if now.connected:
             await self.keeper.network.join()
         if self.store and (reasons := await self.storage_obstacles(now)):

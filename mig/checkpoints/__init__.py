@@ -10,6 +10,6 @@ copies of a job from running at once.
 
 CUT_OFF = (
     "the program that wrote into its input pipe is gone and had not finished; the input of `mosctl recover` is taken for the rest, "
-    "and without one a job that needs more waits: end it and begin anew"
+    "and without one a job that needs more waits: kill it and start it again"
 )
 """The warning for a job that restarts after a reboot of home and has lost the writer of its input pipe."""

@@ -39,7 +39,7 @@ _KNOWN: tuple[tuple[str, Cause], ...] = (
         "a deleted file that it has open is too large to travel (limit 64 MiB)", "let the program close it, or give it a name again")),
     (r"Unaccessible path opened|bad size|bad mode|bad build-ID|Can't open file .* on restore", Cause(
         "a file that it has open changed during the move, or differs there",
-        "try again, and let nobody replace the program's files meanwhile")),
+        "try again, and do not replace the program's files meanwhile")),
     (r"Can't fork for|do not match expected|File exists", Cause("a pid of the process is taken in the cell", _AGAIN)),
     (r"xsave|CPU (capabilities|features|instruction)|cpu: ", Cause(
         "the CPUs differ", "move between machines of one kind, or start the program with `mosrun --anywhere`")),

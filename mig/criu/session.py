@@ -98,7 +98,7 @@ class Worker:
         except (BrokenPipeError, ConnectionResetError) as e:
             if (status := self._process.wait()) < 0 and req.type == rpc.DUMP:
                 why = f"CRIU died ({_how(status)}) while dumping the process, which may crash as a result"
-                raise log.CriuKilled(why, hint="if it still runs, try again; dmesg on its node tells whether memory ran out") from e
+                raise log.CriuKilled(why, hint="if it still runs, try again; dmesg on its node shows whether memory ran out") from e
             raise self._failure(rpc, req, f"died ({_how(status)})") from e
         if not resp.success:
             raise self._failure(rpc, req, resp.cr_errmsg or (os.strerror(resp.cr_errno) if resp.cr_errno else "failed"))

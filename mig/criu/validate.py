@@ -218,7 +218,7 @@ class _Validator:
         if (isk.type, isk.proto) not in _INET:
             return "neither TCP nor UDP"
         if isk.ifname or isk.opts.so_bound_dev:
-            return "bound to a network card"
+            return "bound to a network interface"
         marked = isk.opts.so_mark or isk.opts.so_priority > MOST_PRIORITY
         return "a mark or a priority that only root can give" if marked and not self.agreed.root_allowed else ""
 

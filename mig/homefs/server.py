@@ -80,10 +80,10 @@ class HomeServer:
         ask_dying: AskDying = never_dying,
         ask_caller: AskCaller = default_answer,
         listener: Listener | None = None,
-        stand_in: int = 0,
+        deputy_pid: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
     ) -> None:
-        """``stand_in`` is the PID of the guest's deputy, or 0.  ``parts`` adds the layer for an incomplete replica
+        """``deputy_pid`` is the PID of the guest's deputy, or 0.  ``parts`` adds the layer for an incomplete replica
         (:mod:`mig.guard.files.partial`).
         """
         if len(token) != p.TOKEN_SIZE:
@@ -116,7 +116,7 @@ class HomeServer:
         self.changes = DirectoryWatcher(self.mounts)
         listener = listener or NullListener()
         self.unwritten = WritebackErrors(listener.unwritten)
-        self.sharing = SharingTracker(self.invalidate, self.changes, stand_in, self.access_log.is_copied_by, listener.opened)
+        self.sharing = SharingTracker(self.invalidate, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 

@@ -231,7 +231,7 @@ class Process:
             except ConnectionRefusedError:
                 refused = refused or time.monotonic()
                 if time.monotonic() - refused > (REFUSED if self._addr() == self.start.addr else REFUSED_ELSEWHERE):
-                    self.pairs.put("nobody serves its memory any more")
+                    self.pairs.put("the source of its memory is gone")
                     break
             except (OSError, EOFError, TimeoutError) as e:
                 refused = 0.0

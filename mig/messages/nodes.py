@@ -133,7 +133,7 @@ class Events(Message, op="events", by="the node that is asked"):
 
 
 @record(frozen=True, kw_only=True)
-class AskEvents(Message, op="events", by="a node on which somebody looks", answered=(Events,)):
+class AskEvents(Message, op="events", by="the node that collects them", answered=(Events,)):
     """Request another node's event log."""
 
     after: float | None = None
@@ -270,7 +270,7 @@ class Claim(Message, op="claim", by="a guard", answered=(Word,)):
 
 
 @record(frozen=True, kw_only=True)
-class Heard(Message, op="heard", by="the node that is told"):
+class Heard(Message, op="heard", by="the receiving node"):
     """The acknowledgment of ``end copy``, ``leaves`` or ``over``."""
 
 

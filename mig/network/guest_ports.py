@@ -93,7 +93,7 @@ class GuestPorts:
         self._private_ports = {(p[0], p[2]) for p in here if not ((self._root or p[2] >= 1024) and self.kept.have(p, bound))}
         self.kept.release({name: portset.of_ports(p[2] for p in here if (name, p[2]) not in self._private_ports) for name in PROTOCOLS})
         for protocol, port in sorted(self._private_ports):
-            self._tell(f"another program has its {protocol.upper()} port {port}: it goes on, but only its own processes reach it there")
+            self._tell(f"another program has its {protocol.upper()} port {port}: only its own processes can reach it there")
 
     def reported(self, report: PortsUsed) -> None:
         """Note a report for the next :meth:`review`."""

@@ -85,7 +85,7 @@ def test_a_process_that_acts_as_a_system_group_is_told_which_setting(lab: Any) -
     pid = lab.spawn("n1", "exec setpriv --reuid 1000 --regid 24 --clear-groups sleep 1000", 0)
     lab.wait_for(lambda: lab.run("n1", f"cat /proc/{pid}/comm").stdout == "sleep\n")
     r = lab.run("n1", ["migrate", str(pid), "n2"])
-    assert r.returncode == 3 and "process of group 24 (allowed: 1000 to 65533): allow_gids there would let it in" in r.stderr
+    assert r.returncode == 3 and "processes of group 24 (allowed: 1000 to 65533): set allow_gids there" in r.stderr
 
 
 def test_a_session_at_the_machine_has_a_capability_that_does_no_harm(lab: Any) -> None:

@@ -27,4 +27,4 @@ def test_who_hears_but_is_not_heard_is_told_so_and_named(own_lab: Any) -> None:
         return str(lab.run(node, "mosctl doctor").stdout)
 
     lab.wait_for(lambda: "none of them hears this node (let UDP out to port 7230 in this node's firewall" in doctor("n3"), "n3 knows")
-    assert "hears this node, but nothing of it comes here (let UDP out in the firewall of n3" in doctor("n1")
+    assert "hears this node, but its packets do not arrive here (let UDP out in the firewall of n3" in doctor("n1")

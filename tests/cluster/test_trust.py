@@ -96,7 +96,7 @@ def test_a_nodes_own_policy_decides_and_can_be_changed_while_it_runs(lab: Any) -
     lab.run("n2", f"cp {config} /tmp/config.kept", check=True)
     try:
         for line, told in (
-            ('allow_from = ["n3", "10.255.255.0/24"]', "takes no process of n1"),
+            ('allow_from = ["n3", "10.255.255.0/24"]', "does not accept processes of n1"),
             ("max_memory = 1048576", "max_memory"),
             ("max_guests = 0", "max_guests"),
         ):

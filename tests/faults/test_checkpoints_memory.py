@@ -126,7 +126,7 @@ def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Chur
     assert move["mode"] == "post-copy" and move["bytes"] < 8 << 20
     guest.save()  # which waits for all of it
     guest.goes_on()
-    lab.wait_for(lambda: not any(h.kind == "mig.cell.checkpoint_keeper" for h in helpers(lab)), "nobody serves its memory any more")
+    lab.wait_for(lambda: not any(h.kind == "mig.cell.checkpoint_keeper" for h in helpers(lab)), "the source of its memory is gone")
 
 
 @pytest.mark.thorough

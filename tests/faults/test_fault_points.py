@@ -109,7 +109,7 @@ def test_an_order_while_a_dead_agents_move_is_in_doubt(lab: LabUnderTest, job: J
     lab.restart_daemon(HOME)
     move.wait()
     r = job.migrate("n3")
-    assert r.returncode == 5 and "stands frozen" in r.stderr, (r.returncode, r.stderr)
+    assert r.returncode == 5 and "stays frozen" in r.stderr, (r.returncode, r.stderr)
     assert _of_home(lab) == helper
     keeper = Journal(mid, "destination", lab.path("n2", "/run/mig/journal")).read()[0].data["keeper"]
     lab.signal("n2", keeper, signal.SIGKILL)

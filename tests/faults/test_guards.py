@@ -251,7 +251,7 @@ def test_a_job_that_stands_still_says_so(lab: LabUnderTest, expected: Expected) 
     assert not job.running()
     assert says().endswith(f"mosctl recover --force {job.name}")
     r = lab.run(HOME, says().partition("off, ")[2], 1000)
-    assert r.returncode == 0 and "goes on where it was started" in r.stderr, r
+    assert r.returncode == 0 and "resumes where it was started" in r.stderr, r
     lab.wait_for(lambda: job.running() == [HOME] and not says(), "it goes on")
     for node in ("n2", GUARD):
         lab.start(node)

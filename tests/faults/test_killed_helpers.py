@@ -85,7 +85,7 @@ def test_its_foster_parent_dies_before_it_is_accepted(lab: LabUnderTest, faults:
             kill(lab, "n2", "mig-foster")
             lab.wait_for(lambda: not any(h.kind == "mig-foster" for h in helpers(lab)), "it is dead")
             faults.clear("n2", point)
-            assert move.result().returncode == 4 and "the cell ended without a word; still running on n1" in move.result().stderr
+            assert move.result().returncode == 4 and "the cell exited unexpectedly; still running on n1" in move.result().stderr
         lab.run(HOME, ["migrate", str(child), "n2"], check=True)
         lab.signal(HOME, child, signal.SIGKILL)
     nothing_left(lab)

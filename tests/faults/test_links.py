@@ -104,7 +104,7 @@ def test_cut_from_the_destination(lab: LabUnderTest, breakdown: Callable[..., Br
     # the others are committed: their callers are told that nobody knows, and nothing runs at the source meanwhile
     for stage in ("after_commit", "before_running"):
         r = b.moves[stage].wait()
-        if stage == "after_commit" and r.returncode == 4 and "its time ran out" in r.stderr:
+        if stage == "after_commit" and r.returncode == 4 and "it timed out" in r.stderr:
             continue  # the others took so long to their points that it had asked the destination before the link was cut
         assert r.returncode == 5 and destination in r.stderr, (stage, r.returncode, r.stderr)
         assert source not in b.jobs[stage].running()

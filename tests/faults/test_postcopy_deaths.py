@@ -152,7 +152,7 @@ def test_the_keeper_holds_what_the_pager_and_all_guardians_held(lab: Any, faults
     lab.run("n2", f"kill -CONT {keeper}", check=True)
     faults.clear("n2", "mid_postcopy")
     assert outcome(lab, block) == "lost"
-    assert any("every guardian" in e["reason"] for e in events(lab, block.pid, "lost"))
+    assert any("every fd holder" in e["reason"] for e in events(lab, block.pid, "lost"))
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_move(lab: LabUnderTest, job: Job, ill: Illness, at: str, node: str) -
     job.move("n3")
     job.end()
     assert ("n3" if (ill, node) == (no_descriptors, "n3") else WORDS[ill]) in said  # it cannot even take the connection
-    assert "foresee" not in said
+    assert "unexpected error" not in said
 
 
 @pytest.mark.long
@@ -67,7 +67,7 @@ def test_a_checkpoint(lab: LabUnderTest, job: Job, ill: Illness, node: str) -> N
     job.runs_once("n2")
     lab.ask(HOME, "save", wait=PATIENCE, pid=job.pid)
     job.end()
-    assert WORDS[ill] in said and "foresee" not in said
+    assert WORDS[ill] in said and "unexpected error" not in said
 
 
 @pytest.mark.parametrize("ill", [pytest.param(ill, marks=pytest.mark.thorough if ill is no_pids else pytest.mark.long) for ill in WORDS])

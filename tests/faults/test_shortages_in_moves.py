@@ -42,7 +42,7 @@ def test_it_runs_again(lab: LabUnderTest, job: Job, faults: Faults, ill: Illness
         faults.clear(held, point)
         time.sleep(ILL_S)
     said = move.wait()
-    assert said.returncode in (0, 4) and "foresee" not in said.stderr, said.stderr
+    assert said.returncode in (0, 4) and "unexpected error" not in said.stderr, said.stderr
     job.runs_once(at if said.returncode else TO)
     job.move("n2" if at == HOME else "home")
     job.end()
@@ -59,7 +59,7 @@ def test_in_the_pause_of_a_checkpoint(lab: LabUnderTest, job: Job, faults: Fault
     with ill(lab, node):
         faults.clear("n2", "after_dump")
         time.sleep(ILL_S)
-    assert "foresee" not in save.wait().stderr
+    assert "unexpected error" not in save.wait().stderr
     job.runs_once("n2")
     lab.ask(HOME, "save", wait=PATIENCE, pid=job.pid)
     kill(lab, "n2", "mig-cell")

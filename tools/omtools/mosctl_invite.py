@@ -53,7 +53,7 @@ def _make(minutes: int, uses: int, *, json: bool) -> int:
         config = load()
         pool_daemon.check_port(config, config.port, config.addr or addresses.default_address())
         keys.write([os.urandom(keys.SIZE)])
-        print(f"{paths.KEY}: a new key, so this machine begins a pool", file=sys.stderr)
+        print(f"{paths.KEY}: a new key, so this machine starts a pool", file=sys.stderr)
 
     def question(client: Client) -> Invited:
         answer: Invited = client.call("invite", seconds=minutes * 60, uses=uses)

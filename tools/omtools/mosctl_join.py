@@ -106,7 +106,7 @@ def _connect(addr: str, port: int, token: Token) -> socket.socket:
         s = socket.create_connection((addr, port), timeouts.PROOF())
     except ConnectionRefusedError as e:
         raise MigError(
-            f"nobody listens on {where}; nothing was changed", hint="does omdiscd run there? mosctl invite there tells its address"
+            f"nobody listens on {where}; nothing was changed", hint="does omdiscd run there? mosctl invite there shows its address"
         ) from e
     except OSError as e:
         why = "no answer" if isinstance(e, TimeoutError) else e.strerror
@@ -118,7 +118,7 @@ def _connect(addr: str, port: int, token: Token) -> socket.socket:
         s.close()
         if isinstance(e, TimeoutError):
             raise MigError(f"{where} accepts but is silent; nothing was changed", hint="is that machine overloaded? Try again") from e
-        hint = "mosctl invite on the other machine tells its address and port"
+        hint = "mosctl invite on the other machine shows its address and port"
         raise MigError(f"the program on {where} is not omdiscd; nothing was changed", hint=hint) from e
     if store.fingerprint(hashlib.sha256(tls.getpeercert(binary_form=True) or b"").digest()) != token.fingerprint:
         tls.close()
@@ -221,8 +221,8 @@ def _report_joined(a: argparse.Namespace, welcome: Welcome, *, changed: bool) ->
     nodes = pool_daemon.ask(lambda client: members(client.call("status")["nodes"], welcome.id))
     if nodes is None:
         raise MigError(
-            f"this machine has the key of {welcome.node}'s pool, but omdiscd hears nothing of {welcome.node}",
-            hint=f"is port {welcome.port} open both ways, UDP and TCP? mosctl doctor tells more",
+            f"this machine has the key of {welcome.node}'s pool, but omdiscd receives nothing from {welcome.node}",
+            hint=f"is port {welcome.port} open both ways, UDP and TCP? mosctl doctor shows more",
         )
     if a.json:
         output.print_json({"changed": changed, "by": welcome.node, "nodes": nodes})

@@ -32,7 +32,7 @@ def recover(name: str, *, force: bool = False) -> int:
     with Client() as client:
         job = client.call("recover", wait=WAIT_S, checkpoint=name, force=force)
         if job.get("runs"):
-            print(f"{job['comm']} ({job['pid']}) goes on where it was started", file=sys.stderr)
+            print(f"{job['comm']} ({job['pid']}) resumes where it was started", file=sys.stderr)
             return 0
         ends, pumps, terminal = _ends(job["needs"])
         pid = _fork_placeholder(lambda: client.call("recover", wait=WAIT_S, checkpoint=name, force=force), int(job["pid"]), ends, terminal)

@@ -28,7 +28,7 @@ def _setup(a: argparse.Namespace) -> int:
     from omtools.setup.base import SetupError
 
     if a.check and a.update:
-        raise BadInput("--check and --update do not go together", hint="mosctl doctor tells whether an update is due")
+        raise BadInput("--check and --update do not go together", hint="mosctl doctor shows whether an update is due")
     place = machine.here()
     lacks = machine.lacks(place)
     if (lacks or a.update) and not a.check:

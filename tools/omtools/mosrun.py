@@ -289,7 +289,7 @@ def _register(o: Options) -> dict[str, str]:
 
         older = [f"an older version of omdiscd runs here: {KEEP} does nothing"] if o.keep and "uncovered" not in answer else []
         known = [f"  - {line}" for line in (*older, *answer.get("uncovered", ()), *checkpoint_warnings.inherited())]
-        _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (mosctl events tells)", *known)
+        _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (see mosctl events)", *known)
     if o.anywhere and not o.quiet and "unknown" not in answer:
         _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --anywhere")
     elif unknown := answer.get("unknown") or () if not o.quiet else ():

@@ -91,7 +91,7 @@ def run(tool: Callable[[], int], prog: str, *, json: bool = False) -> int:
         try:
             return tool()
         except Lost as e:
-            raise NoDaemon(f"the connection to omdiscd broke: {e}", hint="ask again; mosps tells what runs where") from e
+            raise NoDaemon(f"the connection to omdiscd broke: {e}", hint="ask again; mosps shows what runs where") from e
         finally:
             sys.stdout.flush()
     except MigError as e:

@@ -121,10 +121,10 @@ class Guards:
         me, out = self._me().name, []
         home = next((n for n in self._pool() if n.id == peer.id), None)
         if self.config.allow_from and not (home and any(is_named(home, who) for who in self.config.allow_from)):
-            out.append(f"{me} takes no process of {peer.name} (allow_from: {', '.join(self.config.allow_from)})")
+            out.append(f"{me} does not accept processes of {peer.name} (allow_from: {', '.join(self.config.allow_from)})")
         for what, number, (low, high) in (("user", wish.uid, self.config.allow_uids), ("group", wish.gid, self.config.allow_gids)):
             if not (self.config.allow_root_guests or low <= number <= high):
-                out.append(f"{me} takes no process of {what} {number} (allowed: {low} to {high})")
+                out.append(f"{me} does not accept processes of {what} {number} (allowed: {low} to {high})")
         return out
 
     def _groups(self, about: About) -> list[int]:

@@ -70,7 +70,7 @@ class NetWatch:
             if others := self.discovery.other_keys():
                 log.warning("%s: another pool, whose cluster key is not ours; is this node meant to be in it?", ", ".join(others))
             log.warning(
-                "no other node was heard of in %d s (hellos to %s on %s): does omdiscd run there with our key, is port %d open (UDP, TCP)? "
+                "no other node has answered in %d s (hellos to %s on %s): does omdiscd run there with our key, is port %d open (UDP, TCP)? "
                 "Where switches or clouds drop multicast (IGMP snooping without a querier), set seeds",
                 _ALONE_S, groups, where, me.port,
             )  # fmt: skip

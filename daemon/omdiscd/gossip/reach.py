@@ -109,7 +109,7 @@ def _about(me: NodeInfo, s: ProbeResult) -> Check:
     udp = f"let UDP in to port {s.port} in the firewall of {s.name}, and out here"
     if s.hears:
         remedy = f"let UDP out in the firewall of {s.name}, and in to port {me.port} here"
-        return Check("network", False, f"{who} hears this node, but nothing of it comes here", remedy)
+        return Check("network", False, f"{who} hears this node, but its packets do not arrive here", remedy)
     if s.heard:
         return Check("network", False, f"{who} is heard here, but does not hear this node", f"{udp}; it knows this node at {me.addr}")
     if not s.refused:

@@ -40,7 +40,7 @@ def admit(
         return []
     out = refusals(me)
     if config.allow_from and not any(is_named(home, who) for who in config.allow_from):
-        out.append(f"{me.name} takes no process of {home.name} (allow_from: {', '.join(config.allow_from)})")
+        out.append(f"{me.name} does not accept processes of {home.name} (allow_from: {', '.join(config.allow_from)})")
     users, groups = {facts.uid, *facts.uids}, {facts.gid, *facts.gids} - {*withheld(facts, home, me, config)}
     for what, ids, setting in (("user", users, "allow_uids"), ("group", groups, "allow_gids")):
         if config.allow_root_guests:
@@ -49,11 +49,11 @@ def admit(
         for i in sorted(ids):
             if not low <= i <= high:
                 setting_there = "allow_root_guests" if i == 0 else setting
-                out.append(f"{me.name} takes no process of {what} {i} (allowed: {low} to {high}): {setting_there} there would let it in")
+                out.append(f"{me.name} does not accept processes of {what} {i} (allowed: {low} to {high}): set {setting_there} there")
     if facts.privileges and 0 not in users and not config.allow_root_guests:
         what = "; ".join(facts.privileges[:3]) + (f"; and {len(facts.privileges) - 3} more" if len(facts.privileges) > 3 else "")
         remedy = f"start it without ({WITHOUT}), or set allow_root_guests there"
-        out.append(f"{me.name} takes no process with privileges ({what}): {remedy}")
+        out.append(f"{me.name} does not accept privileged processes ({what}): {remedy}")
     if hosted >= config.max_guests:
         out.append(f"{me.name} has {hosted} guests already (max_guests)")
     free = me.mem_free - reserved_mem - config.mem_reserve

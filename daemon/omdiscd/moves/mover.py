@@ -317,7 +317,7 @@ class Mover:
         try:
             if s.link is None and not await self._resolved(s):
                 raise OutcomeUnknown(
-                    f"process {s.pid} ({s.comm}) stands frozen: its last move was committed, and the state of its copy is unknown",
+                    f"process {s.pid} ({s.comm}) stays frozen: its last move was committed, and the state of its copy is unknown",
                     hint="bring the node to which it went, or its network, back: it then resolves itself",
                 )
             reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)

@@ -71,7 +71,7 @@ class Targets:
         out = []
         if n.state != "alive":
             out.append(
-                f"{n.name} is {n.state}: nothing heard of it for {n.age_s:.0f} s" if n.state != "left" else f"{n.name} has left the pool"
+                f"{n.name} is {n.state}: silent for {n.age_s:.0f} s" if n.state != "left" else f"{n.name} has left the pool"
             )
         if not n.accepting:
             out.append(f"{n.name} does not accept guests: {n.why_not or 'blocked'}")

@@ -36,7 +36,7 @@ async def explain(s: Subject, balancer: Balancer) -> Explained:
             continue
         live: NodeView | None = await targets.ask(n, reservation(targets.me().id, s.home_pid))
         if live is None:
-            rows.append({"node": n.name, "pays": False, "short": "no answer", "why": f"{n.name} does not answer, or accepts nobody"})
+            rows.append({"node": n.name, "pays": False, "short": "no answer", "why": f"{n.name} does not answer, or accepts no guests"})
             continue
         if c.only and n.name not in c.only:
             rows.append({"node": n.name, "pays": False, "short": "not allowed", "why": f"it may run only on {', '.join(sorted(c.only))}"})

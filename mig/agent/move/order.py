@@ -83,7 +83,7 @@ class MoveOrder:
         """Tell the caller that the move is committed and that its destination does not report the outcome."""
         dest = self.to.name
         error = OutcomeUnknown(
-            f"{self.comm} ({self.pid}): the move to {dest} was committed and {dest} has not answered; the process stands "
+            f"{self.comm} ({self.pid}): the move to {dest} was committed and {dest} has not answered; the process stays "
             f"frozen on {self.here} until that node says what became of its copy",
             hint=f"bring {dest} or its network back: it then resolves itself; mosps shows its state",
         )

@@ -100,7 +100,7 @@ class JobFiles:
         if reasons := verdict.fatal + ([] if force else lost + verdict.changed):
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
             hint = f"put them back as they were, then: mosctl recover {kept.name}"
-            hint += "" if verdict.fatal else f"; or go on with them as they are now: mosctl recover --force {kept.name}"
+            hint += "" if verdict.fatal else f"; or resume with them as they are now: mosctl recover --force {kept.name}"
             raise CannotMove("files that it uses are not as they were at its checkpoint", reasons=reasons[:_NAMED] + more, hint=hint)
 
     def on_adopted(self) -> None:

@@ -74,12 +74,12 @@ class LeaseServer:
             sure = sure if life.word == Move.IN_DOUBT.value else now
             silent = k.silent_s if k is not None else 0.0
             expired = silent > lease.LEASE_S * timeouts.factor() and g.row.where != g.row.home  # a stored guest's keeper is quiet
-            waits = f"its host {g.row.where} is silent, and it runs only while it is heard; if that lasts it restarts from its checkpoint"
+            waits = f"its host {g.row.where} is silent, so it is paused; if that lasts it restarts from its checkpoint"
             g.stalls.set(Cause.SILENT_HOST, waits if expired else "")
             why = ""
             if lease.is_lost(dead=life.is_host_dead, silent_s=silent, doubt_s=now - sure, slow=timeouts.factor()):
                 why = f"{g.row.where if life.is_host_dead else 'the node to which it was moved'} is silent"
             elif life.awaits_next_keeper and (copy := self._keepers.next) is not None and copy.silent_s > timeouts.SILENCE():
-                why = f"its keeper on {g.row.where} ended without a word"
+                why = f"its keeper on {g.row.where} exited unexpectedly"
             if why and g.can_restart:
                 g.post(CellLost(why))

@@ -75,7 +75,7 @@ def with_ends(facts: ProcessFacts, pid: int, ends: dict[int, int]) -> ProcessFac
     Raises :class:`CannotMove` if an external has no descriptor.
     """
     if lacking := [e for e in facts.externals if e.id not in ends]:
-        raise CannotMove("it cannot go on", reasons=[f"nothing stands for {e.key}, which it has open" for e in lacking])
+        raise CannotMove("it cannot resume", reasons=[f"nothing replaces {e.key}, which it has open" for e in lacking])
     now = [_with_end(e, pid, ends[e.id]) for e in facts.externals]
     return dataclasses.replace(facts, externals=now, shared_files=[], tree=[pid])  # the tree's other PIDs may have been reused
 

@@ -30,11 +30,11 @@ class FileServerLink:
 
     @classmethod
     async def start(
-        cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, stand_in: int, root: str = ""
+        cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, deputy_pid: int, root: str = ""
     ) -> FileServerLink:
         """Spawn the server on ``addr``, on any port. Clients must present ``token``.
 
-        ``groups``: supplementary groups by uid. ``guest``: the credentials with which it serves. ``stand_in``: the PID of the guest's
+        ``groups``: supplementary groups by uid. ``guest``: the credentials with which it serves. ``deputy_pid``: the PID of the guest's
         deputy. ``root``: on a guard, the replica of another home's files to serve in place of ours.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -46,7 +46,7 @@ class FileServerLink:
         questions.setblocking(False)
         try:
             fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno()}
-            args = [str(x) for option in [*fds.items(), ("--stand-in", stand_in)] for x in option]
+            args = [str(x) for option in [*fds.items(), ("--stand-in", deputy_pid)] for x in option]
             args += ["--root", root, "--partial"] if root else []
             proc = spawn.start("mig.agent.fileserver", "--listen", addr, *args, fds=fds.values())
         finally:

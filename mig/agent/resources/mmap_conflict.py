@@ -44,7 +44,7 @@ CHECKPOINTED_WAIT_S = 8.0
 
 def describe_missing(path: str) -> str:
     """Return the message for a guest that waits on its guard for a file without a replica."""
-    return f"it needs {path}, which had not come from its home; it goes on when the same file is there, with its time (cp -p)"
+    return f"it needs {path}, which had not come from its home; it resumes when the same file is there, with the same mtime (cp -p)"
 
 
 class ConflictResolver:

@@ -380,6 +380,6 @@ def _failure(m: Message | None, step: str) -> CellError:
         case c.Failed():
             return CellError(m.step, m.message, reasons=m.reasons, hint=m.hint)
         case None:
-            return CellError(step, "the cell ended without a word")
+            return CellError(step, "the cell exited unexpectedly")
         case _:
             return CellError(step, f"unexpected message {m.op!r}")

@@ -145,7 +145,7 @@ class SharedOffsets:
                 try:
                     self._settle(self._fds[i])
                 except OSError as e:
-                    log.error("home was not told where the guest has left off in a file: %s", e)
+                    log.error("the guest's final offset in a shared file was not reported to home: %s", e)
             return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
 
     def _take_out(self) -> None:

@@ -13,7 +13,7 @@ MQUEUE = 0x19800202
 KINDS = {
     "sysv-object": Kind(
         "{who} uses the System V {what} of this machine",
-        "run it at home; one that nobody needs any more is removed by ipcrm",
+        "run it at home; ipcrm removes an object that is no longer needed",
         "Every process of this machine can find such an object by its number; on another node it does not exist.",
     ),
     "message-queue": Kind(

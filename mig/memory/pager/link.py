@@ -199,7 +199,7 @@ class PagerLink:
                 return
             self._process.wait()
             self._replaced += 1
-            why = "its pager died while memory was missing" + ("" if guarded else ", and every guardian with it")
+            why = "its pager died while memory was missing" + ("" if guarded else ", and every fd holder with it")
             if guarded and self._restored.is_set() and self._replaced <= REPLACEMENTS:
                 try:
                     await self._replace()

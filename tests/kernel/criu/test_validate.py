@@ -196,7 +196,7 @@ SOCKET = {
         ({"type": socket.SOCK_DGRAM, "proto": socket.IPPROTO_UDP}, {}, ""),
         ({"type": socket.SOCK_RAW, "proto": socket.IPPROTO_ICMP}, {}, "neither TCP nor UDP"),
         ({"proto": socket.IPPROTO_SCTP}, {}, "neither TCP nor UDP"),
-        ({"ifname": "eth0"}, {}, "bound to a network card"),
+        ({"ifname": "eth0"}, {}, "bound to a network interface"),
         ({}, {"so_mark": 7}, "only root can give"),
         ({}, {"so_priority": 7}, "only root can give"),
     ],

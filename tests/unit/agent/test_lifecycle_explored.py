@@ -178,4 +178,4 @@ def test_a_guest_whose_source_dies_lives_if_the_next_cell_reports_it() -> None:
         life, todo = life.handle(event, has_checkpoint=False)
         assert not todo
     assert life.handle(lc.Arrived(2, "n3"), has_checkpoint=False)[1] == [lc.AnswerMove(), lc.SendSignals()]
-    assert life.handle(lc.KeeperGone(2), has_checkpoint=False)[1][-1] == lc.ReportLoss("its keeper on n2 ended without a word")
+    assert life.handle(lc.KeeperGone(2), has_checkpoint=False)[1][-1] == lc.ReportLoss("its keeper on n2 exited unexpectedly")

@@ -59,9 +59,9 @@ def test_what_is_meant_arrives_at_the_user() -> None:
     """Whatever a step raises, the message is a sentence that says where the process is, and the exception's words stand behind it."""
     for cause, says, detail in (
         (CriuError.of(first_error(LOG), "dump"), "network connection", first_error(LOG)),
-        (ProcessLookupError(3, "no process 1201"), "a process of it ended just then", "no process 1201"),
+        (ProcessLookupError(3, "no process 1201"), "one of its processes exited at that moment", "no process 1201"),
         (OSError(errno.ENOSPC, "No space left on device"), "is full", "No space left on device"),
-        (KeyError("pages"), "does not foresee", "KeyError: 'pages'"),
+        (KeyError("pages"), "unexpected error", "KeyError: 'pages'"),
         (EOFError(), "connection to the other node ended", ""),
     ):
         result = Result(Outcome.ROLLED_BACK, explain_exception(cause).message, cause)

@@ -37,7 +37,7 @@ def test_alone_for_half_a_minute_is_told_once_with_what_to_look_at(
             clock.now += 2
             watch.look()
     (line,) = caplog.messages
-    assert line.startswith("no other node was heard of in 30 s (hellos to 239.7.7.7 on e0)")
+    assert line.startswith("no other node has answered in 30 s (hellos to 239.7.7.7 on e0)")
     assert "our key" in line and "port 7231" in line and "IGMP snooping" in line and line.endswith("set seeds")
 
 

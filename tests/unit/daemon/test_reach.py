@@ -29,7 +29,7 @@ def test_each_who_cannot_be_reached_is_named_with_what_is_wrong() -> None:
     assert said(deaf) == said(WELL, deaf)[:1]
     assert said(deaf, dataclasses.replace(deaf, name="d")) == [(False, "c, d are heard here, but none of them hears this node")]
     mute = dataclasses.replace(WELL, answers=False, hears=True)
-    assert said(mute) == [(False, "b (10.0.0.2) hears this node, but nothing of it comes here")]
+    assert said(mute) == [(False, "b (10.0.0.2) hears this node, but its packets do not arrive here")]
     closed = dataclasses.replace(WELL, refused="Connection refused")
     assert said(closed) == [(False, "b (10.0.0.2) answers datagrams, but no connection can be made: Connection refused")]
     assert "takes connections, but answers no datagrams" in said(dataclasses.replace(WELL, heard=False, answers=False))[0][1]

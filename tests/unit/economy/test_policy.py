@@ -256,7 +256,7 @@ def test_further_groups_of_a_user_are_not_given_but_do_not_keep_him_out() -> Non
 
 def test_his_own_group_decides_and_the_setting_is_named() -> None:
     (said,) = admit(facts(gid=24, gids=[24, 25], groups=[24, 25]), HOME, ME, Config(), hosted=0, reserved_mem=0)
-    assert said == "n2 takes no process of group 24 (allowed: 1000 to 65533): allow_gids there would let it in"
+    assert said == "n2 does not accept processes of group 24 (allowed: 1000 to 65533): set allow_gids there"
     (said,) = admit(facts(uid=33, uids=[33]), HOME, ME, Config(), hosted=0, reserved_mem=0)
     assert "user 33" in said and "allow_uids there" in said
 

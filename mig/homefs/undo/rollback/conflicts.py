@@ -74,7 +74,7 @@ class ConflictCheck:
 
     def _of_name(self, place: Directory, name: bytes, key: Key) -> str:
         if (now := self._tree.key(place, name)) != key:
-            return "somebody else has taken it away" if now == NOTHING else "somebody else has put something in its place"
+            return "somebody else has removed it" if now == NOTHING else "somebody else has put something in its place"
         if key not in self._history.left or key in self.checked:
             return ""
         with self._tree.opened(place, name, key) as fd:

@@ -170,7 +170,7 @@ class _Repair:
         if not wrong or not self._begun:
             return steps if wrong else 0
         if fewest > 1:
-            raise r.Damaged("power has failed again while files were put back")
+            raise r.Damaged("power has failed again while files were rolled back")
         return next((n for n in range(best, steps) if isinstance(history.steps[n].record, r.NAMES)), steps - 1) + 1
 
     def _is_right(self, history: History, name: Name) -> bool:

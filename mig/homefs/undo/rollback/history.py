@@ -220,7 +220,7 @@ class History:
 
     def _must_be(self, place: Directory, name: bytes, key: Key) -> None:
         if self.names.get((place, name), key) != key:
-            self._conflict(place, name, "somebody else has put something in its place, or taken it away")
+            self._conflict(place, name, "somebody else has put something in its place, or removed it")
 
     def _conflict(self, place: Directory, name: bytes, why: str) -> None:
         self.conflicts.setdefault(path_of(place, name), why)

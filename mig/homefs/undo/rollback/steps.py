@@ -61,7 +61,7 @@ class Rollback:
         """Raise :class:`ConcurrentWrite` if a file that is about to be overwritten or removed has changed since the conflict check."""
         was = self._checked.pop(key, None)
         if was is not None and st is not None and (st.st_dev, st.st_ino) == key and (st.st_size, st.st_mtime_ns) != was:
-            raise ConcurrentWrite(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it while files were put back")
+            raise ConcurrentWrite(f"{os.fsdecode(path_of(step.place, step.name))}: somebody else has changed it during the rollback")
 
     def _recreate(self, place: Directory | None) -> None:
         """Make a directory that a boot has removed, so that steps in it can be undone as usual."""

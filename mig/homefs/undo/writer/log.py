@@ -320,10 +320,10 @@ class UndoLog:
         except OSError as e:
             self.failed(e)
 
-    def begin_change(self, file: File, fd: int, peace: int, *, empties: bool = False) -> None:
+    def begin_change(self, file: File, fd: int, exclusive: int, *, empties: bool = False) -> None:
         """Begin a change of the file, and wait until its undo records are safe on disk.
 
-        ``peace``: see :attr:`File.exclusive_generation`; others' changes in a directory do not matter.  ``empties``: the change truncates
+        ``exclusive``: see :attr:`File.exclusive_generation`; ignored for directories.  ``empties``: the change truncates
         the file to zero and overwrites nothing.
         """
         if (noting := self._active) is not None:
@@ -335,9 +335,9 @@ class UndoLog:
                 self.failed(e)
         with file.lock:
             if not file.changing:
-                if not peace or peace != file.exclusive_generation:
+                if not exclusive or exclusive != file.exclusive_generation:
                     self._look_for_others(file, fd)
-                    file.exclusive_generation = peace
+                    file.exclusive_generation = exclusive
                 file.times[0] = time.time_ns()
             file.changing += 1
 

@@ -38,9 +38,9 @@ T = TypeVar("T")
 class UndoLayer:
     """The layer of a mount's dispatch table that writes the undo log."""
 
-    def __init__(self, operations: Operations, log: UndoLog, peace: Callable[[Key], int]) -> None:
-        """``peace``: see :meth:`SharingTracker.exclusive_generation`."""
-        self._o, self._log, self._peace = operations, log, peace
+    def __init__(self, operations: Operations, log: UndoLog, exclusive: Callable[[Key], int]) -> None:
+        """``exclusive``: see :meth:`SharingTracker.exclusive_generation`."""
+        self._o, self._log, self._exclusive_generation = operations, log, exclusive
         self._readers: dict[OpenFile, int] = {}
         self._plain, self.on = operations.table, False
         noted: dict[int, Callable[[Request], bytes | int | Deferred]] = {
@@ -65,15 +65,15 @@ class UndoLayer:
         file = log.touch(f.key, f.fd, writes=True)
         if file is None:
             return self._o.write(q)
-        data, peace = q.body[p.READ_IN.size : p.READ_IN.size + size], self._peace(f.key)
+        data, exclusive = q.body[p.READ_IN.size : p.READ_IN.size + size], self._exclusive_generation(f.key)
         with file.contents.lock:
-            if file.shared != (not peace):
-                log.writes(f.key, file, f.fd, shared=not peace)
+            if file.shared != (not exclusive):
+                log.writes(f.key, file, f.fd, shared=not exclusive)
             if f.flags & os.O_APPEND and not flags & p.WRITE_CACHE:
                 offset = file.contents.size
             elif offset < file.size:
                 log.save(file, f.fd, offset, offset + size)
-            log.begin_change(file, f.fd, peace)
+            log.begin_change(file, f.fd, exclusive)
             refused = False
             try:
                 written = file.contents.write(partial(self._reader, f), offset, data, lambda: p.WRITE_OUT.unpack(self._o.write(q))[0])

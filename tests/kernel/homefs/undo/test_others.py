@@ -31,7 +31,7 @@ CONFLICTS = {
     "in between": ('open("old", "a").write("x")', 'open("old", "a").write("y")', "old: somebody else has changed it"),
     "new, then written": ('open("new", "a").write("x")', 'open("new", "a").write("y")', "new: somebody else has changed it"),
     "replaced": ('open("old", "a").write("x")', 'os.rename("sub/other", "old")', "old: somebody else has put something in its place"),
-    "deleted": ('os.chmod("old", 0o600)', 'os.unlink("old")', "old: somebody else has taken it away"),
+    "deleted": ('os.chmod("old", 0o600)', 'os.unlink("old")', "old: somebody else has removed it"),
     "made anew": ('os.unlink("old")', 'open("old", "w").write("y")', "old: somebody else has put something in its place"),
     "in what it has renamed": ('os.mkdir("c"); os.rename("c", "d")', 'open("d/x", "w")', f"d/x: {INSIDE}"),
     "in what it has replaced": ('os.rmdir("empty"); os.mkdir("empty")', 'open("empty/x", "w")', f"empty/x: {INSIDE}"),

@@ -173,7 +173,7 @@ def test_a_write_while_files_are_put_back(s: Scene, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Rollback, "run", overtaken)
     for _ in range(2):
         [why] = undo(s.log, 1).conflicts
-        assert why.startswith(f"{s.f}: somebody else has changed it while") and s.f.read_bytes() == OLD + b"jobother"
+        assert why.startswith(f"{s.f}: somebody else has changed it during") and s.f.read_bytes() == OLD + b"jobother"
 
 
 @pytest.mark.parametrize("other", OTHERS)
