@@ -16,6 +16,7 @@ from functools import partial
 from mig import wire
 from mig.agent import cgroups, keeper_link
 from mig.agent import lifecycle as lc
+from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
@@ -60,7 +61,10 @@ class Agent:
         self.guest: HomeGuest = HomeGuest(pid, node, self._execute, lambda: self.checkpoints.exist, self._obey)
         g = self.guest
         self.keepers = Keepers(g, lambda k: self.moves.on_connect(k), self._on_keeper_message, self._on_keeper_closed, self._on_service)
-        self.deputy = DeputyHandle(pid, self._on_deputy_signal, self._on_deputy_death)
+        self.deputy = DeputyHandle(
+            pid, self._on_deputy_signal, self._on_deputy_death, lambda m: self.children.forward(m), lambda: self.children.wake()
+        )
+        self.children: Children = Children(g, self.keepers, self.deputy, lambda sig: self.supervisor.detect_shutdown(sig))
         self.externals = Externals(
             pid, self.deputy.close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
             lambda *what: self.supervisor.on_output_differs(*what), lambda why: g.emit("connection", "failed", reason=why),
@@ -76,12 +80,12 @@ class Agent:
         self.exit_report = ExitReport(g)
         self.checkpoints: Checkpoints = Checkpoints(g, self.keepers, self.resources, self.requests)
         self.moves: MoveCoordinator = MoveCoordinator(
-            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints.files
+            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints.files, self.children
         )
         self.supervisor: Supervisor = Supervisor(
-            g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report
+            g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report, self.children
         )
-        self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report)
+        self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report, self.children)
         self._ipc_claims = IpcClaims()
         self._done = asyncio.Event()
 
@@ -93,6 +97,7 @@ class Agent:
         g.tasks.spawn(address_change.follow(g.node, self.keepers.listener, self.resources))
         g.tasks.spawn(lasting(self.signals.watch_sigstop, 1.0))
         g.tasks.spawn(lasting(partial(cgroups.follow, lambda: g.pid, lambda: g.life.epoch, self.keepers.send), 1.0))
+        g.tasks.spawn(lasting(self.children.run, 1.0))
         g.tasks.spawn(idle_exit.watch(g))
         await self._done.wait()
         g.tasks.cancel()
@@ -100,6 +105,9 @@ class Agent:
             await self.moves.close()
         with g.reporting_errors():
             await self.deputy.kill_members()
+        with g.reporting_errors():
+            await self.children.close()
+            await self.children.release()
         self.externals.close()
         self.services.close()
         self.keepers.close()
@@ -116,6 +124,7 @@ class Agent:
                 self.moves.answer(instruction)
             case lc.SendSignals():
                 self.signals.flush()
+                self.children.flush()
             case lc.DropKeepers(kill=kill):
                 self.keepers.drop_all(kill=kill)
                 self.checkpoints.on_keeper_lost()
@@ -180,6 +189,7 @@ class Agent:
             self.guest.emit(notice.kind, "warning", reason=notice.text)
 
     def _on_keeper_closed(self, k: KeeperLink) -> None:
+        self.children.on_keeper_closed(k.epoch)
         if k.epoch < self.guest.life.epoch:
             self.resources.network.drop(k.epoch)
 
@@ -190,7 +200,7 @@ class Agent:
             self.network.join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
-        if await self.resources.answer(k, m):
+        if await self.resources.answer(k, m) or await self.children.answer(k, m):
             return
         is_current = k.epoch == g.life.epoch
         match read(m, *home.NEWS):
@@ -212,7 +222,8 @@ class Agent:
                 if self.keepers.is_local(k):
                     g.update(uses=uses or g.row.uses)  # no other message covers its last second on the host
                     self.moves.on_arrival(k.epoch, [], stored=stored)
-            case home.Mark(number=number):
+            case home.Mark(number=number, pids=pids):
+                self.children.on_checkpoint(number, pids or (), self.checkpoints.kept.numbers())
                 g.tasks.spawn(self.checkpoints.mark(k, number))
             case home.Saved() as saved:
                 self.checkpoints.on_saved(saved)
@@ -252,6 +263,7 @@ class Agent:
     async def _on_running(self, k: KeeperLink, m: home.Running) -> None:
         g = self.guest
         self.moves.on_arrival(k.epoch, m.proxied)
+        self.children.on_running(k.epoch)
         self.conflicts.on_arrival(m.answers, m.offers)
         if why := m.no_network and (self.resources.network.why_not or m.no_network):
             self.network.network_failed(f"on {g.row.where} it has the host's network and localhost, not home's: {why}")

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from mig import timeouts
+from mig.agent.children.originals import Originals
 from mig.agent.deputy_link import DeputyLink
 from mig.agent.move import held_memory
 from mig.agent.resources import fifos
@@ -22,6 +23,7 @@ from mig.deputy.helper import Helper
 from mig.errors import MigError
 from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
+from mig.messages.children import ChildSignal
 from mig.migration import robust_locks
 from mig.network import sockets
 
@@ -34,16 +36,32 @@ log = logging.getLogger(__name__)
 class DeputyHandle:
     """Controls the deputy of process ``pid``. Calls ``on_signal`` for each signal to forward, and ``on_death`` once the deputy is gone.
 
-    ``holder`` is the PID of the process that holds the original's memory, or 0.
+    ``holder`` is the PID of the process that holds the original's memory, or 0. ``on_child_signal`` gets the signals that are sent to the
+    originals of the guest's children, and ``on_originals_gone`` is called when deputies can take their PIDs.
     """
 
-    def __init__(self, pid: int, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None]) -> None:
+    def __init__(
+        self, pid: int, on_signal: Callable[[link.Signal], None], on_death: Callable[[], None],
+        on_child_signal: Callable[[ChildSignal], None], on_originals_gone: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._on_child_signal, self._on_originals_gone = on_child_signal, on_originals_gone
+        self._originals: Originals | None = None  # of the members, while they are held
         self.pid, self.on_signal, self.on_death = pid, on_signal, on_death
         self.holder = 0
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
         self._members: held_memory.HeldMembers | None = None  # of the tree that left home, while their memory is served
+
+    @property
+    def link(self) -> DeputyLink | None:
+        """The link to the deputy, while that exists."""
+        return self._deputy if self._deputy is not None and not self._deputy.gone.is_set() else None
+
+    @property
+    def has_originals(self) -> bool:
+        """Whether the originals of the guest's children still occupy their PIDs."""
+        return not self._in_place.is_set() or self._originals is not None
 
     async def convert(self, source: HomeSource) -> None:
         """After the commit, convert the original into the deputy and kill its descendants. If that fails, the original stays frozen."""
@@ -53,8 +71,10 @@ class DeputyHandle:
             await release_locks.hand_over_all(source.group.procs(), source.home.resources.locks)
             await held_memory.keep_exit_writes(source)
             await robust_locks.disown(source.group.procs(), source.carrier)
-            self._keep_members(source)
+            await self._keep_members(source)
             deputy = await self._convert(source, holds)
+            if self._originals is not None:
+                self._originals.forget_dead()
             self.holder = deputy.holder or 0
             self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
             self._close_locked(self._deputy)
@@ -71,6 +91,7 @@ class DeputyHandle:
                 self._frozen = source.group
         finally:
             self._in_place.set()
+            self._on_originals_gone()
             for fd in served:
                 os.close(fd)
 
@@ -87,14 +108,26 @@ class DeputyHandle:
         with Helper() as another:
             return await another.convert(*what, hold=holds)
 
-    def _keep_members(self, source: HomeSource) -> None:
-        """Kill the original's descendants, except those whose memory is still to be sent, which stay frozen until then."""
-        descendants = procfs.tree(self.pid)[1:]
-        if needed := source.held_members() & set(descendants):
-            self._members = held_memory.HeldMembers(sorted(needed))
-        for p in set(descendants) - needed:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(p, signal.SIGKILL)
+    async def _keep_members(self, source: HomeSource) -> None:
+        """Kill the original's descendants. If the memory of any is still to be sent, all stay frozen until then."""
+        if not (descendants := (tree := procfs.tree(self.pid))[1:]):
+            return
+        self._originals = Originals(tree, source.img)
+        if source.held_members() & set(descendants):
+            self._members = held_memory.HeldMembers(descendants)
+            await asyncio.to_thread(self._originals.block_signals)
+        await self.collect_child_signals()
+        if self._members is None:
+            self._originals = None
+            for p in descendants:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(p, signal.SIGKILL)
+
+    async def collect_child_signals(self) -> None:
+        """Pass on the signals that the originals of the guest's children have received."""
+        if self._originals is not None:
+            for m in await asyncio.to_thread(self._originals.collect):
+                self._on_child_signal(m)
 
     def _close_locked(self, deputy: DeputyLink) -> None:
         """Close the deputy's descriptors of locked files. The file server holds them for the guest, and the deputy must not prolong the
@@ -107,7 +140,12 @@ class DeputyHandle:
     async def kill_members(self) -> None:
         """Kill the original's frozen descendants, once their memory is not needed or their pipe ends must close. Idempotent."""
         if self._members is not None:
+            await self.collect_child_signals()
+            if self._originals is not None:
+                self._originals.close()
             await self._members.end()
+            self._originals = None
+            self._on_originals_gone()
 
     async def release_memory(self) -> None:
         """Free all memory that is held for the guest, which has all of it or never will."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import os
+import signal
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -108,6 +110,33 @@ class DeputyLink:
     def close_descriptor(self, fd: int) -> None:
         """Make the deputy close a descriptor that the guest no longer holds."""
         self._send(link.close_packet(fd))
+
+    def rename(self, name: bytes) -> None:
+        """Give a child deputy the name and arguments in this :func:`mig.deputy.link.name_packet`."""
+        self._send(link.rename_packet())
+        self._send(name)
+
+    def join_group(self, pgid: int) -> None:
+        """Move the deputy to a process group, or to a session of its own if ``pgid`` is negative."""
+        self._send(link.group_packet(pgid))
+
+    def kill(self, sig: int) -> None:
+        """Send a signal to the deputy, if it still exists."""
+        if not self.gone.is_set():
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._pidfd, sig)
+
+    def drain(self) -> None:
+        """Handle the packets that have arrived, without waiting for the event loop."""
+        self._readable()
+
+    async def run_spawner(self, program: int, new_link: int) -> None:
+        """Have the deputy fork and execute ``program`` with ``new_link`` as its standard input. Raises ``OSError`` and ``TimeoutError``."""
+        while not self._all_sent.is_set():
+            await asyncio.wait_for(self._all_sent.wait(), timeouts.DEPUTY())
+        self._sock.send(link.spawn_packet())
+        for fd in (program, new_link):
+            socket.send_fds(self._sock, [b"-"], [fd])
 
     async def reach(self, to: int | bytes, kind: int) -> socket.socket:
         """Have the deputy connect a unix socket of type ``kind`` to an ``O_PATH`` descriptor or an abstract name, and return that

@@ -178,7 +178,8 @@ def test_a_tree_that_leaves_home_keeps_everybody_s_memory_out_of_the_pause(lab: 
             assert s.ask("os.write(down, b'x') and os.read(up, 4)") == b"good"
             arrived(lab, s.pid, leg)
             if leg == 1:
-                lab.wait_for(lambda: lab.children("n1", s.pid) == [], what="only one process stands for the tree at home")
+                lab.wait_for(lambda: lab.children("n1", s.pid) == [s.ask("pid")], what="only the child's deputy is left")
+                lab.wait_for(lambda: "mig-held-" not in lab.run("n1", "cat /proc/[0-9]*/cgroup").stdout, "its original is gone")
         dumps = re.findall(r"dump: .*, (\d+) bytes of memory in the images", lab.run("n1", f"cat /run/mig/log/agent-{s.pid}.log").stdout)
         assert dumps and all(int(n) < 32 << 20 for n in dumps)
         s.do("os.close(down)")

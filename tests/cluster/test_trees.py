@@ -64,7 +64,7 @@ def test_a_family_goes_round(lab: Any, uid: int) -> None:
             assert s.ask("(os.getpid(), os.getppid(), os.getpgid(0), os.getsid(0))") == parent
             assert ask(s, f"hello {to}") == f"hello {to} hello {to}"
             # until their last page has arrived, the members' old bodies and the holder of the root's memory stay
-            lab.wait_for(lambda: lab.children("n1", s.pid) == [], what="only one process stands for the tree at home")
+            lab.wait_for(lambda: lab.children("n1", s.pid) == [s.ask("child")], what="only the child's deputy is left")
         s.do("os.close(down)")
         assert s.ask("os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])") == 41
         assert s.end() == 0

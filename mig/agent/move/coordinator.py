@@ -9,6 +9,7 @@ from functools import partial
 
 from mig import timeouts
 from mig.agent import cgroups
+from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
@@ -47,10 +48,10 @@ class MoveCoordinator:
 
     def __init__(
         self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, network: NetworkLink,
-        requests: RequestBuilder, job_files: JobFiles,
+        requests: RequestBuilder, job_files: JobFiles, children: Children,
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
-        self._network, self._requests, self._job_files = network, requests, job_files
+        self._network, self._requests, self._job_files, self._children = network, requests, job_files, children
         self.order: MoveOrder | None = None
         """The move in progress, or the last one."""
         self._hop: HopWatch | None = None
@@ -137,6 +138,7 @@ class MoveCoordinator:
         # Only now: until the original is dealt with, the journal lets a dead agent's move be recovered.
         await source.settled(Outcome.ARRIVED)
         g.tasks.spawn(self._serve_memory(source))
+        await self._children.wait_until_shown()
 
     async def _serve_memory(self, source: HomeSource) -> None:
         """Serve the original's memory until the guest has all of it, then free it.  A full dump leaves nothing to serve."""

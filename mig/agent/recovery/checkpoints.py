@@ -393,6 +393,11 @@ class Checkpoints:
         self._resources.externals.mark(number)
         self._last_mark = number
 
+    @property
+    def restart_point(self) -> int:
+        """The number of the checkpoint from which the guest was last restarted."""
+        return self._restarted_from
+
     def signals_since_restart_point(self) -> list[tuple[int, bool]]:
         """Return the signals, as (number, is for the group), that the guest got after the checkpoint from which it restarts."""
         return [(sig, group) for n, sig, group in self._signals if n >= self._restarted_from]

@@ -10,6 +10,7 @@ import time
 from mig import systemd, timeouts
 from mig.agent import cgroups
 from mig.agent import lifecycle as lc
+from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
@@ -59,8 +60,9 @@ class Supervisor:
 
     def __init__(
         self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, requests: RequestBuilder,
-        checkpoints: Checkpoints, signals: SignalForwarder, exit_report: ExitReport,
+        checkpoints: Checkpoints, signals: SignalForwarder, exit_report: ExitReport, children: Children,
     ) -> None:  # fmt: skip
+        self._children = children
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._requests, self._checkpoints, self._signals, self._exit_report = requests, checkpoints, signals, exit_report
         self._guard = GuardLink(lambda: checkpoints.kept, guest.event, checkpoints.on_replicated, lambda: guest.post(lc.GuardTookOver()))
@@ -223,6 +225,7 @@ class Supervisor:
             g.stalls.clear(Cause.GUARD)
             point = await self._store(fenced_at)
             self._signals.replay(self._checkpoints.signals_since_restart_point())
+            self._children.on_restart(self._checkpoints.restart_point)
             self._schedule_next()
             g.stalls.clear(Cause.RESTART)
             g.set_host(g.node)
@@ -377,6 +380,7 @@ class Supervisor:
             self._guard.start(guarded, has_replica=True)
         self._require_lease()
         g.set_facts(f := state.facts)
+        self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
         g.update(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
         async def store() -> None:

@@ -41,7 +41,7 @@ class RequestBuilder:
             version=wire.VERSION, mid=listener.moves[epoch], epoch=epoch, kind=kind, home=g.node, agent=(listener.addr, listener.port),
             files=(files.addr, files.port), token=listener.token, nmigs=g.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
-            network=network, keeps_sockets=True,
+            network=network, keeps_sockets=True, children=True,
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid else None, leased=self.is_leased or None,
             limits=cgroups.state(g.pid).limits,

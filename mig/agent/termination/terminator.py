@@ -8,6 +8,7 @@ import logging
 import signal
 
 from mig import timeouts
+from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
@@ -27,10 +28,11 @@ class Terminator:
     """Executes the life cycle's ``ReportExit``, ``ReportLoss`` and ``KillGuest``.  The deputy ends whichever step fails."""
 
     def __init__(
-        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, supervisor: Supervisor, report: ExitReport
-    ) -> None:
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, supervisor: Supervisor, report: ExitReport,
+        children: Children,
+    ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
-        self._supervisor, self._report = supervisor, report
+        self._supervisor, self._report, self._children = supervisor, report, children
 
     async def report_exit(self, status: int, positions: dict[int, int]) -> None:
         """Deliver the guest's last output, then make the deputy exit with the guest's wait status."""
@@ -86,5 +88,7 @@ class Terminator:
 
     async def _end_deputy(self, status: int) -> None:
         await self._guest.until(lambda life: life.move is not Move.SETTLING)  # the guest may end before its deputy exists
+        with self._guest.reporting_errors():
+            await self._children.close()
         with self._guest.reporting_errors():
             await self._deputy.end(status)

@@ -1,0 +1,203 @@
+"""The agent's part for the guest's children: it answers the keeper's messages about them, and forwards their deputies' signals."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+
+from mig import timeouts, wire
+from mig.agent.children.deputies import ChildDeputies
+from mig.agent.children.reservations import Reservations
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.deputy_link import DeputyLink
+from mig.agent.guest import HomeGuest
+from mig.agent.keeper_link import KeeperLink
+from mig.agent.keepers import Keepers
+from mig.messages import children
+from mig.messages.children import AskPids, ChildSignal, Covered, Process, Processes
+from mig.messages.message import read
+
+log = logging.getLogger(__name__)
+
+_POLL_S, _RETRY_S = 0.25, 0.02
+"""Seconds between two passes over the deputies: to notice a SIGSTOP, and shortly after a scan that some deputies do not match yet."""
+_RETRIES = 10
+_MOST_LISTED = 1024
+"""How many children ``mosps`` lists for one guest."""
+_MOST_PROCESSES = 65536
+"""How many processes of one scan home keeps track of."""
+
+
+class Children:
+    """The children of one guest. ``is_shutdown`` tells whether a signal only means that this machine is shutting down."""
+
+    def __init__(self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, is_shutdown: Callable[[int], bool]) -> None:
+        self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
+        self._deputies = ChildDeputies(self)
+        self._reservations = Reservations(self.report)
+        self._epoch = 0
+        """The epoch of the latest scan."""
+        self._scanning_epochs: set[int] = set()
+        """The epochs whose keepers scan; a keeper of an older version does not."""
+        self._covered: tuple[int, list[int]] = 0, []
+        self._queued: list[ChildSignal] = []
+        self._checkpoints: dict[int, tuple[set[int], list[ChildSignal]]] = {}
+        """For each checkpoint, its processes and the signals that they have received since."""
+        self._reported: set[str] = set()
+        self._due, self._updating = asyncio.Event(), asyncio.Lock()
+        self._retries = 0
+        self._is_closed = False
+
+    async def run(self) -> None:
+        """Keep the deputies and reservations up to date, until cancelled."""
+        while True:
+            self._due.clear()
+            await self.update()
+            self._retries = self._retries - 1 if self._deputies.missing() else 0
+            count = len(self._deputies.processes)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_RETRY_S if self._retries > 0 else _POLL_S + count / 2000 if count else None):
+                    await self._due.wait()
+
+    async def update(self) -> None:
+        """Give the processes of the latest scan their deputies, as far as that is possible now."""
+        async with self._updating:
+            if self._is_closed:
+                return
+            await self._store()  # first: creating a deputy can take long
+            if not self._deputy.has_originals:
+                await self._deputies.update()
+                await self._store()
+                self._guest.update(children=self._deputies.shown()[:_MOST_LISTED])
+            elif self._deputy.link is not None:
+                await self._deputy.collect_child_signals()
+            if (covered := (self._epoch, self._deputies.covered())) != self._covered and self._epoch == self._guest.life.epoch:
+                self._covered = covered
+                self._keepers.send(Covered(pids=covered[1]))
+
+    async def _store(self) -> None:
+        pids = self._deputies.missing().union(*(pids for pids, _ in self._checkpoints.values()))
+        if not self._epoch and self._guest.life.epoch:  # no scan has come yet
+            pids.update(self._guest.facts.tree)
+        try:
+            await self._reservations.store(pids - {self._guest.pid})
+        except OSError as e:
+            self.report(f"the PIDs of its children cannot be reserved at home: {e}")
+
+    async def wait_until_shown(self) -> None:
+        """After a first move, wait briefly until deputies have replaced the originals, so that the caller finds them."""
+        if len(self._guest.facts.tree) == 1 or 1 not in self._scanning_epochs or self._deputy.has_originals or self._deputy.is_stopped():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeouts.DEPUTY()):
+                while (not self._epoch or self._deputies.has_work) and not self._guest.life.is_over:
+                    self._due.set()
+                    await asyncio.sleep(0.005)
+
+    async def close(self) -> None:
+        """End all child deputies; idempotent."""
+        async with self._updating:
+            self._is_closed = True
+            await self._deputies.end_all()
+
+    async def release(self) -> None:
+        """Release all PIDs, once the guest is gone. Raises ``OSError``."""
+        self._reservations.release(lambda _: True)
+        await self._reservations.store(())
+
+    # -- keepers ---------------------------------------------------------------------------------------------------------------
+
+    async def answer(self, k: KeeperLink, m: wire.Map) -> bool:
+        """Handle the message if it is about children, and return whether it was."""
+        match read(m, *children.FROM_KEEPER):
+            case AskPids() as question:
+                self._scanning_epochs.add(k.epoch)
+                await k.send(await self._reservations.allocate(k.epoch, question))
+            case Processes() as scan:
+                if k.epoch == self._guest.life.epoch:
+                    self._on_scan(k.epoch, scan)
+            case _:
+                return False
+        return True
+
+    def _on_scan(self, epoch: int, scan: Processes) -> None:
+        deputies = self._deputies
+        if epoch != self._epoch:
+            self._epoch = epoch
+            deputies.forget_kills()
+        known = deputies.processes | {p.pid: p for p in map(Process.from_map, scan.changed)}
+        deputies.root = known.pop(self._guest.facts.pid, deputies.root)
+        deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
+        self._reservations.advance(epoch, scan.first, scan.highest)
+        if scan.overrun:
+            self.report(
+                "it has started processes faster than its PID range was renewed, so some may have had the PID of another process; "
+                "on all nodes, run: sysctl kernel.pid_max=4194304"
+            )
+        self.wake()
+
+    def on_running(self, epoch: int) -> None:
+        """The guest runs in the cell of ``epoch``. A keeper of an older version knows no child deputies, so there they end."""
+        if epoch not in self._scanning_epochs:
+            self._epoch, self._deputies.processes = epoch, {}
+            self._reservations.release(lambda e: e < epoch)
+            if self._queued:
+                self._queued.clear()
+                self.report(f"signals for its children were lost, because {self._guest.row.where} runs an older version")
+        self.wake()
+
+    def on_keeper_closed(self, epoch: int) -> None:
+        """Release the range of a cell whose move was aborted. That of a cell that has run is released by the next cell's first scan."""
+        if epoch > self._guest.life.epoch:
+            self._scanning_epochs.discard(epoch)
+            self._reservations.release(lambda e: e == epoch)
+            self.wake()
+
+    def wake(self) -> None:
+        """Start a pass over the deputies."""
+        self._retries = _RETRIES
+        self._due.set()
+
+    # -- checkpoints -----------------------------------------------------------------------------------------------------------
+
+    def on_checkpoint(self, number: int, pids: Collection[int], kept: Collection[int]) -> None:
+        """Reserve the PIDs of checkpoint ``number``: a restart revives processes that have exited since. ``kept``: older checkpoints."""
+        self._checkpoints = {n: c for n, c in self._checkpoints.items() if n in kept} | {number: (set(pids), [])}
+        self.wake()
+
+    def on_restart(self, number: int) -> None:
+        """The guest restarts from checkpoint ``number``, so its processes must get their signals since then again."""
+        self._queued = list(self._checkpoints[number][1]) if number in self._checkpoints else self._queued
+
+    # -- as the owner of the deputies ------------------------------------------------------------------------------------------
+
+    def root(self) -> DeputyLink | None:
+        """See :class:`mig.agent.children.deputies.Owner`."""
+        return self._deputy.link
+
+    def forward(self, m: ChildSignal) -> None:
+        """Send a signal to the keeper, or queue it while the guest is being moved, stored or restarted."""
+        if self._is_shutdown(m.sig):
+            return
+        without_sender = ChildSignal(pid=m.pid, sig=m.sig)
+        for pids, signals in self._checkpoints.values():
+            if m.pid in pids:
+                signals.append(without_sender)
+        self._queued.append(m if self._guest.life.can_signal else without_sender)
+        self.flush()
+        self._due.set()
+
+    def flush(self) -> None:
+        """Send the queued signals, if they can be delivered now."""
+        if self._guest.life.can_signal and self._guest.life.epoch in self._scanning_epochs:
+            for m in self._queued:
+                self._keepers.send(m)
+            self._queued.clear()
+
+    def report(self, problem: str) -> None:
+        """Make a problem an event, once."""
+        if problem not in self._reported:
+            self._reported.add(problem)
+            self._guest.emit("error", "failed", error=f"{self._guest.name}: {problem}")

@@ -1,0 +1,296 @@
+"""The child deputies of one guest: creates, updates and ends them so that they match the latest process scan."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable
+from typing import Protocol
+
+from mig import timeouts
+from mig.agent.children import spawn
+from mig.agent.deputy_link import DeputyLink
+from mig.deputy import link
+from mig.deputy.convert import Deputy
+from mig.kernel import procfs
+from mig.messages.children import ChildSignal, Process
+
+log = logging.getLogger(__name__)
+
+MAX_DEPUTIES = 4096
+_BUSY_PID_S = 2.0
+"""How long a PID may be occupied at home, by an exiting process for example, before it counts as another's."""
+_RETRY_S = 10.0
+
+
+class Owner(Protocol):
+    """What the deputies need of their guest."""
+
+    def root(self) -> DeputyLink | None:
+        """Return the root's deputy, while there is one."""
+
+    def forward(self, m: ChildSignal) -> None:
+        """Pass a signal on to the guest."""
+
+    def report(self, problem: str) -> None:
+        """Tell the user of a problem."""
+
+
+class _Child:
+    """One child deputy, and the process as it shows it."""
+
+    def __init__(self, process: Process, deputy: DeputyLink) -> None:
+        self.process, self.deputy, self.pid = process, deputy, deputy.deputy.pid
+        self.last_report: Process | None = None
+        self.awaits_group = False
+        """Whether the process has joined a group that does not exist at home yet."""
+        self.is_stopped = False
+        """Whether the guest's process is known or was told to be stopped. A deputy that is stopped otherwise has received a SIGSTOP."""
+
+
+class ChildDeputies:
+    """The child deputies of one guest. ``processes`` is the latest scan, by PID in the cell; ``root`` describes the root."""
+
+    def __init__(self, owner: Owner) -> None:
+        self.processes: dict[int, Process] = {}
+        self.root: Process | None = None
+        self._owner = owner
+        self._children: dict[int, _Child] = {}
+        self._ending: set[DeputyLink] = set()
+        self._killed: set[int] = set()
+        """Processes whose deputy was killed, and which the scan still lists."""
+        self._blocked_since: dict[int, float] = {}
+        self._retry_at: dict[int, float] = {}
+        self._root_ids = (0, 0)
+        """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
+
+    def missing(self) -> set[int]:
+        """Return the processes whose PID no deputy occupies."""
+        return {pid for pid in self.processes if pid not in self._children or self._children[pid].pid != pid}
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a process is about to get a deputy."""
+        return bool(self.processes.keys() - self._children.keys() - self._killed - self._retry_at.keys())
+
+    def shown(self) -> list[tuple[int, str]]:
+        """Return the PID and name of each deputy."""
+        return sorted((child.pid, os.fsdecode(child.process.comm[:15])) for child in self._children.values())
+
+    def covered(self) -> list[int]:
+        """Return the processes whose deputy is in the right process group."""
+        found = []
+        for pid, child in self._children.items():
+            with contextlib.suppress(ProcessLookupError):
+                if os.getpgid(child.pid) == self._group_at_home(child.process):
+                    found.append(pid)
+        return sorted(found)
+
+    def forget_kills(self) -> None:
+        """The guest was restarted or has moved: a process that is listed again is alive."""
+        self._killed.clear()
+
+    # -- following the scan ----------------------------------------------------------------------------------------------------
+
+    async def update(self) -> None:
+        """Make one pass. What cannot be done now, because a parent is stopped for example, is left to a later one."""
+        self._killed &= self.processes.keys()
+        for waiting in (self._blocked_since, self._retry_at):
+            for pid in waiting.keys() - self.processes.keys():
+                del waiting[pid]
+        for pid in self._children.keys() & self.processes.keys():
+            self._follow(self._children[pid], self.processes[pid])
+        tried: set[int] = set()
+        for pid in list(self.processes):
+            for ancestor in self._lineage(pid, tried):
+                await self._create(ancestor)
+        for pid, child in list(self._children.items()):
+            if pid in self.processes:
+                self._mirror_stop(child, self.processes[pid])
+            else:
+                self._end(self._children.pop(pid).deputy)
+
+    def _lineage(self, pid: int, tried: set[int]) -> list[Process]:
+        """Return ``pid`` and those of its ancestors that need a deputy and are not in ``tried``, oldest first."""
+        line = []
+        while pid in self.processes and pid not in self._children and pid not in tried and pid not in self._killed:
+            tried.add(pid)
+            line.append(self.processes[pid])
+            pid = line[-1].ppid
+        return line[::-1]
+
+    def _follow(self, child: _Child, now: Process) -> None:
+        before, child.process = child.process, now
+        if (now.comm, now.args) != (before.comm, before.args):
+            child.deputy.rename(link.name_packet(now.comm, now.args))
+        group = self._group_at_home(now)
+        if now.sid != before.sid:
+            child.deputy.join_group(spawn.NEW_SESSION)
+        elif now.pgid != before.pgid or (child.awaits_group and _group_exists(group)):
+            child.awaits_group = group != child.pid and not _group_exists(group)
+            child.deputy.join_group(group)
+
+    def _mirror_stop(self, child: _Child, now: Process) -> None:
+        is_news, child.last_report = now is not child.last_report, now
+        if is_news and now.stopped != child.is_stopped:
+            child.deputy.drain()
+            child.is_stopped = now.stopped
+            child.deputy.kill(signal.SIGSTOP if now.stopped else signal.SIGCONT)
+        elif not child.is_stopped and procfs.state(child.pid) == "T":  # SIGSTOP cannot be caught
+            child.deputy.drain()
+            child.is_stopped = True
+            self._owner.forward(ChildSignal(pid=now.pid, sig=int(signal.SIGSTOP)))
+
+    # -- creating --------------------------------------------------------------------------------------------------------------
+
+    async def _create(self, p: Process) -> None:
+        now = time.monotonic()
+        if p.pid not in self.processes or now < self._retry_at.get(p.pid, 0) or self._is_waiting_for_parent(p):
+            return
+        if len(self._children) >= MAX_DEPUTIES:
+            self._owner.report(f"only {MAX_DEPUTIES} of its processes are shown at home")
+            return
+        state = procfs.state(p.pid)
+        is_taken = state is not None or _group_exists(p.pid)
+        if state == "Z" or (is_taken and now - self._blocked_since.setdefault(p.pid, now) < _BUSY_PID_S * timeouts.factor()):
+            return
+        try:
+            made = await self._spawn(p, 0 if is_taken else p.pid)
+        except (TimeoutError, ProcessLookupError):  # the creator is frozen, or has just exited
+            return
+        except OSError as e:
+            self._retry_at[p.pid] = now + _RETRY_S
+            log.warning("process %d has no deputy: %s", p.pid, e)
+            self._owner.report(f"some of its processes are not shown at home, and cannot be signalled there: {e}")
+            return
+        if made is None:
+            return
+        if is_taken:
+            self._owner.report(f"another process at home has the PID of its child {p.pid}, which is shown as {made.pid}")
+        with contextlib.suppress(ProcessLookupError):
+            deputy = self._link(made, lambda s: self._on_signal(p.pid, s), lambda d: self._on_exit(p.pid, d))
+            self._children[p.pid] = _Child(p, deputy)
+
+    def _is_waiting_for_parent(self, p: Process) -> bool:
+        lacks_deputy = p.ppid in self.processes and p.ppid not in self._children
+        return lacks_deputy and p.ppid not in self._killed and p.ppid not in self._retry_at
+
+    async def _spawn(self, p: Process, pid: int) -> Deputy | None:
+        """Create the deputy of ``p`` with ``pid``; None if the deputy that must create it is stopped."""
+        root = self._owner.root()
+        if root is not None:
+            self._root_ids = os.getpgid(root.deputy.pid), os.getsid(root.deputy.pid)
+        parent = self._children[p.ppid].deputy if p.ppid in self._children else root if self.root and p.ppid == self.root.pid else None
+        sessions = [(c.deputy, c.process.sid) for c in self._children.values()]
+        if root is not None and self.root is not None:
+            sessions.insert(0, (root, self.root.sid))
+        if not sessions:
+            return None
+        suitable = [deputy for deputy, sid in sessions if p.sid in (sid, p.pid)]
+        creator = parent if parent is not None and parent in suitable else (suitable or [sessions[0][0]])[0]
+        owner = procfs.status(sessions[0][0].deputy.pid).uids[0]
+        pgid = spawn.NEW_SESSION if p.sid == p.pid else 0 if p.pgid == p.pid else self._group_at_home(p)
+        request = spawn.Request(pid, pgid, owner or p.uid, link.name_packet(p.comm, p.args))
+        beside = creator.deputy.pid
+        if not spawn.can_fork(beside):
+            return await spawn.by_agent(beside, request)
+        if procfs.state(beside) == "T":
+            return None
+        try:
+            async with contextlib.AsyncExitStack() as leaders:
+                if not suitable:
+                    creator = await self._exited_leader(leaders, creator, request._replace(pid=p.sid, pgid=spawn.NEW_SESSION)) or creator
+                if pgid > 0 and not _group_exists(pgid):
+                    await self._exited_leader(leaders, creator, request._replace(pid=pgid, pgid=0))
+                return await spawn.by_deputy(creator, request, as_child=creator is parent)
+        except (TimeoutError, ProcessLookupError):
+            raise
+        except OSError as e:
+            log.warning("the deputy %d cannot create one for process %d: %s", beside, p.pid, e)
+            made = await spawn.by_agent(beside, request)
+            self._owner.report(f"some of its processes are shown at home without their parent and process group: {e}")
+            return made
+
+    async def _exited_leader(self, stack: contextlib.AsyncExitStack, creator: DeputyLink, request: spawn.Request) -> DeputyLink | None:
+        """Recreate the leader of a session or group until ``stack`` closes: only the process with its ID can found one."""
+        if (outdated := self._children.get(request.pid)) is not None:  # it has exited or changed since the previous scan
+            outdated.deputy.join_group(request.pgid)
+            async with asyncio.timeout(timeouts.DEPUTY()):
+                while not _group_exists(outdated.pid) and procfs.stat(outdated.pid).state != "T":
+                    await asyncio.sleep(0.001)
+            return outdated.deputy
+        state = procfs.state(request.pid)
+        if state == "Z" or any(deputy.deputy.pid == request.pid for deputy in self._ending):
+            raise ProcessLookupError("the leader's previous deputy is exiting")
+        if request.pid <= 1 or state is not None or _group_exists(request.pid):
+            return None
+        leader = self._link(await spawn.by_deputy(creator, request, as_child=False), lambda _: None, self._ending.discard)
+        stack.callback(self._end, leader)
+        return leader
+
+    def _link(self, made: Deputy, on_signal: Callable[[link.Signal], None], on_exit: Callable[[DeputyLink], None]) -> DeputyLink:
+        def exited() -> None:
+            deputy.drain()
+            deputy.close()
+            on_exit(deputy)
+
+        try:
+            deputy = DeputyLink(made, on_signal, exited)
+        except OSError:
+            made.sock.close()
+            raise
+        return deputy
+
+    def _group_at_home(self, p: Process) -> int:
+        if self.root is not None and p.pgid == self.root.pgid:
+            return self._root_ids[0]
+        return self._children[p.pgid].pid if p.pgid in self._children else p.pgid
+
+    # -- signals and exits -----------------------------------------------------------------------------------------------------
+
+    def _on_signal(self, pid: int, s: link.Signal) -> None:
+        if (child := self._children.get(pid)) is None or (s.code == link.SI_USER and s.pid == os.getpid()):
+            return
+        if s.sig == signal.SIGCONT:
+            child.is_stopped = False
+        # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
+        if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
+            self._owner.forward(ChildSignal(pid=pid, sig=s.sig, sender=s.pid))
+
+    def _on_exit(self, pid: int, deputy: DeputyLink) -> None:
+        self._ending.discard(deputy)
+        if pid in self._children and self._children[pid].deputy is deputy:  # not on our order, so by SIGKILL
+            del self._children[pid]
+            self._killed.add(pid)
+            self._owner.forward(ChildSignal(pid=pid, sig=int(signal.SIGKILL)))
+
+    def _end(self, deputy: DeputyLink) -> None:
+        if not deputy.gone.is_set():
+            self._ending.add(deputy)
+            deputy.end(0)
+            if procfs.state(deputy.deputy.pid) == "T":
+                deputy.kill(signal.SIGKILL)
+
+    async def end_all(self) -> None:
+        """End all deputies, and wait until they have exited."""
+        self.processes = {}
+        while self._children:
+            self._end(self._children.popitem()[1].deputy)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeouts.DEPUTY()):
+                for deputy in list(self._ending):
+                    await deputy.gone.wait()
+        for deputy in list(self._ending):
+            deputy.kill(signal.SIGKILL)
+
+
+def _group_exists(pgid: int) -> bool:
+    try:
+        os.killpg(pgid, 0)
+    except ProcessLookupError:
+        return False
+    return True

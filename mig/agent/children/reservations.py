@@ -1,0 +1,93 @@
+"""The PIDs that home reserves for one guest: the ranges of its cells, and single PIDs that no deputy occupies."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Iterable
+
+from mig.messages.children import AskPids, Pids
+from mig.pids import ranges, registry
+from mig.pids.ranges import PidRange
+
+log = logging.getLogger(__name__)
+
+_RANGES_PER_CELL = 3
+"""How many ranges one keeper can hold, so that a host cannot exhaust home's PIDs."""
+_UNREPORTED = 64
+"""How far a cell's cursor may be ahead of its latest report."""
+_ROOM_TO_FORK = 256
+"""PIDs left free after each that an arriving guest has: it may fork until it is frozen, and then CRIU needs those PIDs too."""
+
+
+class Reservations:
+    """One guest's entry in the node's registry. ``on_failure`` is told if home's own PIDs cannot be kept out of it."""
+
+    def __init__(self, on_failure: Callable[[str], None]) -> None:
+        self._on_failure = on_failure
+        self._ranges: dict[PidRange, int] = {}
+        """The epoch of each range's cell, oldest range first."""
+        self._highest: dict[int, int] = {}
+        """The highest PID that is known to be allocated in a range, by its first PID."""
+        self._used: list[PidRange] = []
+        self._stored: list[PidRange] = []
+        self._lock = asyncio.Lock()
+        self._is_steering = False
+
+    async def allocate(self, epoch: int, m: AskPids) -> Pids:
+        """Reserve a range for the cell of ``epoch``."""
+        async with self._lock:
+            held = sum(e == epoch for e in self._ranges.values())
+            if held >= _RANGES_PER_CELL:
+                return Pids(why_not="its cell has enough ranges")
+            avoid = [PidRange(p, p + _ROOM_TO_FORK) for p in m.avoid]
+            try:
+                found = await asyncio.to_thread(registry.allocate, m.limit, avoid, busy=held > 0)
+                if found is not None:
+                    self._ranges[found] = epoch
+                    self._stored.append(found)
+                    self._steer()
+            except (OSError, RuntimeError) as e:  # RuntimeError: no thread can be started
+                return Pids(why_not=str(e))
+        if found is None:
+            return Pids(why_not=f"no {ranges.MIN_SIZE} consecutive PIDs are free; on all nodes, run: sysctl kernel.pid_max=4194304")
+        return Pids(first=found.first, last=found.last)
+
+    def _steer(self) -> None:
+        if self._is_steering:
+            return
+        try:
+            cursor = registry.open_cursor()
+        except OSError as e:
+            self._on_failure(f"processes at home may get the PIDs of its children: cannot write {registry.CURSOR}: {e.strerror}")
+        else:
+            threading.Thread(target=registry.steer_cursor, args=(cursor,), name="pid-cursor", daemon=True).start()
+        self._is_steering = True
+
+    def advance(self, epoch: int, first: int, highest: int) -> None:
+        """Note that the cell of ``epoch`` allocates from the range at ``first``, and release the ranges that it has left behind."""
+        self._highest[first] = highest
+        for r, its_epoch in list(self._ranges.items()):
+            if r.first == first:
+                break
+            if its_epoch <= epoch:
+                self._release(r)
+
+    def release(self, is_gone: Callable[[int], bool]) -> None:
+        """Release the ranges of the epochs whose cells are gone."""
+        for r in [r for r, epoch in self._ranges.items() if is_gone(epoch)]:
+            self._release(r)
+
+    def _release(self, r: PidRange) -> None:
+        del self._ranges[r]
+        self._used.append(PidRange(r.first, max(r.first, min(r.last, self._highest.pop(r.first, r.first) + _UNREPORTED))))
+
+    async def store(self, pids: Iterable[int]) -> None:
+        """Bring the registry up to date; ``pids`` are the single PIDs to hold. Raises ``OSError``."""
+        async with self._lock:
+            held = ranges.merge([*self._ranges, *ranges.singles(pids)])
+            if held != self._stored or self._used:
+                used, self._used = self._used, []
+                await asyncio.to_thread(registry.retain, held, used)
+                self._stored = held

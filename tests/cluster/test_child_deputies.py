@@ -1,0 +1,189 @@
+"""The children of a guest are processes at home: ps shows them, and signals reach them exactly once."""
+
+from __future__ import annotations
+
+import json
+import signal
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import Servant, Shell, migrate, servant
+from tests.support.waiting import PATIENCE
+
+COUNTER = r"""
+def counter(before=''):
+    code = f'''
+import os, signal, sys
+{before}
+signal.pthread_sigmask(signal.SIG_BLOCK, WANTED := [signal.SIGRTMIN, signal.SIGRTMIN + 1])
+print(os.getpid(), flush=True)
+count = 0
+while True:
+    if signal.sigwait(WANTED) == signal.SIGRTMIN:
+        count += 1
+    else:
+        print(count, flush=True)
+'''
+    p = subprocess.Popen(['python3', '-S', '-c', code], stdout=subprocess.PIPE)
+    counters[pid := int(p.stdout.readline())] = p
+    return pid
+counters = {}
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+"""
+"""Children that count SIGRTMIN, which is queued, and print the count at the next real-time signal."""
+
+
+def ps(lab: Any, pid: int, fields: str) -> str:
+    return " ".join(lab.run("n1", ["ps", "-ww", "-o", ",".join(f"{f}=" for f in fields.split()), "-p", str(pid)]).stdout.split())
+
+
+def shown(lab: Any, pid: int, fields: str, expected: str) -> None:
+    lab.wait_for(lambda: ps(lab, pid, fields) == expected, f"ps shows {fields} of {pid} as {expected!r}")
+
+
+def kill(lab: Any, what: str) -> None:
+    lab.run("n1", f"kill {what}", 1000, check=True)
+
+
+def count(lab: Any, s: Servant, pid: int) -> int:
+    kill(lab, f"-RTMIN+1 {pid}")
+    return int(s.ask(f"counters[{pid}].stdout.readline()"))
+
+
+def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(COUNTER)
+        old = s.ask("counter()")
+        group, session = s.ask("os.getpgid(0), os.getsid(0)")
+        s.move("n2")
+        assert ps(lab, old, "ppid comm") == f"{s.pid} python3", "it is there when migrate returns"
+        new = s.ask("counter()")
+        for number, to in enumerate(("n3", "home", ""), 1):
+            for pid in (old, new):
+                shown(lab, pid, "ppid pgid sid uid comm", f"{s.pid} {group} {session} 1000 python3")
+            kill(lab, f"-RTMIN {old}")
+            kill(lab, f"-RTMIN -- -{group}")
+            assert (count(lab, s, old), count(lab, s, new)) == (2 * number, number)
+            if to:
+                s.move(to)
+        assert s.ask("len(list(iter(lambda: signal.sigtimedwait([signal.SIGRTMIN], 0), None)))") == 3
+        assert "CapPrm:\t0000000000000000" in lab.path("n1", f"/proc/{new}/status").read_text()
+        kill(lab, f"-TERM {old}")
+        kill(lab, f"-KILL {new}")
+        assert s.ask("[p.wait() for p in counters.values()]") == [-15, -9]
+        lab.wait_for(lambda: lab.children("n1", s.pid) == [], "their deputies are gone")
+        assert not lab.events("n1", kind="error", pid=s.pid)
+
+
+def test_a_deputy_follows_exec_and_stops_and_is_listed(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        child = s.ask("(p := subprocess.Popen(['sh', '-c', 'read x; exec sleep 600'], stdin=subprocess.PIPE)).pid")
+        shown(lab, child, "args", "sh -c read x; exec sleep 600")
+        s.do("p.stdin.close()")
+        shown(lab, child, "comm args", "sleep sleep 600")
+
+        def listed() -> list[tuple[str, str, int]]:
+            rows = json.loads(lab.run("n1", "mosps --json", 1000).stdout)
+            return [(r["comm"], r["where"], r["root"]) for r in rows if r["pid"] == child]
+
+        lab.wait_for(lambda: listed() == [("sleep", "n2", s.pid)], "mosps lists it")
+        assert f"migrate {s.pid}" in lab.run("n1", f"migrate {child} n3", 1000).stderr
+        kill(lab, f"-STOP {child}")
+        assert s.ask("os.waitid(os.P_PID, p.pid, os.WSTOPPED).si_status") == signal.SIGSTOP
+        kill(lab, f"-CONT {child}")
+        assert s.ask("os.waitid(os.P_PID, p.pid, os.WCONTINUED).si_status") == signal.SIGCONT
+        for sig, state in (("SIGSTOP", "T"), ("SIGCONT", "S"), ("SIGSTOP", "T")):
+            s.do(f"p.send_signal(signal.{sig})")
+            shown(lab, child, "state", state)
+        s.do("p.kill(); p.wait()")
+        shown(lab, child, "pid", "")
+
+
+@pytest.mark.thorough
+def test_groups_and_sessions_are_those_of_the_guest(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(COUNTER)
+        session = s.ask("os.getsid(0)")
+        s.move("n2")
+        leader = s.ask("counter('os.setpgid(0, 0)')")
+        member = s.ask(f"counter('os.setpgid(0, {leader})')")
+        alone = s.ask("counter('os.setsid()')")
+        daemon = s.ask("counter('os.setsid(); os.fork() and os._exit(0)')")
+        shown(lab, leader, "ppid pgid sid", f"{s.pid} {leader} {session}")
+        shown(lab, member, "ppid pgid sid", f"{s.pid} {leader} {session}")
+        shown(lab, alone, "ppid pgid sid", f"{s.pid} {alone} {alone}")
+        exited = s.ask(f"counters[{daemon}].pid")
+        shown(lab, daemon, "pgid sid", f"{exited} {exited}")
+        kill(lab, f"-RTMIN -- -{leader} -{exited}")
+        assert [count(lab, s, pid) for pid in (leader, member, alone, daemon)] == [1, 1, 0, 1]
+    for pid in (leader, member, alone, daemon):
+        shown(lab, pid, "pid", "")
+
+
+@pytest.mark.thorough
+def test_the_terminal_signals_each_process_once(lab: Any) -> None:
+    shell = Shell(lab)
+    child = "trap 'echo caught' INT; echo pid $$; while :; do sleep 600 & wait; done"
+    lab.run("n1", ["tee", "/tmp/catcher"], 1000, input=child, check=True)
+    pid = shell.start("bash -c 'trap : INT; bash catcher; true'")
+    root = int(ps(lab, pid, "ppid"))
+    migrate(lab, root, "n2")
+    shown(lab, pid, "tty pgid", f"{ps(lab, root, 'tty')} {root}")
+    shell.c.sendintr()
+    shell.expect("caught")
+    shell.c.sendcontrol("z")
+    assert "caught" not in shell.prompt()
+    shown(lab, pid, "state", "T")
+    shell.type("fg")
+    shown(lab, pid, "state", "S")
+    kill(lab, f"-- -{root}")
+    assert "caught" not in shell.prompt()
+    lab.wait_for(lambda: not lab.run("n1", f"pgrep -g {root}").stdout, "nothing is left")
+
+
+@pytest.mark.thorough
+def test_children_of_a_sandboxed_guest_keep_their_pids(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(COUNTER)
+        assert s.ask("ctypes.CDLL(None).prctl(38, 1, 0, 0, 0)") == 0  # PR_SET_NO_NEW_PRIVS
+        s.move("n2")
+        child = s.ask("counter()")
+        shown(lab, child, "uid comm", "1000 python3")
+        assert ps(lab, child, "cgroup") == ps(lab, s.pid, "cgroup")
+        assert lab.run("n1", f"cat /proc/{child}/environ", 1000).returncode, "the user cannot trace it"
+        kill(lab, f"-RTMIN {child}")
+        assert count(lab, s, child) == 1
+
+
+@pytest.mark.thorough
+def test_a_child_is_signalled_while_its_memory_is_still_at_home(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(COUNTER)
+        big, small = s.ask("counter('big = os.urandom(64 << 20)')"), s.ask("counter()")
+        (point := lab.path("n2", "/run/mig/faults/mid_postcopy")).write_text("hang")
+        migrate(lab, s.pid, "n2", mode="post-copy")
+        lab.wait_for(point.with_suffix(".hit").exists, "memory is on its way")
+        kill(lab, f"-RTMIN {small}")
+        kill(lab, f"-TERM {big}")
+        point.unlink()
+        assert s.ask(f"counters[{big}].wait()") == -15
+        lab.wait_for(lambda: lab.children("n1", s.pid) == [small] and "deputy" in str(lab.path("n1", f"/proc/{small}/exe").readlink()))
+        assert count(lab, s, small) == 1
+
+
+@pytest.mark.thorough
+def test_deputies_match_the_guest_again_after_a_restart(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(COUNTER)
+        s.move("n2")
+        kept = s.ask("counter()")
+        lab.ask("n1", "save", wait=PATIENCE, pid=s.pid)
+        shown(lab, kept, "comm", "python3")
+        started = ps(lab, kept, "lstart")
+        kill(lab, f"-RTMIN {kept}")
+        lab.run("n2", "kill -KILL $(pgrep -x mig-keeper)", check=True)
+        lab.wait_for(lambda: lab.events("n1", kind="move", pid=s.pid, was="stored", outcome="arrived"), "a restart")
+        assert count(lab, s, kept) == 1
+        assert ps(lab, kept, "lstart") == started
