@@ -20,6 +20,7 @@ from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, SharedMappings
 from mig.homefs.coherence.writeback_errors import WritebackErrors
+from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.handover import GuestLocks
@@ -91,6 +92,7 @@ class Mount:
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
         self._access_layer, self._access_log = AccessLogLayer(self.nodes, server.access_log), server.access_log
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
+        self._copies = CopyLayer(self.operations, self._positions.is_bound)
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
         self.nodes.own_pipes = server.own_pipes
@@ -105,7 +107,7 @@ class Mount:
     def switch(self, *, notes: bool) -> None:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
-        self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self.operations.table)))
+        self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
@@ -213,6 +215,7 @@ class Mount:
 
     def shut_down(self) -> None:
         """Shut down all connections, which makes their threads exit."""
+        self._copies.stop()
         for s in list(self.sockets):
             try:
                 s.shutdown(socket.SHUT_RDWR)
@@ -221,6 +224,7 @@ class Mount:
 
     def close(self) -> None:
         """Release locks, open files and nodes."""
+        self._copies.close()
         self._positions.close()
         self.locks.close()
         self.proxies.close()

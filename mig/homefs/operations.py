@@ -469,7 +469,7 @@ class Operations:
 
 AS_GUEST = frozenset((
     p.LOOKUP, p.SETATTR, p.SYMLINK, p.MKNOD, p.MKDIR, p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.LINK, p.OPEN, p.CREATE, p.WRITE, p.ACCESS,
-    p.OPENDIR, p.READDIRPLUS, p.SETXATTR, p.GETXATTR, p.LISTXATTR, p.REMOVEXATTR, p.FALLOCATE,
+    p.OPENDIR, p.READDIRPLUS, p.SETXATTR, p.GETXATTR, p.LISTXATTR, p.REMOVEXATTR, p.FALLOCATE, p.COPY_FILE_RANGE,
 ))  # fmt: skip
 """Opcodes served with the guest's credentials.  WRITE is among them so that home's kernel clears set-id bits and counts quotas."""
 IN_ORDER = frozenset((

@@ -13,6 +13,8 @@ MAX_WRITE = 1 << 20
 """Bytes of data in one READ or WRITE; 256 pages is what the kernel allows by default."""
 MAX_MESSAGE = MAX_WRITE + 65536
 """Maximum length of a message in bytes, including headers and names."""
+MAX_COPY = 0x7FFFF000
+"""Bytes that one COPY_FILE_RANGE copies at most: the kernel's MAX_RW_COUNT."""
 
 LENGTH_AND_OPCODE = Struct("=II")  # how IN_HEADER begins
 IN_HEADER = Struct("=IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen, padding
@@ -46,6 +48,7 @@ XATTR_OUT = Struct("=II")  # size, padding
 LSEEK_IN = Struct("=QQI")  # fh, offset, whence
 LSEEK_OUT = Struct("=Q")
 FALLOCATE_IN = Struct("=QQQI")  # fh, offset, length, mode
+COPY_FILE_RANGE_IN = Struct("=7Q")  # fh_in, off_in, nodeid_out, fh_out, off_out, len, flags
 FORGET_ONE = Struct("=QQ")  # nodeid, nlookup
 INVAL_INODE_OUT = Struct("=Qqq")  # nodeid, off, len; off < 0: attributes only
 INVAL_ENTRY_OUT = Struct("=QII")  # parent, namelen, flags; then the name and a zero byte
@@ -57,7 +60,7 @@ LOOKUP, FORGET, GETATTR, SETATTR, READLINK, SYMLINK = range(1, 7)
 MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, OPEN, READ, WRITE, STATFS, RELEASE = range(8, 19)
 FSYNC, SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR, FLUSH, INIT, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR = range(20, 31)
 GETLK, SETLK, SETLKW, ACCESS, CREATE, INTERRUPT, BMAP, DESTROY, IOCTL, POLL, NOTIFY_REPLY, BATCH_FORGET = range(31, 43)
-FALLOCATE, READDIRPLUS, RENAME2, LSEEK = range(43, 47)
+FALLOCATE, READDIRPLUS, RENAME2, LSEEK, COPY_FILE_RANGE = range(43, 48)
 
 # INIT flags that we use; those from 32 on travel in flags2
 ASYNC_READ = 1 << 0

@@ -75,6 +75,19 @@ def test_no_line_of_output_is_lost(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_copy_file_range_writes_at_the_shared_position(lab: Any) -> None:
+    with pair(lab, "os.O_WRONLY") as (p, path):
+        p.parent.do(f"open({path + '.in'!r}, 'w').write('copy ')")
+        p.move("n2")
+        for _ in range(2):
+            p.here("os.write(FD, b'home ')")
+            assert p.there(f"os.copy_file_range(os.open({path + '.in'!r}, os.O_RDONLY), FD, 100)") == 5
+        p.end()
+        p.parent.do(f"os.unlink({path + '.in'!r})")
+        assert file_text(lab, path) == "home copy home copy "
+
+
+@pytest.mark.thorough
 def test_input_is_read_once_and_pread_leaves_the_position_alone(lab: Any) -> None:
     with pair(lab, "os.O_RDONLY", "".join(f"{i:03}\n" for i in range(100))) as (p, _):
         got = []

@@ -141,6 +141,10 @@ class LockTable:
         if waiter is not None:
             waiter.cancel()
 
+    def is_interrupted(self, unique: int) -> bool:
+        """Return whether an INTERRUPT has arrived for the request ``unique``, which does not wait for a lock."""
+        return unique in self._early
+
     def test(self, node: int, body: memoryview) -> bytes:
         """Answer GETLK with the conflicting lock.  A PID of home is meaningless on the host and is reported as 0."""
         fh, owner, start, end, kind, pid, _, _ = p.LK_IN.unpack_from(body)

@@ -199,6 +199,10 @@ class SharedPositions:
         with self._lock:
             self._closed = True
 
+    def is_bound(self, fh: int) -> bool:
+        """Return whether the file handle ``fh`` uses the position of a description at home."""
+        return fh in self._cursors
+
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with wrapped READ, WRITE and IOCTL handlers."""
         ioctl: Table = {p.IOCTL: partial(self._ioctl, inner=table[p.IOCTL])}
