@@ -56,6 +56,7 @@ from omdiscd.owner import admin_orders, shutdown
 from omdiscd.owner.admin_orders import AdminOrders
 from omdiscd.owner.blocks import Blocks
 from omdiscd.owner.owner import Owner
+from omdiscd.owner.queue_blocks import QueueBlocks
 from omdiscd.reload import Reloader
 from omdiscd.requests import ops
 from omdiscd.requests.checkpoints import CheckpointOperations
@@ -137,7 +138,8 @@ class Daemon:
         self.balancer.shares.guest_weight = self.owner.share.unit
         self.admin = AdminOrders(config, self.blocks, self.evictor, self.events, self.me, self.peers.coming)
         self.peers.steer = RemoteAdmin(self.admin, self.discovery.nodes).serve
-        owner_ops = OwnerOperations(self.owner, self.evictor, self.admin, self._keep_home)
+        self.queues = QueueBlocks(self.blocks, self.evictor, self.events, self.me().name)
+        owner_ops = OwnerOperations(self.owner, self.evictor, self.admin, self.queues, self._keep_home)
         self.peers.invitations = Invitations(self.me, lambda: seal.keys if cluster else [])
         self.results = ResultFetcher(self.events)
         saved = CheckpointOperations(self.mover, self.spawner, self.jobs, self.guards, self.results, operations.subject)
@@ -176,6 +178,7 @@ class Daemon:
         self.jobs.load()
         self.guests.look()
         self.blocks.set(ADMINISTRATOR, self.me().why_not)  # blocked before, or by the configuration
+        self.queues.apply()
         try:
             self.owner.start()
         except OSError as e:

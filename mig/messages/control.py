@@ -481,6 +481,25 @@ class Expel(Message, op="expel", by="a tool", answered=(Gone, Left)):
 
 
 @record(frozen=True, kw_only=True)
+class ExpelFor(Message, op="expel for", by="a tool", answered=(Gone, Left)):
+    """Set a named block on this node, and send all guests away.
+
+    It is not a field of ``expel``, because an older omdiscd would ignore the name and set the administrator's block.
+    """
+
+    name: str = ""
+    fast: bool = False
+    """Whether to send all guests home at once."""
+
+
+@record(frozen=True, kw_only=True)
+class NoblockFor(Message, op="noblock for", by="a tool", answered=(Opened,)):
+    """Lift a named block of this node."""
+
+    name: str = ""
+
+
+@record(frozen=True, kw_only=True)
 class Bring(Message, op="bring", by="a tool", answered=(CameHome, Left)):
     """Bring back all guests whose home is this node."""
 

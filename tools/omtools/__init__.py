@@ -1,4 +1,4 @@
-"""The user's commands: ``migrate``, ``mosrun``, ``mosps``, ``mosctl``, ``mosmon``, ``mospam`` and ``moslab``.
+"""The user's commands: ``migrate``, ``mosrun``, ``mosps``, ``mosctl``, ``mosmon``, ``mospam``, ``mosbatch`` and ``moslab``.
 
 Most are thin clients of the local omdiscd, and import modules lazily to start fast. Read ``migrate.py`` first for a typical command,
 then ``client.py`` (the control socket) and ``output.py`` (errors, JSON and tables). ``mosctl.py`` registers its verbs, the larger of

@@ -64,7 +64,8 @@ def parser() -> argparse.ArgumentParser:
     verb("getfree", _getfree, "print a node's unused memory in bytes, not counting caches; -1 if unknown", node)
     verb("getutil", _getutil, "print a node's utilizability: per cent of the last 10 s not lost to waiting for memory", node)
     verb("block", _block, "make a node refuse new guests; its current guests stay", node)
-    verb("noblock", _noblock, "let a node accept guests again", node)
+    named = ("--for", {"metavar": "NAME", "dest": "name", "help": "lift only the block that expel --for NAME has set on this node"})
+    verb("noblock", _noblock, "let a node accept guests again", node, named)
     verb("lock", _lock, "keep the balancer from moving a process; migrate still moves it", pid)
     verb("unlock", _unlock, "let the balancer move a process again", pid)
     mosctl_economy.add_verbs(verb)
@@ -199,13 +200,14 @@ def _block(a: argparse.Namespace) -> int:
 
 
 def _noblock(a: argparse.Namespace) -> int:
-    answer = _call("noblock", **_node_argument(a))
+    answer = _call("noblock", **_node_argument(a)) if a.name is None else _call("noblock for", name=mosctl_pool.block_name(a))
     if a.json:
         output.print_json({"accepting": answer.get("accepting", True), "why_not": answer.get("why_not", "")})
     else:
         where = a.node or "this node"
         open_ = answer.get("accepting", True)
-        print(f"guests may come to {where}" if open_ else f"{where} is not blocked any more, but {answer['why_not']}")
+        lifted = f"{where} is not blocked {f'for {a.name} ' if a.name else ''}any more"
+        print(f"guests may come to {where}" if open_ else f"{lifted}, but {answer['why_not']}")
     return 0
 
 

@@ -34,6 +34,7 @@ def add_verbs(verb: Add) -> None:
         "expel", _expel, "block a node, evict its guests, and wait until all have left",
         ("node", {"metavar": "NODE", "nargs": "?", "help": "a node's name, id or address (default: this node)"}),
         ("--fast", {"action": "store_true", "help": "send all guests straight home, for a machine that is about to go down"}),
+        ("--for", {"metavar": "NAME", "dest": "name", "help": "set a separate block on this node, which only noblock --for NAME lifts"}),
     )  # fmt: skip
     verb("bring", _bring, "bring all guests whose home is this node back home, and wait for them")
     verb(
@@ -121,7 +122,7 @@ def _follow(op: str, words: Callable[[dict[str, Any]], str], left_behind: str, *
     if json:
         output.print_json({"moved": moved, "guests": items})
     else:
-        print(f"{moved} guest{'' if moved == 1 else 's'} {'left' if op == 'expel' else 'came home'}")
+        print(f"{moved} guest{'' if moved == 1 else 's'} {'left' if op != 'bring' else 'came home'}")
     return 0
 
 
@@ -131,9 +132,19 @@ def _expel(a: argparse.Namespace) -> int:
         where = gone.get(i["outcome"]) or f"is frozen: {'; '.join(i['reasons'])}"
         return f"{i['pid']} ({i['comm']}) of {i['home']} {where}"
 
+    if a.name is not None:
+        left = f"the node stays blocked and keeps evicting its guests; `mosctl noblock --for {a.name}` ends that"
+        return _follow("expel for", words, left, json=a.json, fast=a.fast, name=block_name(a))
     where, there = (a.node, f" {a.node}") if a.node else ("the node", "")
     left = f"{where} stays blocked and keeps evicting its guests; `mosctl noblock{there}` ends that"
     return _follow("expel", words, left, json=a.json, fast=a.fast, **({"node": a.node} if a.node else {}))
+
+
+def block_name(a: argparse.Namespace) -> str:
+    """Return the argument of ``--for``. Raises :class:`BadInput` if a node was named too."""
+    if a.node:
+        raise BadInput("--for applies only to the node on which it is run; nothing was done", hint=f"run it on {a.node}, without a node")
+    return str(a.name)
 
 
 def _bring(a: argparse.Namespace) -> int:

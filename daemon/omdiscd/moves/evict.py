@@ -50,7 +50,7 @@ _SETTLE = 3.0
 """Seconds to wait, after a failed move, for the keeper to report that its guest runs again."""
 RETRIED = 15.0
 """Seconds for which a shutdown waits for a guest whose moves fail: the obstacle may be a short-lived child or connection."""
-ADMINISTRATOR, SHUTDOWN = "administrator", "shutdown"
+ADMINISTRATOR, SHUTDOWN, QUEUE = "administrator", "shutdown", "queue"
 _IN_TRANSITION = ("moving", "in-doubt", "settling", "holding")
 
 Listener = Callable[[Gone], None]
@@ -167,7 +167,7 @@ class Evictor:
             try:
                 subject = self.mover.subject(state.host_pid)
                 # a lock or a list of nodes keeps it from going just anywhere, never from going home
-                memory = LEAVING if store or self.wanted.keys() & {ADMINISTRATOR, SHUTDOWN} else "auto"
+                memory = LEAVING if store or self.wanted.keys() & {ADMINISTRATOR, SHUTDOWN, QUEUE} else "auto"
                 reason = f"{why}; {'; '.join(failures)}: it is stored" if store else why
                 await self.mover.move(subject, to, reason=reason, auto=to.name != state.home, memory=memory, store=store)
             except BadInput as e:

@@ -101,13 +101,17 @@ class AdminOrders:
         The block and the eviction continue if the caller stops waiting. Raises :class:`CannotMove` if guests stay frozen because no node
         took them.
         """
+        self.block(by, ", who expels all guests")
+        self.evictor.start(ADMINISTRATOR, f"{f'root of {by}' if by else _HERE} expels all guests", fast=fast)
+        return await self.wait_until_empty(item, f"mosctl noblock {self._me().name}")
+
+    async def wait_until_empty(self, item: Item, reopen: str) -> Left:
+        """Report the eviction that has just been requested, as :meth:`expel` does. ``reopen`` is the command that ends it."""
         news: asyncio.Queue[Gone] = asyncio.Queue()
         self.evictor.listeners.append(news.put_nowait)
         moved = 0
         frozen: dict[int, Gone] = {}
         try:
-            self.block(by, ", who expels all guests")
-            self.evictor.start(ADMINISTRATOR, f"{f'root of {by}' if by else _HERE} expels all guests", fast=fast)
             await item(left=self.evictor.running())
             while (
                 not news.empty()
@@ -132,6 +136,6 @@ class AdminOrders:
             raise CannotMove(
                 f"{moved} guests have left; {len(frozen)} could not and are frozen on {me}; none of their work is lost",
                 reasons=[f"{i['pid']} ({i['comm']}) of {i['home']}: {'; '.join(i['reasons'])}" for i in frozen.values()],
-                hint=f"they leave as soon as a node takes them, or resume there after mosctl noblock {me}",
+                hint=f"they leave as soon as a node takes them, or resume there after {reopen}",
             )
         return {"moved": moved}

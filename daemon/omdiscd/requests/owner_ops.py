@@ -14,6 +14,7 @@ from omdiscd.guests.registry import Link
 from omdiscd.moves.evict import Evictor
 from omdiscd.owner.admin_orders import AdminOrders
 from omdiscd.owner.owner import Owner
+from omdiscd.owner.queue_blocks import QueueBlocks
 from omdiscd.requests import remote_admin
 from omdiscd.requests.control import Call, Handler
 
@@ -24,13 +25,16 @@ _BRINGING = 3
 class OwnerOperations:
     """The handlers for ``mosctl pool``, ``block``, ``noblock``, ``expel`` and ``bring``."""
 
-    def __init__(self, owner: Owner, evictor: Evictor, admin: AdminOrders, keep_home: Callable[[], None]) -> None:
+    def __init__(self, owner: Owner, evictor: Evictor, admin: AdminOrders, queues: QueueBlocks, keep_home: Callable[[], None]) -> None:
         """``keep_home`` turns on openMosix's lstay, so that guests that are brought home do not leave again automatically."""
-        self.owner, self.evictor, self.admin, self._keep_home = owner, evictor, admin, keep_home
+        self.owner, self.evictor, self.admin, self.queues, self._keep_home = owner, evictor, admin, queues, keep_home
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers by op name."""
-        return {"pool": self.pool, "block": self.block, "noblock": self.noblock, "expel": self.expel, "bring": self.bring}
+        return {
+            "pool": self.pool, "block": self.block, "noblock": self.noblock, "expel": self.expel, "bring": self.bring,
+            "expel for": self.expel_for, "noblock for": self.noblock_for,
+        }  # fmt: skip
 
     async def pool(self, call: Call) -> c.InPool:
         """Report this node's membership and sessions. Users other than root see only whether somebody is logged in."""
@@ -61,6 +65,20 @@ class OwnerOperations:
         if (n := self._elsewhere(m.node)) is not None:
             return await remote_admin.ask(n, Steer(do="expel", fast=m.fast), call.item)
         return await self.admin.expel(call.item, fast=m.fast)
+
+    async def expel_for(self, call: Call) -> c.Left:
+        """Set a named block on this node, and wait until its guests have left."""
+        _only_root(call, "expel guests")
+        m = call.read(c.ExpelFor)
+        self.queues.add(m.name, fast=m.fast)
+        return await self.admin.wait_until_empty(call.item, f"mosctl noblock --for {m.name}")
+
+    async def noblock_for(self, call: Call) -> c.Opened:
+        """Lift a named block of this node. All other blocks stay."""
+        _only_root(call, "unblock a node")
+        self.queues.remove(call.read(c.NoblockFor).name)
+        me = self.evictor.targets.me()
+        return {"accepting": me.accepting, "why_not": me.why_not}
 
     def _elsewhere(self, name: str) -> NodeInfo | None:
         """Resolve ``name`` to another node. Return None if it is empty or names this node."""

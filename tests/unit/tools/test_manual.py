@@ -12,6 +12,7 @@ import pytest
 from omdev import manual
 from omdiscd import command
 from omtools import migrate, mosctl, mosmon, mospam, mosps, mosrun
+from omtools.mosbatch import cli as mosbatch
 from omtools.moslab import cli
 
 from mig.config import Config
@@ -67,6 +68,7 @@ TOOLS = {
     "moslab": lambda: cli.parser().format_help() + "".join(help_of_verbs()),
     "omdiscd": lambda: help_of(omdiscd_main),
     "mospam": lambda: help_of(mospam_main),
+    "mosbatch": lambda: "".join(help_of(mosbatch.main, *v) for v in ([], ["exit"])),
 }
 
 

@@ -32,6 +32,7 @@ class Tree:
 TREES = (
     Tree("logins", ("openssh-server", "openssh-client", "pamtester"), ("sshd", "ssh", "ssh-keygen", "pamtester"), "the tests of logins"),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
+    *(Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm", group) for group in ("thorough", "soak")),
     Tree(
         "servers", ("nginx", "postgresql", "python3-psycopg2", "rsync", "curl", "wget", "openmpi-bin", "python3-mpi4py"), (),
         "the tests of real servers and clients", "soak",

@@ -1,0 +1,32 @@
+"""A directory that all nodes of a lab share, as a cluster's nodes share their users' directories."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+SHARED = "/srv/shared"
+_BIND = """
+import ctypes, os, sys
+libc, (source, namespace, target) = ctypes.CDLL(None, use_errno=True), map(os.fsencode, sys.argv[1:])
+OPEN_TREE, MOVE_MOUNT, AT_FDCWD, OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH = 428, 429, -100, 1, 4
+tree = libc.syscall(OPEN_TREE, AT_FDCWD, source, OPEN_TREE_CLONE)
+if tree < 0 or libc.setns(os.open(namespace, os.O_RDONLY), 0):
+    sys.exit(os.strerror(ctypes.get_errno()))
+os.makedirs(target, exist_ok=True)
+if libc.syscall(MOVE_MOUNT, tree, b"", AT_FDCWD, target, MOVE_MOUNT_F_EMPTY_PATH):
+    sys.exit(os.strerror(ctypes.get_errno()))
+"""
+
+
+def share(lab: Any, directory: Path) -> Path:
+    """Create ``directory`` for user 1000, and mount it at :data:`SHARED` in every node until that node goes down."""
+    directory.mkdir()
+    os.chown(directory, 1000, 1000)
+    for node in lab.lab.nodes:
+        namespace = f"/proc/{lab.lab.pid_file(node).read_text().strip()}/ns/mnt"
+        subprocess.run([sys.executable, "-S", "-c", _BIND, directory, namespace, SHARED], check=True)
+    return directory

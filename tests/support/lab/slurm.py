@@ -1,0 +1,100 @@
+"""Debian's Slurm in a lab of three nodes: n1 is the controller, and n2 and n3 run jobs. The settings are those of docs/slurm.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from tests.support.lab.shared_directory import SHARED, share
+
+UNPACKED = Path(sys.prefix, "slurm")
+PAGE = Path(__file__).parents[3] / "docs" / "slurm.md"
+CONFIGURATION = """
+ClusterName=lab
+SlurmctldHost=n1
+SlurmUser=root
+StateSaveLocation=/var/spool/slurmctld
+SlurmdSpoolDir=/var/spool/slurmd
+MailProg=/bin/true
+MpiDefault=none
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
+SlurmdParameters=config_overrides
+MessageTimeout=100
+BatchStartTimeout=180
+KillWait=180
+AuthInfo=cred_expire=5
+NodeName=n[2-3] CPUs=2
+PartitionName=low Nodes=n[2-3] PriorityTier=1 Default=YES
+PartitionName=high Nodes=n[2-3] PriorityTier=2 PreemptMode=OFF
+"""
+# Slurm 22.05 exits on a machine with both versions of cgroups unless it is told which to use.
+CGROUPS = "CgroupPlugin=cgroup/v1\nCgroupAutomount=no\n"
+INSTALL = f"""set -e
+for d in usr lib; do [ ! -d {UNPACKED}/$d ] || cp -rsn {UNPACKED}/$d/. /$d/; done
+ln -sf slurmstepd-wlm /usr/sbin/slurmstepd
+ln -sf {sys.prefix}/bin/mosbatch {sys.prefix}/bin/mosctl /usr/bin/
+getent passwd 1000 >/dev/null || useradd -u 1000 -M user
+for d in /etc/munge /run/munge /var/lib/munge /var/log/munge /etc/slurm /var/spool/slurmd /var/spool/slurmctld; do
+    rm -rf $d; mkdir -m 755 $d
+done
+"""
+
+
+def documented(first_word: str) -> str:
+    """Return the block of docs/slurm.md that begins with ``first_word``."""
+    (block,) = [b for b in re.findall(r"^```\w*\n(.*?)^```", PAGE.read_text(), re.M | re.S) if b.startswith(first_word)]
+    return str(block)
+
+
+class Slurm:
+    """A running cluster. ``shared`` is the machine's path of the directory in which jobs start; ``more`` is added to slurm.conf."""
+
+    def __init__(self, lab: Any, directory: Path, more: str = "") -> None:
+        assert UNPACKED.is_dir(), "run: sh tools/omdev/setup/bootstrap.sh test thorough"
+        self.lab, self.shared = lab, share(lab, directory)
+        key = os.urandom(128)
+        for node in ("n1", "n2", "n3"):
+            lab.run(node, INSTALL, check=True)
+            lab.path(node, "/etc/slurm/slurm.conf").write_text(CONFIGURATION + documented("Prolog=") + more)
+            lab.path(node, "/etc/slurm/cgroup.conf").write_text(CGROUPS)
+            lab.run(node, "umask 077; cat >/etc/munge/munge.key", input=key, check=True)
+            lab.spawn(node, ["/usr/sbin/munged", "--foreground", "--force"], 0)
+        for node in ("n1", "n2", "n3"):
+            lab.wait_for(lab.path(node, "/run/munge/munge.socket.2").exists, f"munged on {node}")
+            lab.spawn(node, [f"/usr/sbin/{'slurmctld' if node == 'n1' else 'slurmd'}-wlm", "-D"], 0)
+        lab.wait_for(lambda: lab.run("n1", "sinfo -h -p low -t idle -o %D").stdout.strip() == "2", "two idle nodes")
+
+    def admin(self, command: str) -> str:
+        """Run a command as root on the controller, and return its output."""
+        return str(self.lab.run("n1", command, check=True).stdout.strip())
+
+    def submit(self, script: str, *options: str) -> int:
+        """Submit a shell script as user 1000, and return the job's ID."""
+        text = script if script.startswith("#!") else f"#!/bin/sh\n{script}\n"
+        return int(self.lab.run("n1", ["sbatch", "--parsable", *options], 1000, input=text, cwd=SHARED, check=True).stdout)
+
+    def field(self, job: int, name: str) -> str:
+        """Return one value of ``scontrol show job``."""
+        return str(re.findall(rf"\s{name}=(\S*)", self.admin(f"scontrol show job {job}"))[0])
+
+    def wait_for(self, job: int, state: str) -> None:
+        """Wait until the job has this state. Fails at once if it ends in another."""
+
+        def is_reached() -> bool:
+            now = self.field(job, "JobState")
+            assert now == state or now not in ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT"), (now, self.text(f"slurm-{job}.out"))
+            return now == state
+
+        self.lab.wait_for(is_reached, f"job {job} is {state}")
+
+    def text(self, name: str) -> str:
+        """Return the contents of a file in the shared directory, or "" if it does not exist."""
+        file = self.shared / name
+        return file.read_text() if file.exists() else ""

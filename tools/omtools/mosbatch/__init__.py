@@ -1,0 +1,4 @@
+"""``mosbatch``: connects the pool with Slurm and HTCondor.
+
+``cli.py`` is the command. ``hooks.py`` lends a queue's idle nodes to the pool.
+"""
