@@ -29,7 +29,7 @@ CASES = [
     ("mosctl events --f", ["--follow"]),
     ("mosctl whois b", ["big"]),
     ("mosctl expel b", ["big"]),
-    ("mosctl expel big --f", ["--fast"]),
+    ("mosctl expel big --fa", ["--fast"]),
     ("mosctl pam in", ["install"]),
     ("migrate 471", ["4711"]),
     ("migrate 4711 ", ["balance", "big", "home", "n1", "n2"]),

@@ -16,7 +16,7 @@ declare -gA _mig_options=(
     ['mosctl getfree']='-h --help --json'
     ['mosctl getutil']='-h --help --json'
     ['mosctl block']='-h --help --json'
-    ['mosctl noblock']='-h --help --json'
+    ['mosctl noblock']='-h --help --for --json'
     ['mosctl lock']='-h --help --json'
     ['mosctl unlock']='-h --help --json'
     ['mosctl why']='-h --help --json'
@@ -32,7 +32,7 @@ declare -gA _mig_options=(
     ['mosctl checkpoints']='-h --help --json'
     ['mosctl recover']='-h --help --force --json'
     ['mosctl pool']='-h --help --json'
-    ['mosctl expel']='-h --help --fast --json'
+    ['mosctl expel']='-h --help --fast --for --json'
     ['mosctl bring']='-h --help --json'
     ['mosctl pam']='-h --help --json'
     ['mosctl setup']='-h --help --check --update --json'
@@ -59,7 +59,9 @@ declare -gA _mig_options=(
 declare -gA _mig_valued=(
     [migrate]='--timeout=none --mode=words:auto,pre-copy,pre-copy-only,post-copy,full --limit=none'
     [mosrun]='-N=node -j=nodes -A=none --keep=none'
+    ['mosctl noblock']=--for=none
     ['mosctl events']=--since=none
+    ['mosctl expel']=--for=none
     ['mosctl invite']='--minutes=none --uses=none'
     [mosmon]=--view=words:chart,processes,nodes,events
     [moslab]=--lab=none

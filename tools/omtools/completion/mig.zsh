@@ -170,6 +170,7 @@ _mig_mosctl() {
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
+                        '--for[lift only the block that expel --for NAME has set on this node]:NAME: ' \
                         '--json[print JSON]' \
                         '1::NODE:_mig_nodes' ;;
                 lock)
@@ -265,6 +266,7 @@ _mig_mosctl() {
                         '(-h --help)-h[show this help message and exit]' \
                         '(-h --help)--help[show this help message and exit]' \
                         '--fast[send all guests straight home, for a machine that is about to go down]' \
+                        '--for[set a separate block on this node, which only noblock --for NAME lifts]:NAME: ' \
                         '--json[print JSON]' \
                         '1::NODE:_mig_nodes' ;;
                 bring)

@@ -55,7 +55,7 @@ def _starter() -> int:
         if procfs.comm(pid) == "condor_starter" and procfs.status(pid).uids[0] == 0:
             return pid
         pid = procfs.stat(pid).ppid
-    raise NotPermitted("this is a hook, and neither slurmd nor a condor_starter has started it; nothing was done", hint="see mosbatch --help")
+    raise NotPermitted("this is a hook, and neither slurmd nor a condor_starter has started it", hint="see mosbatch --help")
 
 
 def _switch(name: str, *, is_starting: bool) -> None:
