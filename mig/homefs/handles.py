@@ -29,6 +29,7 @@ class OpenFile:
     duplicated: bool = False
     salt: int = 0  # changes the owners of its record locks: mig.homefs.special.databases
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
+    no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 
     def duplicate(self) -> int:
         """Return a duplicate of the descriptor, which the caller must close and which may outlive this handle."""

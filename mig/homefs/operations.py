@@ -24,6 +24,7 @@ from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks.table import LockTable
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
+from mig.homefs.special.code_files import is_code
 from mig.homefs.special.databases import Databases
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -349,10 +350,11 @@ class Operations:
         if r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED:
             reply |= p.FOPEN_NOFLUSH  # closing this file must not release locks
             self._ahead[node.id] = settled(version(os.fstat(fd)))
+        no_flush = r.uid != 0 and not flags & os.O_ACCMODE and is_code(node.name) and not self.locks.has_record_locks(node.id)
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
-        opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated)
-        return p.OPEN_OUT.pack(self.handles.add(opened), reply, 0)
+        opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
+        return p.OPEN_OUT.pack(self.handles.add(opened), reply | p.FOPEN_NOFLUSH * no_flush, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """Classify the files that the next host opened before the guest was frozen.  Returns the unchanged nodes and those to

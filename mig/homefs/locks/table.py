@@ -75,7 +75,7 @@ class LockTable:
             if wait:
                 return self._flocks.waiting(fh, pid, kind)
             others = [h for h, f in self._flocks.holders.items() if f.key == key and h != fh]
-            if others and self._closing.issuperset(others):
+            if others and all(map(self._may_be_closed, others)):
                 return self._retry_briefly(now, lambda: True, CLOSING_S)
             raise
         self._closing.discard(fh)
@@ -91,12 +91,16 @@ class LockTable:
                 if self._records.deadlock(a):
                     raise OSError(errno.EDEADLK, "the other one waits for this one") from None
                 return self._records.waiting(a)
-            passing = partial(self._records.passing, a, self._closing.__contains__)
+            passing = partial(self._records.passing, a, self._may_be_closed)
             if passing():
                 return self._retry_briefly(now, passing, timeouts.GOING() if self._guest.originals else CLOSING_S)
             raise
         self._closing.discard(a.fh)
         return None
+
+    def _may_be_closed(self, fh: int) -> bool:
+        """Return whether the last descriptor of the open file ``fh`` may be closed, with its RELEASE still under way."""
+        return fh in self._closing or ((f := self._handles.files.get(fh)) is not None and f.no_flush)
 
     def _retry_briefly(self, now: Callable[[], None], passing: Callable[[], bool], seconds: float) -> Later:
         """Return a call that retries ``now`` for up to ``seconds``, while ``passing`` says that the conflict is transient."""
@@ -140,6 +144,10 @@ class LockTable:
                 self._early[unique] = time.monotonic()
         if waiter is not None:
             waiter.cancel()
+
+    def has_record_locks(self, node: int) -> bool:
+        """Return whether any owner on this mount has or awaits a record lock on the file ``node``."""
+        return any(who[0] == node for who in list(self._records.owners))
 
     def is_interrupted(self, unique: int) -> bool:
         """Return whether an INTERRUPT has arrived for the request ``unique``, which does not wait for a lock."""

@@ -23,9 +23,9 @@ Channel._dispatch = recorded
 class CountingHome(Home):
     """A home whose requests can be counted."""
 
-    def __init__(self) -> None:
+    def __init__(self, change: str = "") -> None:
         self._opcodes = tempfile.NamedTemporaryFile(prefix="mig-homefs-requests-", buffering=0)  # noqa: SIM115
-        super().__init__(change=RECORD.format(file=self._opcodes.name))
+        super().__init__(change=RECORD.format(file=self._opcodes.name) + change)
 
     def requests(self) -> Counter[int]:
         """Return the number of requests of each opcode since the last call."""

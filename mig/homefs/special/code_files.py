@@ -1,0 +1,17 @@
+"""Headers, libraries and other code that compilers, loaders and interpreters open by the thousand, read once and never lock.
+
+A FLUSH makes each close(2) wait for home.  For a file that is open read-only, its one purpose is to release the process's record locks on
+that file.  Code files are therefore opened with FOPEN_NOFLUSH, unless the guest has a record lock on them.  A lock that is taken later is
+released by the last close of its open file, or by closing a descriptor that was opened after it.
+"""
+
+from __future__ import annotations
+
+import re
+
+_CODE = re.compile(rb".*\.(h|hh|hpp|tcc|a|o|pyc|mo|so(\.\d+)*)|ld\.so\.cache|(SYS_)?LC_[A-Z]+|locale[.-](alias|archive)")
+
+
+def is_code(name: bytes) -> bool:
+    """Return whether a regular file called ``name`` is code, or data that the C library loads into every process."""
+    return _CODE.fullmatch(name) is not None
