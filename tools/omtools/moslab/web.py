@@ -44,8 +44,8 @@ mkdir -p /etc/cockpit /etc/sudoers.d
 # Newer versions of Cockpit have systemd start cockpit-session, unless a command is named.
 printf '[basic]\\nCommand = /usr/lib/cockpit/cockpit-session\\n' >/etc/cockpit/cockpit.conf
 echo root >/etc/cockpit/disallowed-users
-# These pages need systemd.
-echo '{{"menu": {{"index": null, "logs": null, "services": null}}}}' >/etc/cockpit/systemd.override.json
+# These pages need the system bus, which a node lacks; loading one ends the session in Cockpit 337.
+echo '{{"menu": null, "preload": null}}' | tee /etc/cockpit/systemd.override.json >/etc/cockpit/users.override.json
 echo '{user} ALL=(ALL) ALL' >/etc/sudoers.d/moslab
 echo {profile} >>~{user}/.bashrc # for Cockpit's terminal
 {python} -I -c 'import sys, pathlib; from omtools.web.install import *; write(local_directory(), pathlib.Path(sys.executable))'
