@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from omtools.moslab import power
 
+from mig import process_names
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
@@ -72,7 +73,8 @@ def _kind(pid: int) -> str:
     except OSError:
         return ""  # it ended just now
     if (m := _MODULE.search(command)) and not m[1].startswith(b"omdiscd."):
-        return name if name.startswith("mig-") else m[1].decode()
+        is_fork = name.startswith("mig-") and name not in {*process_names.NAMES.values(), "mig-cell-reaper"} - {"mig-pager"}
+        return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
     return name if name in ("mig-relay", "mig-guardian") else ""
