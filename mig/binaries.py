@@ -18,7 +18,10 @@ SOURCES = {
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
-    "relay": (*(f"relay/{f}.c" for f in ("relay", "busy_poll", "confine", "resume", "stream", "tunnel")), "relay/relay.h", "trust/tls.h"),
+    "relay": (
+        *(f"relay/{f}.c" for f in ("relay", "busy_poll", "confine", "fuse", "resume", "stream", "tunnel")),
+        *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),
+    ),
 }
 """Maps each file in libexec to its sources in the package ``mig``. Only the ``.c`` files are passed to the compiler."""
 

@@ -25,6 +25,7 @@
  */
 #include "relay.h"
 #include "../trust/tls.h"
+#include "fuse.h"
 #include <errno.h>
 #include <fcntl.h>
 #include <openssl/err.h>
@@ -191,6 +192,8 @@ static int read_plain(struct conn *c)
 	ssize_t n = c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;
+	if (n > 0 && c->fuse == FUSE && fuse_answer_locally(c->plain, to, n))
+		return 1;
 	if (n > 0 && c->lasting)
 		lasting_taken(c, n);
 	else if (n > 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import signal
@@ -122,6 +123,23 @@ def test_files_are_read_written_and_made(pool: Pool) -> None:
     assert pool.ask(f"open({str(pool.at / 'new')!r}, 'wb').write(b'x' * 3000000)") == 3000000
     assert pool.ask(f"os.system('cd {pool.at} && mkdir d && for i in $(seq 200); do echo $i > d/$i; done; cat d/* > all; sync')") == 0
     assert (pool.home / "new").stat().st_size == 3000000 and len((pool.home / "all").read_text().split()) == 200
+
+
+@both_builds
+def test_the_relay_answers_what_does_not_depend_on_home(pool: Pool) -> None:
+    """Home is stopped meanwhile.  Other attributes are still home's."""
+    os.setxattr(pool.home / "big", "user.as_long_a_name", b"value")
+    fd = pool.ask(f"os.open({str(pool.at / 'big')!r}, os.O_RDONLY)")
+    libc = "__import__('ctypes').CDLL(None, use_errno=True)"
+    get_errno = "__import__('ctypes').get_errno()"
+    os.kill(pool.server.pid, signal.SIGSTOP)
+    try:
+        assert pool.ask(f"{libc}.isatty({fd}), {get_errno}") == (0, errno.ENOTTY)
+        assert pool.ask(f"{libc}.fgetxattr({fd}, b'security.capability', None, 0), {get_errno}") == (-1, errno.ENODATA)
+    finally:
+        os.kill(pool.server.pid, signal.SIGCONT)
+    assert pool.ask(f"os.getxattr({fd}, 'user.as_long_a_name')") == b"value"
+    pool.ask(f"os.close({fd})")
 
 
 @pytest.mark.parametrize("end", ["relay", "server"])
