@@ -14,12 +14,20 @@ import select
 import socket
 from collections.abc import Callable
 
-from mig.channels.frames import MAX_PAYLOAD, Decoder, Frame, FrameError, Kind, encode, number
+from mig.channels.byte_queue import ByteQueue
+from mig.channels.frames import MAX_PAYLOAD, Decoder, Frame, FrameError, Kind, header, number
 
 WINDOW = 256 << 10
-"""The flow control window of a pipe: bytes that may be in flight or buffered at the receiver. A larger window helps a fast writer on a
-high-latency link, but costs memory, and buffered input is lost to other readers if the guest exits without reading it.
+"""The flow control window of a guest's input pipe or socket: bytes that may be in flight or buffered at the receiver. A larger window helps
+a fast writer on a high-latency link, but costs memory, and buffered input is lost to other readers if the guest exits without reading it.
 """
+OUTPUT_WINDOW = 1 << 20
+"""The flow control window of a pipe that the guest writes."""
+BATCH, BATCH_DELAY = 128 << 10, 0.001
+"""Bulk data is sent in batches of this many bytes, or after this many seconds. A batch must fit into the three quarters of a window that
+the receiver grants without delay.
+"""
+_READS = 8  # per wakeup, so that one fast writer does not starve the loop
 
 
 def reopen(fd: int, flags: int) -> int:
@@ -43,7 +51,11 @@ class Link:
         self._fd = sock.fileno()
         self._on_frame, self._on_lost = on_frame, on_lost
         self._decoder = Decoder()
-        self._out = bytearray()
+        self._out = ByteQueue()
+        self._blocked = False  # waiting for the socket to become writable
+        self._batch = ByteQueue()
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._burst, self._burst_at = 0, 0.0  # bytes streamed without a pause of BATCH_DELAY, and when the last of them came
         self._serial = 0
         self._waiting: dict[int, asyncio.Future[None]] = {}
         self._loop = asyncio.get_running_loop()
@@ -56,12 +68,27 @@ class Link:
 
     def send(self, kind: Kind, payload: bytes = b"") -> None:
         """Queue one frame; nothing happens on a link that is lost or closed."""
+        if self.open:
+            self._frame_batch()
+            self._queue(kind, payload)
+            self._send_queued()
+
+    def stream(self, data: bytes) -> None:
+        """Send bytes of a stream as DATA frames, whose boundaries carry no meaning.
+
+        Each send wakes three more processes, so once a burst exceeds :data:`BATCH`, its data is batched. Any other frame flushes the batch.
+        """
         if not self.open:
             return
-        idle = not self._out
-        self._out += encode(kind, payload)
-        if idle:
-            self._flush()
+        now = self._loop.time()
+        if now - self._burst_at > BATCH_DELAY and not self._batch.size:
+            self._burst = 0
+        self._burst, self._burst_at = self._burst + len(data), now
+        self._batch.append(data)
+        if self._burst <= BATCH or self._batch.size >= BATCH:
+            self._send_batch()
+        elif self._batch_timer is None:
+            self._batch_timer = self._loop.call_later(BATCH_DELAY, self._on_batch_timer)
 
     async def request(self, kind: Kind) -> None:
         """Send STOP, FIN or SYNC and wait for the peer's ACK; raises ``ConnectionError`` when the link is or gets lost."""
@@ -81,6 +108,8 @@ class Link:
         if not self.open:
             return
         self.open = False
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
         self._loop.remove_reader(self._fd)
         self._loop.remove_writer(self._fd)
         self._sock.close()
@@ -93,26 +122,50 @@ class Link:
             self.close()
             self._on_lost(e)
 
+    def _queue(self, kind: Kind, payload: bytes) -> None:
+        self._out.append(header(kind, len(payload)))
+        self._out.append(payload)
+
+    def _frame_batch(self) -> None:
+        while self._batch.size:
+            self._queue(Kind.DATA, self._batch.take(MAX_PAYLOAD))
+
+    def _send_batch(self) -> None:
+        self._frame_batch()
+        self._send_queued()
+
+    def _on_batch_timer(self) -> None:
+        self._batch_timer = None
+        self._send_batch()
+
+    def _send_queued(self) -> None:
+        if not self._blocked:
+            self._flush()
+
     def _flush(self) -> None:
         try:
-            while self._out:
-                n = self._sock.send(self._out)
-                del self._out[:n]
+            while self._out.size:
+                n = self._sock.sendmsg(self._out.vector())
+                self._out.drop(n)
         except BlockingIOError:
-            self._loop.add_writer(self._fd, self._flush)
+            if not self._blocked:
+                self._blocked = True
+                self._loop.add_writer(self._fd, self._flush)
             return
         except OSError as e:
             # Deferred, because the caller of send() may be in the middle of changing its own state.
             self._out.clear()
             self._loop.call_soon(self._lose, e)
-        self._loop.remove_writer(self._fd)
+        if self._blocked:
+            self._blocked = False
+            self._loop.remove_writer(self._fd)
 
     def _readable(self) -> None:
         try:
-            data = self._sock.recv(MAX_PAYLOAD * 2)
-            if not data:
+            n = self._sock.recv_into(self._decoder.space())
+            if not n:
                 raise ConnectionResetError(errno.ECONNRESET, "the channel's peer has closed the connection")
-            frames = self._decoder.feed(data)
+            frames = self._decoder.received(n)
         except (BlockingIOError, InterruptedError):
             return
         except OSError as e:
@@ -191,7 +244,9 @@ class Source:
         self._watching = want
 
     def _readable(self) -> None:
-        self._read(min(self._credit, MAX_PAYLOAD))
+        for _ in range(_READS):
+            if not self._watching or self._read(min(self._credit, MAX_PAYLOAD)) < select.PIPE_BUF:
+                return
 
     def read_some(self, n: int) -> bytes:
         """Do one non-blocking read; raise ``BlockingIOError`` if no data is available."""
@@ -290,31 +345,6 @@ class DemandedSource:
         self._ask()
 
 
-class Allowance:
-    """The receiver's side of flow control: keeps at most ``window`` bytes in flight or buffered, apart from what a drain delivers."""
-
-    def __init__(self, window: int, give: Callable[[int], None]) -> None:
-        self._window, self._give = window, give
-        self._debt = 0
-
-    def open(self, pending: int) -> None:
-        """Grant a new sender its initial credit, while ``pending`` bytes from the previous sender are still buffered."""
-        self._debt = max(0, pending - self._window)
-        if pending < self._window:
-            self._give(self._window - pending)
-
-    def owe(self, n: int) -> None:
-        """Record that ``n`` buffered bytes arrived without credit, so that writing them returns none."""
-        self._debt += n
-
-    def written(self, n: int) -> None:
-        """Return the credit for ``n`` bytes that have left the buffer."""
-        paid = min(self._debt, n)
-        self._debt -= paid
-        if n > paid:
-            self._give(n - paid)
-
-
 class Sink:
     """A buffered descriptor that is written in order, as fast as its reader allows. The sink owns ``fd``.
 
@@ -325,7 +355,8 @@ class Sink:
     def __init__(self, fd: int, on_written: Callable[[int], None], on_broken: Callable[[], None]) -> None:
         self.fd = fd
         self._on_written, self._on_broken = on_written, on_broken
-        self._buffer = bytearray()
+        self._buffer = ByteQueue()
+        self._blocked = False  # waiting for the descriptor to become writable
         self._loop = asyncio.get_running_loop()
         self._flushed: list[asyncio.Future[None]] = []
         self._then_close = False
@@ -334,50 +365,54 @@ class Sink:
     @property
     def pending(self) -> int:
         """The number of buffered bytes."""
-        return len(self._buffer)
+        return self._buffer.size
 
     def put(self, data: bytes) -> None:
         """Write ``data`` now, or buffer it until the descriptor is writable."""
         if not self.open:
             self._loop.call_soon(self._on_written, len(data))  # nobody will ever read it: as good as written
             return
-        idle = not self._buffer
-        self._buffer += data
+        idle = not self._buffer.size
+        self._buffer.append(data)
         if idle:
             self._write()
 
     def close_when_flushed(self) -> None:
         """Close the descriptor once the buffer is written, so that the reader sees EOF."""
         self._then_close = True
-        if not self._buffer:
+        if not self._buffer.size:
             self.close()
 
     async def flushed(self) -> None:
         """Wait until the buffer is empty or the reader is gone."""
-        if self._buffer and self.open:
+        if self._buffer.size and self.open:
             f = self._loop.create_future()
             self._flushed.append(f)
             await f
 
     def take(self) -> bytes:
         """Remove and return the buffered bytes."""
-        data = bytes(self._buffer)
-        self._buffer.clear()
-        if self.open:
-            self._loop.remove_writer(self.fd)
-        return data
+        self._set_blocked(False)
+        return self._buffer.take(self._buffer.size)
 
     def close(self) -> None:
         """Close the descriptor and drop the buffer; idempotent."""
         if self.open:
             self.open = False
-            self._loop.remove_writer(self.fd)
+            self._set_blocked(False)
             os.close(self.fd)
-        n = len(self._buffer)
+        n = self._buffer.size
         self._buffer.clear()
         if n:
             self._loop.call_soon(self._on_written, n)
         self._wake()
+
+    def _set_blocked(self, blocked: bool) -> None:
+        if blocked and not self._blocked:
+            self._loop.add_writer(self.fd, self._write)
+        elif self._blocked and not blocked:
+            self._loop.remove_writer(self.fd)
+        self._blocked = blocked
 
     def _wake(self) -> None:
         for f in self._flushed:
@@ -392,19 +427,19 @@ class Sink:
     def _write(self) -> None:
         written = 0
         try:
-            while self._buffer:
-                n = self.write_some(bytes(self._buffer[:MAX_PAYLOAD]))
-                del self._buffer[:n]
+            while self._buffer.size:
+                n = self.write_some(self._buffer.peek(MAX_PAYLOAD))
+                self._buffer.drop(n)
                 written += n
         except (BlockingIOError, InterruptedError):
-            self._loop.add_writer(self.fd, self._write)
+            self._set_blocked(True)
         except OSError as e:
             if e.errno not in (errno.EPIPE, errno.EIO):
                 raise
             self.close()
             self._on_broken()
-        if not self._buffer and self.open:
-            self._loop.remove_writer(self.fd)
+        if not self._buffer.size and self.open:
+            self._set_blocked(False)
             self._wake()
             if self._then_close:
                 self.close()

@@ -10,7 +10,8 @@ import socket
 from collections.abc import Callable, Iterable
 
 from mig.channels import demand
-from mig.channels.base import WINDOW, Allowance, HangupWatch, Link, Sink, Source
+from mig.channels.base import WINDOW, HangupWatch, Link, Sink, Source
+from mig.channels.flow_control import Allowance
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.gate import Gate
 from mig.channels.preview import EAGER, SIZE, WAIT_TIMEOUT, CellPreview, empty_pipe
@@ -87,7 +88,7 @@ class CellOutput(CellPipe):
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(sock, ends, on_lost)
         os.set_blocking(fd, False)
-        self._source = Source(fd, self._data, self._end)
+        self._source = Source(fd, self._link.stream, self._end)
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
@@ -127,9 +128,6 @@ class CellOutput(CellPipe):
             self._capacity = fcntl.fcntl(self._source.fd, fcntl.F_GETPIPE_SZ)  # the guest may have changed it
             self._source.take_all(self._capacity)
 
-    def _data(self, data: bytes) -> None:
-        self._link.send(Kind.DATA, data)
-
     def _end(self) -> None:
         self._on_close(Kind.EOF)
 
@@ -160,7 +158,7 @@ class CellInput(CellPipe):
         os.set_blocking(fd, False)
         # A reference that is neither a reader nor a writer: through it the pipe can be emptied after we have closed our end of it.
         self._path = os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC)
-        self._allowance = Allowance(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)))
+        self._allowance = Allowance(WINDOW, lambda n: self._link.send(Kind.CREDIT, number(n)), WINDOW // 4)
         self._sink = Sink(fd, self._written, self._broken)
         self._watch: HangupWatch | None = None
         self._prefix, self._shared = prefix, shared

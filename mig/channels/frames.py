@@ -6,14 +6,16 @@ A channel is one TCP connection for one pipe or terminal of a guest, between the
 
 from __future__ import annotations
 
+import mmap
 import struct
-from dataclasses import dataclass
 from enum import IntEnum
+from typing import NamedTuple
 
 MAX_PAYLOAD = 64 << 10
 """Bytes of one frame's payload: also the largest piece that is read from a pipe at once."""
 _HEAD = struct.Struct("<BI")
 _NUMBER = struct.Struct("<I")
+_BUFFER = 5 * MAX_PAYLOAD
 
 
 class FrameError(ConnectionError):
@@ -43,8 +45,10 @@ class Kind(IntEnum):
     RETRACT = 17  # from the sender: the PREVIEW is stale; from the receiver, always: the guest no longer has it
 
 
-@dataclass(frozen=True)
-class Frame:
+_KINDS = {kind.value: kind for kind in Kind}
+
+
+class Frame(NamedTuple):
     """One frame."""
 
     kind: Kind
@@ -59,11 +63,11 @@ class Frame:
         return n
 
 
-def encode(kind: Kind, payload: bytes = b"") -> bytes:
-    """Return the bytes of one frame; raise ``ValueError`` if the payload exceeds :data:`MAX_PAYLOAD`."""
-    if len(payload) > MAX_PAYLOAD:
-        raise ValueError(f"payload of {len(payload)} bytes")
-    return _HEAD.pack(kind, len(payload)) + payload
+def header(kind: Kind, size: int) -> bytes:
+    """Return the header of a frame with ``size`` bytes of payload; raise ``ValueError`` if that exceeds :data:`MAX_PAYLOAD`."""
+    if size > MAX_PAYLOAD:
+        raise ValueError(f"payload of {size} bytes")
+    return _HEAD.pack(kind, size)
 
 
 def number(n: int) -> bytes:
@@ -72,27 +76,32 @@ def number(n: int) -> bytes:
 
 
 class Decoder:
-    """An incremental parser that splits a byte stream into frames."""
+    """An incremental parser that splits a byte stream into frames. It owns the receive buffer, so each payload is copied only once."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray()
+        self._buffer = memoryview(mmap.mmap(-1, _BUFFER, flags=mmap.MAP_PRIVATE))  # only the pages that get used take memory
+        self._filled = 0
 
-    def feed(self, data: bytes) -> list[Frame]:
-        """Return the frames that ``data`` completes; raise :class:`FrameError` on an unknown kind or an excessive length."""
-        buffer = self._buffer
-        buffer += data
+    def space(self) -> memoryview:
+        """Return the free part of the buffer, into which the caller receives before it calls :meth:`received`."""
+        return self._buffer[self._filled :]
+
+    def received(self, n: int) -> list[Frame]:
+        """Return the frames that ``n`` more bytes complete; raise :class:`FrameError` on an unknown kind or an excessive length."""
+        buffer, filled = self._buffer, self._filled + n
         frames, at = [], 0
-        while len(buffer) - at >= _HEAD.size:
+        while filled - at >= _HEAD.size:
             kind, length = _HEAD.unpack_from(buffer, at)
             if length > MAX_PAYLOAD:
                 raise FrameError(f"frame of {length} bytes announced; the limit is {MAX_PAYLOAD}")
             end = at + _HEAD.size + length
-            if len(buffer) < end:
+            if filled < end:
                 break
-            try:
-                frames.append(Frame(Kind(kind), bytes(buffer[at + _HEAD.size : end])))
-            except ValueError as e:
-                raise FrameError(f"frame of unknown kind {kind}") from e
+            if kind not in _KINDS:
+                raise FrameError(f"frame of unknown kind {kind}")
+            frames.append(Frame(_KINDS[kind], buffer[at + _HEAD.size : end].tobytes()))
             at = end
-        del buffer[:at]
+        self._filled = filled - at
+        if at:
+            buffer[: self._filled] = buffer[at:filled]
         return frames

@@ -156,7 +156,10 @@ class HomeInput(HomePipe):
     def _data(self, data: bytes) -> None:
         if self._log is not None:
             self._log.add(data)
-        self._send(Kind.DATA, data)
+        if self._link is not None and isinstance(self._source, Source):
+            self._link.stream(data)
+        else:
+            self._send(Kind.DATA, data)  # the guest waits for exactly this
 
     def _end(self) -> None:
         self._preview.close()

@@ -8,7 +8,7 @@ import os
 import socket
 from collections.abc import Callable
 
-from mig.channels.base import WINDOW, HangupWatch, Link, Sink, reopen
+from mig.channels.base import OUTPUT_WINDOW, HangupWatch, Link, Sink, reopen
 from mig.channels.flow_control import CreditWindow
 from mig.channels.frames import Frame, FrameError, Kind, number
 from mig.channels.home_end import HomePipe, placeholder_pipe
@@ -27,7 +27,7 @@ class HomeOutput(HomePipe):
         super().__init__(fd, on_closed, on_lost)
         self._next: list[socket.socket] = []
         self._over = True  # the current connection brings nothing more, as far as we know
-        self._window = CreditWindow(WINDOW, lambda n: self._send(Kind.CREDIT, number(n)))
+        self._window = CreditWindow(OUTPUT_WINDOW, lambda n: self._send(Kind.CREDIT, number(n)), OUTPUT_WINDOW // 4)
         self._on_differs = on_differs
         self._dedup: OutputDedup | None = None
         self._ended = False  # the guest had closed it, which its reader has seen

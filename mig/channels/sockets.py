@@ -18,7 +18,8 @@ import termios
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from mig.channels.base import WINDOW, Allowance, HangupWatch, Link
+from mig.channels.base import WINDOW, HangupWatch, Link
+from mig.channels.flow_control import Allowance
 from mig.channels.frames import MAX_PAYLOAD, Frame, FrameError, Kind, number
 from mig.kernel import libc, procfs
 

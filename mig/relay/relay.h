@@ -10,7 +10,7 @@
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
-enum { BUFFER = 128 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TEXT = 127, HEADER = 1 + DIGEST + TEXT };
+enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TEXT = 127, HEADER = 1 + DIGEST + TEXT };
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */
 #ifndef TCP_RTO_MAX_MS

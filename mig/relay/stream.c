@@ -9,7 +9,7 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { RECORD = SSL3_RT_MAX_PLAIN_LENGTH + 256, AT_ONCE = 4 };
+enum { RECORD = SSL3_RT_MAX_PLAIN_LENGTH + 256, AT_ONCE = 16 };
 enum { OUTPUT = (AT_ONCE + 1) * RECORD }; /* the spare record is for what TLS sends by itself: a KeyUpdate, an alert */
 
 static BIO_METHOD *method;

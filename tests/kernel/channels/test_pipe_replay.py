@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 
-from mig.channels.base import WINDOW
+from mig.channels.base import OUTPUT_WINDOW
 from mig.channels.cell_pipe import cell_pipe
 from mig.channels.home_end import nothing
 from mig.channels.home_input import HomeInput
@@ -157,7 +157,7 @@ async def test_a_slow_reader_does_not_stop_a_guest_that_repeats() -> None:
             cell, guest = cell_end(home, "w")
             await write_all(guest, bytes(sent))
         sent += await fill(guest)
-        assert WINDOW <= sent <= WINDOW + (192 << 10)
+        assert OUTPUT_WINDOW <= sent <= OUTPUT_WINDOW + (192 << 10)
     reader = Reader(r)
     os.close(guest)
     await until(lambda: reader.eof)

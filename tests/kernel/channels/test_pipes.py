@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from mig.channels.base import WINDOW
+from mig.channels.base import BATCH, OUTPUT_WINDOW
 from mig.channels.cell_pipe import cell_pipe
 from mig.channels.home_pipe import home_pipe
 from tests.support.kernel.channels_lab import Reader, cell_end, connection, fill, in_loop, is_broken, until, write_all
@@ -61,13 +61,31 @@ async def test_a_slow_reader_at_home_blocks_the_guest_with_bounded_memory() -> N
     cell, guest = cell_end(home, "w")
     sent = await fill(guest)
     # two pipes of 64 KiB, and a window on the way
-    assert WINDOW <= sent <= WINDOW + (192 << 10)
+    assert OUTPUT_WINDOW <= sent <= OUTPUT_WINDOW + (192 << 10)
     reader = Reader(r)
     os.close(guest)
     await until(lambda: reader.eof)
     assert len(reader.data) == sent
     cell.close()
     home.close()
+
+
+@in_loop
+async def test_the_tail_of_a_burst_arrives_while_the_writer_is_silent() -> None:
+    """Bulk data is batched and credit is returned in steps; neither may hold back the end of a message."""
+    (in_r, in_w), (out_r, out_w) = os.pipe(), os.pipe()
+    home_in, home_out = home_pipe(in_r, "r"), home_pipe(out_w, "w")
+    (cell_in, guest_in), (cell_out, guest_out) = cell_end(home_in, "r"), cell_end(home_out, "w")
+    for writer, reader in ((in_w, Reader(guest_in)), (guest_out, Reader(out_r))):
+        sent = b""
+        for size in (BATCH + 1, 1, 3 * BATCH - 7, OUTPUT_WINDOW + 5, 2):
+            sent += (data := os.urandom(size))
+            await write_all(writer, data)
+            await until(lambda reader=reader, sent=sent: reader.data == sent)
+        os.close(writer)
+        await until(lambda reader=reader: reader.eof)
+    for end in (cell_in, cell_out, home_in, home_out):
+        end.close()
 
 
 @in_loop

@@ -143,7 +143,8 @@ def test_frames_of_a_channel(pieces: list[bytes]) -> None:
     decoder = Decoder()
     try:
         for piece in pieces:
-            decoder.feed(piece)
+            decoder.space()[: len(piece)] = piece
+            decoder.received(len(piece))
     except FrameError:
         pass
 
