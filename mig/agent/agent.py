@@ -36,6 +36,7 @@ from mig.agent.signals import SignalForwarder, is_for_group
 from mig.agent.stall_reason import Cause
 from mig.agent.termination import idle_exit
 from mig.agent.termination.exit_report import ExitReport
+from mig.agent.termination.root_exit import RootExit
 from mig.agent.termination.terminator import Terminator
 from mig.control_socket import Reply
 from mig.deputy import link
@@ -87,6 +88,9 @@ class Agent:
         )
         self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report, self.children)
         self._ipc_claims = IpcClaims()
+        self.root_exit = RootExit(
+            g, self.keepers, self.deputy, self.children, self.resources, self.supervisor, self.exit_report, self.moves.wait_until_served
+        )
         self._done = asyncio.Event()
 
     async def run(self) -> None:
@@ -134,6 +138,8 @@ class Agent:
                 self.supervisor.cancel_restart()
             case lc.ReportExit(status=status, positions=positions):
                 spawn(self.terminator.report_exit(status, dict(positions)))
+            case lc.ReportRootExit(status=status):
+                spawn(self.root_exit.report(status))
             case lc.ReportLoss(why=why, after_restart=after_restart):
                 spawn(self.terminator.report_loss(why, after_restart=after_restart))
             case lc.KillGuest():
@@ -256,6 +262,11 @@ class Agent:
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.RUNNING))
             case home.Lost(why=why) if is_current:
                 self.supervisor.on_cell_destroyed(why)
+            case home.RootExit(status=status) if is_current:
+                self.supervisor.detect_shutdown(signal.SIGTERM)
+                g.post(lc.RootExited(k.epoch, status))
+            case home.Survivors() as survivors if is_current:
+                self.root_exit.on_survivors(survivors)
             case home.Exit(status=status, positions=positions) if is_current:
                 self.supervisor.detect_shutdown(signal.SIGTERM)  # a shutdown signals a guest at home directly, in its unit
                 g.post(lc.Exited(k.epoch, status, tuple(positions.items())))

@@ -25,6 +25,7 @@ from mig.kernel import filelocks, libc, procfs, tty_devices
 from mig.kernel.cgroup import Cgroup
 from mig.messages.children import ChildSignal
 from mig.migration import robust_locks
+from mig.model import ProcessId
 from mig.network import sockets
 
 if TYPE_CHECKING:
@@ -177,6 +178,17 @@ class DeputyHandle:
             for p, fd in pids_fds:
                 if p == self.pid:
                     self._deputy.close_descriptor(fd)
+
+    async def hand_over(self, status: int) -> ProcessId:
+        """Make the deputy exit with this wait status, and return its successor, which holds none of its files.  Raises ``OSError``."""
+        if (deputy := self.link) is None:
+            raise ProcessLookupError("it has no deputy")
+        held = list(procfs.descriptors(self.pid))
+        successor = await deputy.hand_over(status)
+        self.pid = successor.pid
+        for fd in held:
+            deputy.close_descriptor(fd)
+        return successor
 
     async def end(self, status: int) -> None:
         """Make the deputy exit with this wait status, and wait until it has."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import errno
 import itertools
 import logging
 import os
@@ -13,8 +15,10 @@ from collections import deque
 from collections.abc import Callable
 
 from mig import timeouts
-from mig.deputy import link
+from mig.deputy import link, orphan
 from mig.deputy.convert import Deputy
+from mig.kernel import pidfd, procfs
+from mig.model import ProcessId
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +32,7 @@ class DeputyLink:
         self.deputy = deputy
         self.on_signal, self.on_death = on_signal, on_death
         self.gone = asyncio.Event()
+        self._forked: asyncio.Future[int] | None = None
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
@@ -59,6 +64,8 @@ class DeputyLink:
                 self.on_signal(packet)
             elif isinstance(packet, link.Reached):
                 self._answer(packet, fds)
+            elif isinstance(packet, link.Forked) and self._forked is not None and not self._forked.done():
+                self._forked.set_result(packet.pid)
 
     def _answer(self, m: link.Reached, fds: list[int]) -> None:
         made = [socket.socket(fileno=fd) for fd in fds]
@@ -72,6 +79,12 @@ class DeputyLink:
             asked.set_exception(OSError(m.error, os.strerror(m.error)))
 
     def _ended(self) -> None:
+        if self._forked is not None:
+            self._readable()
+            self._loop.remove_reader(self._pidfd)
+            if not self._forked.done():
+                self._forked.set_result(-errno.ESRCH)
+            return
         if not self.gone.is_set():
             self.gone.set()
             self._loop.remove_reader(self._pidfd)
@@ -102,6 +115,31 @@ class DeputyLink:
     def end(self, status: int) -> None:
         """Make the deputy exit with this wait status."""
         self._send(link.exit_packet(status))
+
+    async def hand_over(self, status: int) -> ProcessId:
+        """Make the deputy exit with this wait status, and continue with the successor that it forks.  Raises ``OSError``."""
+        owner, since = procfs.status(self.deputy.pid), procfs.stat(self.deputy.pid).start
+        self._forked = self._loop.create_future()
+        self._send(link.hand_over_packet(status))
+        try:
+            if (pid := await self._forked) < 0:
+                raise OSError(-pid, f"its deputy cannot fork: {os.strerror(-pid)}")
+            fd = os.pidfd_open(pid)
+            try:  # the deputy's user can make it name any process
+                who, now = pidfd.identity(pid), procfs.status(pid)
+                if (now.uids, now.gids) != (owner.uids, owner.gids) or who.start < since or not orphan.is_deputy(pid):
+                    raise PermissionError(f"process {pid} is not its deputy's successor")
+            except OSError:
+                os.close(fd)
+                raise
+            self._loop.remove_reader(self._pidfd)
+            os.close(self._pidfd)
+            self._pidfd, self.deputy = fd, dataclasses.replace(self.deputy, pid=pid)
+            return who
+        finally:
+            self._forked = None
+            if self._pidfd >= 0 and self._sock.fileno() >= 0:
+                self._loop.add_reader(self._pidfd, self._ended)
 
     def stop(self, sig: int) -> None:
         """Make the deputy stop itself with ``sig``, as the guest has."""

@@ -16,7 +16,7 @@ from mig.agent.stall_reason import StallReasons
 from mig.control_socket import ControlSocket, Order
 from mig.inspect.facts import gather
 from mig.kernel import pidfd
-from mig.model import GuestState, NodeInfo, ProcessFacts
+from mig.model import GuestState, NodeInfo, ProcessFacts, ProcessId
 from mig.os_errors import failure
 from mig.tasks import Tasks
 
@@ -35,7 +35,7 @@ class HomeGuest:
     ) -> None:
         self.node, self._execute, self._has_checkpoint = node, execute, has_checkpoint
         self.who = pidfd.identity(pid)
-        """The process at home: the original, and later the deputy."""
+        """The process at home: the original, later the deputy, and its successor if other processes outlive the root."""
         self.facts = f = gather(pid)
         """The facts of the process as it left home."""
         self.life = Life()
@@ -55,12 +55,12 @@ class HomeGuest:
     @property
     def name(self) -> str:
         """The guest as messages name it: ``gzip (17)``."""
-        return f"{self.facts.comm} ({self.pid})"
+        return f"{self.row.comm} ({self.pid})"
 
     @property
     def can_restart(self) -> bool:
         """Whether the guest would be restarted from a checkpoint if its cell were lost now."""
-        return self.life.may_restart and self._has_checkpoint()
+        return self.life.trusts_checkpoints and self._has_checkpoint()
 
     def post(self, event: Event) -> None:
         """Feed an event to the life cycle, and execute the resulting instructions."""
@@ -89,15 +89,22 @@ class HomeGuest:
         """Record that the guest is on this node from now on."""
         self.update(where=host.name, since=time.time())
 
+    def rename(self, who: ProcessId) -> None:
+        """Continue under the PID of the deputy's successor."""
+        self.who = who
+        self.update(pid=who.pid, start=who.start)
+        self.watchers.rename(paths.AGENTS / f"{who.pid}.sock")
+
     def set_facts(self, facts: ProcessFacts) -> None:
         self.facts = facts
+        self.update(comm=facts.comm)
 
     def new_move_id(self) -> str:
         return f"{self.node.id}-{self.pid}-{time.time_ns()}"
 
     async def event(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> None:
         """Send an event about the guest to omdiscd, which shows it in ``mosctl events``."""
-        about = {"t": time.time(), "kind": kind, "pid": self.pid, "comm": self.facts.comm, "home": self.node.name}
+        about = {"t": time.time(), "kind": kind, "pid": self.pid, "comm": self.row.comm, "home": self.node.name}
         await self.watchers.event(**(about | {"outcome": outcome, "reason": reason} | more))
 
     def emit(self, kind: str, outcome: str, *, reason: str = "", **more: Any) -> None:

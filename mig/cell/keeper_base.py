@@ -208,7 +208,7 @@ class KeeperBase:
             await work
         except Exception as e:
             log.exception("the order '%s' failed", order.op)
-            error = failure(f"{self.node.name} could not {order.op} {self.facts.comm} ({self.facts.pid})", e, "it is still there")
+            error = failure(f"{self.node.name} could not {order.op} {self.row.comm} ({self.row.pid})", e, "it is still there")
             if isinstance(order, home.Save):
                 await self.tell_agent(home.Saved(number=order.number, error=error.to_wire()))
             elif self.committed:

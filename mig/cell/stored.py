@@ -120,7 +120,7 @@ class StoredKeeper(KeeperBase):
     async def _move(self, order: home.Move) -> None:
         """Move the stored guest to the node that the agent names, with this keeper as the source."""
         to = order.to
-        what = f"{self.facts.comm} ({self.facts.pid}) could not be brought to {to.name}"
+        what = f"{self.row.comm} ({self.row.pid}) could not be brought to {to.name}"
         if self._moving:
             await self._not_moved(CannotMove(f"{what}: it is just being moved"))
             return

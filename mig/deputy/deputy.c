@@ -14,6 +14,7 @@
  *                       A the same to the address in data (struct sockaddr_un, as long as the packet)
  *                       S run the spawner that comes with the next packet, on the link that comes with the one after
  *                       N take the name and arguments in the next packet      G join process group a (see join_group)
+ *                       F fork a successor, answer with F (a = its pid, or -errno), and end as wait status a says
  * The layout is mirrored in link.py. */
 
 #include "syscalls.h"
@@ -143,6 +144,23 @@ static void run_spawner(void)
 	sc(CLOSE, link, 0, 0, 0);
 }
 
+/* The guest's root has exited before its other processes.  Our child takes over the link, under a name that is not the program's. */
+static void hand_over(int status, char **argv, char *end)
+{
+	static const char name[] = "mig-deputy";
+	L child = sc(CLONE, SIGCHLD, 0, 0, 0);
+
+	if (child) {
+		report('F', child, 0, 0);
+		if (child > 0)
+			finish(status);
+		return;
+	}
+	sc(PRCTL, PR_SET_NAME, (L)name, 0, 0);
+	for (volatile char *at = *argv; at && at < end; at++)
+		*at = at < end - 1 && at - *argv < (L)sizeof name ? name[at - *argv] : 0;
+}
+
 static U number(char **p, int base)
 {
 	U v = 0;
@@ -216,6 +234,8 @@ __attribute__((used)) void deputy(L *sp)
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
 			else if (order.op == 'G')
 				join_group(order.a);
+			else if (order.op == 'F')
+				hand_over(order.a, (char **)(sp + 1), *(char **)(sp + 2 + *sp));
 			else if (order.op == 'X')
 				finish(order.a);
 		}

@@ -68,6 +68,18 @@ class Reached:
     which: int
 
 
+@dataclass(frozen=True)
+class Forked:
+    """The result of :func:`hand_over_packet`: the successor's PID, or a negative errno."""
+
+    pid: int
+
+
+def hand_over_packet(status: int) -> bytes:
+    """Build the request to fork a successor that takes over the link, and then to exit with this wait status."""
+    return HEAD.pack(b"F", status, 0)
+
+
 def exit_packet(status: int) -> bytes:
     """Build the request to exit with this wait status: the same exit code or fatal signal. The core dump bit cannot be reproduced."""
     return HEAD.pack(b"X", status, 0)
@@ -118,13 +130,15 @@ def abstract_packet(kind: int, which: int, name: bytes) -> bytes:
     return HEAD.pack(b"A", kind, which) + struct.pack("=H", socket.AF_UNIX) + name
 
 
-def unpack(packet: bytes) -> Hello | Signal | Reached:
+def unpack(packet: bytes) -> Hello | Signal | Reached | Forked:
     """Parse a packet from the deputy. Raises ``ValueError`` if it is malformed."""
     if len(packet) < HEAD.size:
         raise ValueError(f"a packet of {len(packet)} bytes is not the deputy's")
     op, a, b = HEAD.unpack_from(packet)
     if op == b"H":
         return Hello(a)
+    if op == b"F":
+        return Forked(a)
     if op == b"U":
         return Reached(a, b)
     if op == b"S" and len(packet) >= HEAD.size + SIGINFO.size:

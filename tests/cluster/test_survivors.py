@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Any
 
-from tests.support.lab.helpers import servant
+import pytest
+
+from tests.support.lab.helpers import Shell, file_text, migrate, servant, where
+from tests.support.lab.survivors import rootless_guest
 
 ORPHANS = """
 def orphan(*steps):
@@ -42,3 +46,103 @@ def test_orphans_move_with_a_living_root_and_stay_orphans(lab: Any) -> None:
             s.move(node)
             assert s.ask("who()") == before
             assert not s.ask("has_children()")
+
+
+BACKGROUND = """
+(until [ -e "$0.late" ]; do sleep 0.1; done; echo "child's line"; echo kept > "$0.result") &
+echo "script's line"
+exit 7
+"""
+
+
+def test_the_status_comes_at_once_and_a_background_command_moves_on_with_its_pipe(lab: Any) -> None:
+    lab.admit_as_real(True)
+    script = '{ mosrun -q -N n2 sh -c "$0" /tmp/bg; echo "status $?"; } | cat; echo closed'
+    shell = lab.spawn("n1", ["bash", "-c", script, BACKGROUND], uid=1000)
+    lab.wait_for(lambda: "status" in lab.output("n1", shell), "the script's parent has its status")
+    guest = rootless_guest(lab)
+    migrate(lab, guest["survivors"][0], "n3")
+    lab.run("n3", "mosctl expel && mosctl noblock", check=True)
+    assert where(lab, guest["pid"]) != "n3"
+    assert lab.output("n1", shell).splitlines() == ["script's line", "status 7"]
+    lab.path("n1", "/tmp/bg.late").touch()
+    lab.wait_for(lambda: "closed" in lab.output("n1", shell), "the reader sees the end of the pipe")
+    assert lab.output("n1", shell).splitlines()[2:] == ["child's line", "closed"]
+    assert file_text(lab, "/tmp/bg.result") == "kept\n"
+    lab.wait_for(lambda: not lab.guests("n1") and not lab.alive("n1", guest["pid"]), "the guest ends with its last process")
+
+
+@pytest.mark.parametrize("options", ["-N n2", pytest.param("-A 1h", marks=pytest.mark.thorough)])
+def test_process_substitution_gets_all_lines(lab: Any, options: str) -> None:
+    lab.admit_as_real(True)
+    job = "seq 100000 > >(sleep 0.3; sort -rn > $0; echo sorted)"
+    done = lab.run("n1", ["bash", "-c", f'f=$(mktemp); mosrun -q {options} bash -c "$0" $f | cat; wc -l < $f', job], 1000, check=True)
+    assert done.stdout == "sorted\n100000\n"
+
+
+DAEMON = """
+import os, signal, sys, time
+if os.fork():
+    os.wait()
+    sys.exit()
+os.setsid()
+if daemon := os.fork():
+    print(daemon, flush=True)
+    os._exit(0)
+signal.signal(signal.SIGTERM, lambda *_: open(sys.argv[1], "a").write("TERM\\n") and sys.exit())
+null = os.open(os.devnull, os.O_RDWR)
+for fd in range(3):
+    os.dup2(null, fd)
+time.sleep(1000)
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("by", ["its own PID", "the guest's PID"])
+def test_a_daemon_frees_its_callers_pipe_and_is_stopped_from_home(lab: Any, by: str) -> None:
+    lab.admit_as_real(True)
+    log = f"/tmp/daemon-{len(by)}"
+    script = 'pid=$(mosrun -q -N n2 python3 -S -c "$0" $1); kill -0 $pid && echo $pid'
+    pid = int(lab.run("n1", ["bash", "-c", script, DAEMON, log], 1000, check=True).stdout)
+    guest = rootless_guest(lab)
+    assert guest["survivors"] == [pid]
+    for node in ("n3", "home", "n2"):
+        migrate(lab, pid, node)
+    lab.signal("n1", pid if by == "its own PID" else guest["pid"], signal.SIGTERM)
+    lab.wait_for(lambda: not lab.guests("n1") and not lab.alive("n1", pid), "the guest ends")
+    assert file_text(lab, log) == "TERM\n"
+
+
+@pytest.mark.thorough
+def test_at_home_a_pipe_ends_when_the_survivors_have_closed_it(lab: Any) -> None:
+    lab.admit_as_real(True)
+    job = "echo up; until [ -e /tmp/direct ]; do sleep 0.1; done; (sleep 0.5; echo last; exec sleep 1000 >&- 2>&-) &"
+    shell = lab.spawn("n1", ["bash", "-c", 'mosrun -q -N n2 sh -c "$0" | cat; echo closed', job], uid=1000)
+    lab.wait_for(lambda: "up" in lab.output("n1", shell), "it runs")
+    (pid,) = lab.wait_for(lambda: [g["pid"] for g in lab.guests("n1") if (g["comm"], g["state"]) == ("sh", "running")], "it has arrived")
+    migrate(lab, pid, "home")
+    lab.path("n1", "/tmp/direct").touch()
+    lab.wait_for(lambda: "closed" in lab.output("n1", shell), "the reader sees the end of the pipe")
+    assert lab.output("n1", shell).split() == ["up", "last", "closed"]
+    guest = rootless_guest(lab)
+    migrate(lab, guest["pid"], "n3")
+    lab.signal("n1", guest["pid"], signal.SIGKILL)
+    (end,) = lab.wait_for(lambda: lab.events("n1", kind="end", pid=guest["pid"]), "its end is an event")
+    assert "SIGKILL" in end["reason"]
+
+
+@pytest.mark.thorough
+def test_a_background_command_keeps_the_terminal_while_the_shell_continues(lab: Any) -> None:
+    lab.admit_as_real(True)
+    shell = Shell(lab)
+    try:
+        job = "(until [ -e /tmp/tty-late ]; do sleep 0.1; done; echo late-$((6 * 7))) & echo early; exit 3"
+        assert "early" in shell.run(f"mosrun -q -N n2 sh -c '{job}'")
+        assert shell.status() == 3
+        migrate(lab, rootless_guest(lab)["pid"], "n3")
+        assert shell.run("echo typed").strip() == "typed"
+        lab.path("n1", "/tmp/tty-late").touch()
+        shell.expect("late-42")
+        lab.wait_for(lambda: not lab.guests("n1"), "the guest ends")
+    finally:
+        shell.c.close(force=True)

@@ -148,6 +148,13 @@ class Children:
                 self.report(f"signals for its children were lost, because {self._guest.row.where} runs an older version")
         self.wake()
 
+    async def on_root_exit(self) -> None:
+        """Give the processes that outlive the root their deputies, before the root's parent can look for them."""
+        f = self._guest.facts
+        if self._deputies.root is None:  # it exited before the first scan
+            self._deputies.set_root(Process(pid=f.pid, ppid=f.ppid, pgid=f.pgid, sid=f.sid, uid=f.uid, comm=b"", args=b"", stopped=False))
+        await self.update()
+
     def on_keeper_closed(self, epoch: int) -> None:
         """Release the range of a cell whose move was aborted. That of a cell that has run is released by the next cell's first scan."""
         if epoch > self._guest.life.epoch:

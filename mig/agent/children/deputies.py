@@ -68,6 +68,9 @@ class ChildDeputies:
         self._root_ids = (0, 0)
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
 
+    def set_root(self, root: Process) -> None:
+        self.root = root
+
     def missing(self) -> set[int]:
         """Return the processes whose PID no deputy occupies."""
         return {pid for pid in self.processes if pid not in self._children or self._children[pid].pid != pid}

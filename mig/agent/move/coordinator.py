@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from functools import partial
@@ -14,7 +15,7 @@ from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import AnswerMove, Arrived, CellLost, HostReported, Move, MoveAdvanced, OrderAnswered
+from mig.agent.lifecycle import AnswerMove, Arrived, CellLost, HostReported, Move, MoveAdvanced, OrderAnswered, Root
 from mig.agent.move.home_source import PLAN, HomeContext, HomeSource
 from mig.agent.move.hop_watch import HopWatch
 from mig.agent.move.order import MoveOrder
@@ -56,12 +57,16 @@ class MoveCoordinator:
         """The move in progress, or the last one."""
         self._hop: HopWatch | None = None
         self._source: HomeSource | None = None  # of the first move, until it has served all memory
+        self._serving: asyncio.Future[None] | None = None
         self._host_boots: set[str] = set()  # boot ids of the host that do not mean that it has rebooted under the guest
 
     async def move(self, wanted: orders.Move, reply: Reply) -> None:
         """Carry out an order, and answer it."""
         g = self._guest
-        order = MoveOrder(wanted, reply, g.pid, g.facts.comm, g.row.where, g.tasks)
+        if g.life.root is Root.EXITING:
+            with contextlib.suppress(TimeoutError):  # the root's last output waits for its reader
+                await asyncio.wait_for(g.until(lambda life: life.root is not Root.EXITING), timeouts.LOCAL())
+        order = MoveOrder(wanted, reply, g.pid, g.row.comm, g.row.where, g.tasks)
         started, was_stored = time.monotonic(), g.life.is_stored
         if g.life.is_busy:
             await order.answer(CannotMove(f"{g.name} is just being moved", hint="wait for the move under way to end"), {})
@@ -137,8 +142,13 @@ class MoveCoordinator:
         g.update(holder=self._deputy.holder)
         # Only now: until the original is dealt with, the journal lets a dead agent's move be recovered.
         await source.settled(Outcome.ARRIVED)
-        g.tasks.spawn(self._serve_memory(source))
+        self._serving = g.tasks.spawn(self._serve_memory(source))
         await self._children.wait_until_shown()
+
+    async def wait_until_served(self) -> None:
+        """Wait until the guest needs none of the original's memory any more."""
+        if self._serving is not None:
+            await asyncio.wait([self._serving])
 
     async def _serve_memory(self, source: HomeSource) -> None:
         """Serve the original's memory until the guest has all of it, then free it.  A full dump leaves nothing to serve."""

@@ -25,6 +25,7 @@ from mig.agent.clocks import resumed
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import Root
 from mig.agent.recovery.job_files import JobFiles
 from mig.agent.recovery.stored_keeper import StoredKeeper
 from mig.agent.resources.home_request import RequestBuilder
@@ -75,6 +76,7 @@ class Checkpoints:
         self.guarded: Guarded | None = None
         self._flags: dict[str, Any] = {}  # as About.flags
         self._keep = 0
+        self._root: About | None = None  # of the job's root, once that has exited
         self._dumping = asyncio.Lock()  # a guest that is being dumped cannot be moved
         self._one = asyncio.Lock()
         self._is_replicated = False  # whether the guard has a checkpoint
@@ -118,6 +120,8 @@ class Checkpoints:
         what = g.name
         if g.life.is_over:
             raise CannotMove(f"no checkpoint can be taken of {what}: it has ended")
+        if g.life.root is not Root.ALIVE and (g.life.root is not Root.REAPED or not g.life.may_restart):
+            raise CannotMove(f"no checkpoint can be taken of {what}: its first process has exited")
         if k is None or not g.life.can_checkpoint:
             raise CannotMove(f"no checkpoint can be taken of {what}: it is {g.row.state}")
         began = time.monotonic()
@@ -134,8 +138,9 @@ class Checkpoints:
         self.number += 1
         loop = asyncio.get_running_loop()
         self._marked, self._saved = loop.create_future(), loop.create_future()
+        facts = g.facts if g.life.root is Root.ALIVE else dataclasses.replace(g.facts, pid=0)
         arrival = self._arrival = CheckpointReceiver(
-            self.kept, self.number, g.row.where, g.facts, g.row.rss, lambda: self._resources.clock_offset
+            self.kept, self.number, g.row.where, facts, g.row.rss, lambda: self._resources.clock_offset
         )
         arrival.sync = self.files.sync
         coming: asyncio.Task[int] | None = None
@@ -189,6 +194,8 @@ class Checkpoints:
 
     def _about(self) -> About:
         about = _about(self._guest.who, self._guest.facts, self.every)
+        if self._root is not None:
+            about.command, about.directory, about.began = self._root.command, self._root.directory, self._root.began
         about.guarded = self.guarded.to_map() if self.guarded else {}
         about.keep, about.flags, about.strict = self._keep, self._flags, self.strict
         about.placement = Placement.of(about.pid).to_map()
@@ -432,6 +439,28 @@ class Checkpoints:
             self._resources.externals.forget(-1)
             self._signals.clear()
             self.kept.forget()
+
+    async def on_root_exit(self, status: int) -> bool:
+        """Retire the checkpoints in which the root is alive, and return whether the other processes can get their own.
+
+        They cannot while those of a failed root are kept, because the undo log must continue.
+        """
+        self._abort("its first process has exited")
+        async with self._one:
+            if self._are_kept_after(status):
+                self.on_exit(status)
+                return False
+            with contextlib.suppress(OSError):  # the deputy was killed
+                self._root = self._about()
+            self._is_replicated, self.guarded = False, None
+            await self.discard()
+            return True
+
+    def on_renamed(self) -> None:
+        """Keep further checkpoints under the guest's new PID."""
+        self.kept = CheckpointDir.of(self._guest.who)
+        self._set_keep(0)  # the exit status of the remaining processes is not known
+        self.files.rename(self.kept)
 
     async def release_locks(self, status: int) -> None:
         """Release the file locks that the file server keeps for a restart, now that the guest has exited with ``status``."""

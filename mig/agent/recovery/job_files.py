@@ -36,6 +36,10 @@ class JobFiles:
 
     # -- taking a checkpoint -----------------------------------------------------------------------------------------------------------
 
+    def rename(self, kept: CheckpointDir) -> None:
+        """Continue with a new, empty directory."""
+        self._kept, self._introduced, self._synced, self._inputs = kept, False, set(), None
+
     def track_from_start(self, *, has_run: bool) -> None:
         """Have the file server track the job's files from its first move on.  ``has_run``: the job has run untracked before that."""
         self._untracked = has_run

@@ -135,6 +135,12 @@ class Supervisor:
             await self._checkpoints.discard()
             self._guard.on_job_end()
 
+    def resume_saving(self) -> None:
+        """Take periodic checkpoints again, beginning now, if the guest gets any."""
+        if self._saving is None and self._host_can_save and self._requests.is_checkpointed and not self._guest.life.is_over:
+            self._due = 0.0
+            self._saving = self._guest.tasks.spawn(self._save_periodically())
+
     def stop_saving(self) -> None:
         """Take no more periodic checkpoints."""
         if self._saving is not None:
@@ -198,6 +204,18 @@ class Supervisor:
         self.stop_saving()
         self._checkpoints.on_exit(status)
         self._guard.on_job_end()
+
+    async def on_root_exit(self, status: int) -> bool:
+        """End the protection of the job's root, which must not run again. Return whether the other processes can get checkpoints."""
+        self.stop_saving()
+        may_restart = await self._checkpoints.on_root_exit(status)
+        if self._guard.by is not None:
+            self._guard.on_job_end()
+            self._guest.emit("guard", "ended", reason="its first process has exited; the others continue without a guard")
+        return may_restart
+
+    def on_renamed(self) -> None:
+        self._checkpoints.on_renamed()
 
     def on_lost(self) -> None:
         """Clean up after a guest that is lost for good."""
@@ -381,7 +399,7 @@ class Supervisor:
         self._require_lease()
         g.set_facts(f := state.facts)
         self._children.on_checkpoint(int(order.checkpoint.rpartition("/")[2]), f.tree, ())
-        g.update(comm=f.comm, uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
+        g.update(uid=f.uid, rss=f.rss, cpu_s=f.cpu_s, uses=f.uses)
 
         async def store() -> None:
             await self._guard.wait_for_permit()

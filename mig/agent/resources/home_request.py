@@ -8,6 +8,7 @@ from typing import Any
 from mig import wire
 from mig.agent import cgroups
 from mig.agent.guest import HomeGuest
+from mig.agent.lifecycle import Root
 from mig.agent.listener import KeeperListener
 from mig.agent.resources.resources import Resources
 from mig.errors import CannotMove
@@ -37,13 +38,15 @@ class RequestBuilder:
         g, listener, files = self._guest, self._listener, self._resources.files
         saves = self.is_checkpointed and not self._resources.conflicts.needs_home
         network = self._offer_network(kind, saves=saves)
+        has_root = g.life.root is Root.ALIVE
         return HomesPart(
             version=wire.VERSION, mid=listener.moves[epoch], epoch=epoch, kind=kind, home=g.node, agent=(listener.addr, listener.port),
             files=(files.addr, files.port), token=listener.token, nmigs=g.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
             network=network, keeps_sockets=True, children=True,
             taken=self._resources.in_use() if network or kind == "remote" else None,
-            deputy=g.pid if g.pid != g.facts.pid else None, leased=self.is_leased or None,
+            deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
+            survivors=True, root_group=None if has_root else g.facts.pgid,
             limits=cgroups.state(g.pid).limits,
         ).to_map()  # fmt: skip
 

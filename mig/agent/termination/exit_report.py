@@ -37,6 +37,14 @@ class ExitReport:
         self._warnings.append(text)
         self._unreliable |= unreliable
 
+    def reset(self) -> None:
+        """Forget the warnings that the root's exit has reported."""
+        self._warnings, self._unreliable = [], False
+
+    @property
+    def warnings(self) -> str:
+        return "; ".join(dict.fromkeys(self._warnings))
+
     def interrupt(self, sig: int) -> None:
         """Abort :meth:`flush` if the deputy got a signal that would kill a writer blocked on a full pipe."""
         if sig in _INTERRUPTS and self._interrupted is not None and not self._interrupted.done():
@@ -57,6 +65,7 @@ class ExitReport:
             return 0
         finally:
             done.cancel()
+            self._guest.stalls.clear(Cause.OUTPUT)
 
     def status(self, status: int) -> int:
         """Return the wait status to report for a guest that exited with wait status ``status``."""

@@ -12,7 +12,7 @@ from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import Finished, Move
+from mig.agent.lifecycle import Finished, Move, Root
 from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
 from mig.agent.termination.exit_report import ExitReport
@@ -40,7 +40,7 @@ class Terminator:
         self._supervisor.stop_saving()
         with g.reporting_errors():
             await self._deputy.kill_members()  # they hold the write ends of pipes whose readers wait for EOF
-        await g.until(lambda life: not life.is_moving)  # a move that has just ended is reported before the exit
+        await g.until(lambda life: not life.is_busy)  # a move that has just ended, and the root's exit, are reported first
         try:
             status = await self._report.flush(externals.finished()) or status
             externals.set_positions(positions)
@@ -58,7 +58,11 @@ class Terminator:
         self._report.print_warnings(g.name, into_files=not g.can_restart)
         with g.reporting_errors():
             externals.close()
-        await g.event("end", "ended", status=reported)
+        if g.life.root is Root.REAPED:  # no parent waits, and the successor has no standard error
+            reported = 0
+            await g.event("end", "ended", status=self._report.status(0), reason=self._report.warnings or "its last process has exited")
+        else:
+            await g.event("end", "ended", status=reported)
         await self._end_deputy(reported)
         g.post(Finished())
 
@@ -66,6 +70,7 @@ class Terminator:
         """Tell the user that the guest is lost, and kill the deputy."""
         g = self._guest
         log.error("the guest is lost: %s", why)
+        await g.until(lambda life: life.root is not Root.EXITING)
         if after_restart:
             self._report.warn(why, unreliable=True)
         with g.reporting_errors():
@@ -84,6 +89,8 @@ class Terminator:
         with self._guest.reporting_errors():
             self._supervisor.on_exit(signal.SIGKILL)
         self._keepers.send(home.Kill())
+        if (row := self._guest.row).children or row.survivors:
+            self._guest.emit("end", "ended", status=int(signal.SIGKILL), reason="SIGKILL for its deputy has killed all of its processes")
         asyncio.get_running_loop().call_later(_KILL_S, self._guest.post, Finished())
 
     async def _end_deputy(self, status: int) -> None:

@@ -136,7 +136,8 @@ class StartTimes:
             except OSError as e:
                 if e.errno in (errno.ENOENT, errno.EINTR):
                     continue  # the request was interrupted
-                for fd in (self._device, *(fd for fd, _ in self._times.values())):
+                times, self._times = self._times, {}  # the guest may outlive all restored processes
+                for fd in (self._device, *(fd for fd, _ in times.values())):
                     os.close(fd)
                 return
             _, op, unique, node, *_ = p.IN_HEADER.unpack_from(buffer)

@@ -1,0 +1,92 @@
+"""The exit of a guest's root while other processes of the guest, its *survivors*, live on (:mod:`mig.cell.survivors`).
+
+The root's parent gets the exit status at once: the deputy forks a *successor* and exits. From then on the guest has the successor's PID,
+and keeps its agent, pipes, files and network until its last process has exited.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from mig.agent.children.children import Children
+from mig.agent.deputy_handle import DeputyHandle
+from mig.agent.guest import HomeGuest
+from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import Root, RootReported, State
+from mig.agent.recovery.supervisor import Supervisor
+from mig.agent.resources.resources import Resources
+from mig.agent.termination.exit_report import ExitReport
+from mig.messages import home
+
+log = logging.getLogger(__name__)
+
+_MOST_LISTED = 1024
+
+
+class RootExit:
+    """Executes the life cycle's ``ReportRootExit``. ``memory_served`` waits until the deputy holds no more memory of the guest."""
+
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, children: Children, resources: Resources, supervisor: Supervisor,
+        report: ExitReport, memory_served: Callable[[], Awaitable[None]],
+    ) -> None:  # fmt: skip
+        self._guest, self._keepers, self._deputy, self._children = guest, keepers, deputy, children
+        self._resources, self._supervisor, self._report, self._memory_served = resources, supervisor, report, memory_served
+        self._in_root_group = True
+
+    async def report(self, status: int) -> None:
+        """Deliver the root's output and exit status. Where that cannot be done now, the status waits for the last process."""
+        g, outcome = self._guest, RootReported(Root.DEFERRED)
+        with g.reporting_errors():
+            await g.until(lambda life: not life.is_moving)
+            if not self._resources.root:  # on a guard, the status sends the results home, which must include the survivors'
+                outcome = await self._hand_over(status)
+        self._keepers.send(home.Successor(pid=g.pid, root_group=g.facts.pgid))
+        g.post(outcome)
+        self._supervisor.resume_saving()
+        self._leave_group()
+        await g.watchers.changed()
+
+    async def _hand_over(self, status: int) -> RootReported:
+        g = self._guest
+        await self._memory_served()
+        await self._children.on_root_exit()  # the parent may signal a survivor as soon as it has the status
+        reported = await self._report.flush(self._resources.externals.synced()) or status
+        may_restart = await self._supervisor.on_root_exit(status)
+        if g.life.state is not State.ACTIVE:  # the survivors are gone too, so the guest ends in the ordinary way
+            return RootReported(Root.DEFERRED, may_restart)
+        if unwritten := self._resources.conflicts.unwritten:
+            self._report.warn(unwritten, unreliable=True)
+        reported = self._report.status(reported)
+        self._report.print_warnings(f"{g.facts.comm} ({g.pid})", into_files=may_restart)
+        await g.watchers.changed()
+        root, comm = g.pid, g.facts.comm
+        try:
+            successor = await self._deputy.hand_over(reported)
+        except OSError as e:
+            g.emit("error", "failed", error=f"{comm} ({root}) has exited, but its parent learns that only when its last process has: {e}")
+            return RootReported(Root.DEFERRED, may_restart)
+        g.rename(successor)
+        self._resources.set_deputy(successor.pid)
+        self._report.reset()
+        if may_restart:
+            self._supervisor.on_renamed()
+        await g.watchers.changed()
+        reason = f"the processes that it has started continue as guest {g.pid}"
+        await g.event("end", "ended", pid=root, comm=comm, status=reported, reason=reason)
+        return RootReported(Root.REAPED, may_restart)
+
+    def on_survivors(self, m: home.Survivors) -> None:
+        """Handle the keeper's report about the survivors."""
+        if self._guest.life.root is not Root.ALIVE:
+            self._guest.update(comm=m.comm, survivors=m.pids[:_MOST_LISTED])
+            self._guest.publish()
+            self._resources.externals.release(m.closed)
+            self._in_root_group = m.in_root_group
+            self._leave_group()
+
+    def _leave_group(self) -> None:
+        """Take the successor out of the root's process group once the survivors have all left it: its signals are not for them."""
+        if not self._in_root_group and self._guest.life.root is Root.REAPED and (link := self._deputy.link) is not None:
+            link.join_group(0)
