@@ -17,6 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
@@ -26,6 +27,7 @@ from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
+from mig.cell.resources.watches import WatchMonitor
 from mig.cell.stored import StoredKeeper
 from mig.cell.survivors import Survivors
 from mig.checkpoints import CUT_OFF
@@ -108,6 +110,7 @@ class Keeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
+            self._tasks.spawn(lasting(partial(WatchMonitor().run, self.guest, self.prepared.root, self.prepared.device, self.tell_agent)))
         await self.over.wait()
         self.services.close()
         self.prepared.end()

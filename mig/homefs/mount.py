@@ -33,6 +33,7 @@ from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
+from mig.homefs.special.watches import WatchLayer
 from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.requests import UndoLayer
 
@@ -95,6 +96,7 @@ class Mount:
         self._copies = CopyLayer(self.operations, self._positions.is_bound)
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
+        self._watches = WatchLayer(self.nodes)
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
@@ -108,6 +110,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
+        self.operations.table = self._watches.wrap(self.operations.table)
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
@@ -228,5 +231,6 @@ class Mount:
         self._positions.close()
         self.locks.close()
         self.proxies.close()
+        self._watches.close()
         self.handles.close()
         self.nodes.close()

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 
 from mig.kernel.libc import oserror
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_AT_EMPTY_PATH = 0x1000
+_AT_EMPTY_PATH, _AT_HANDLE_FID = 0x1000, 0x200
 _MOST = 128
 
 
@@ -16,10 +17,15 @@ class _Handle(ctypes.Structure):
     _fields_ = [("size", ctypes.c_uint), ("type", ctypes.c_int), ("data", ctypes.c_ubyte * _MOST)]
 
 
-def of(fd: int) -> bytes:
-    """Return the handle of the file ``fd``, which may be an O_PATH descriptor. Raises ``OSError`` if its file system has no handles."""
+def of(fd: int, *, to_compare: bool = False) -> bytes:
+    """Return the handle of the file ``fd``, which may be an O_PATH descriptor. Raises ``OSError`` if its file system has no handles.
+
+    ``to_compare`` asks for the handle that fanotify reports, which more file systems have, but which need not open the file.
+    """
     handle, mount = _Handle(size=_MOST), ctypes.c_int()
-    if _libc.name_to_handle_at(fd, b"", ctypes.byref(handle), ctypes.byref(mount), _AT_EMPTY_PATH) < 0:
+    if _libc.name_to_handle_at(fd, b"", ctypes.byref(handle), ctypes.byref(mount), _AT_EMPTY_PATH | _AT_HANDLE_FID * to_compare) < 0:
+        if to_compare and ctypes.get_errno() == errno.EINVAL:  # before Linux 6.5
+            return of(fd)
         oserror("name_to_handle_at")
     return bytes(handle)[: 8 + handle.size]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import os
 import termios
@@ -68,3 +69,9 @@ class Watcher:
     def close(self) -> None:
         """Close the instance, which removes all watches."""
         os.close(self.fd)
+
+
+def remove_watch(fd: int, watch: int) -> None:
+    """Remove a watch from the inotify instance ``fd``, unless it is gone. The instance's reader gets ``IN_IGNORED``."""
+    if _libc.inotify_rm_watch(fd, watch) < 0 and ctypes.get_errno() != errno.EINVAL:
+        oserror("inotify_rm_watch")

@@ -1,0 +1,69 @@
+"""Watch files and directories for changes with fanotify(7), which unlike inotify tells our own changes from those of others."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator
+from struct import Struct
+from typing import NamedTuple
+
+from mig.kernel.libc import oserror
+
+FAN_Q_OVERFLOW = 0x4000
+_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DIR_FID = 0x1, 0x2, 0x200, 0x400
+_FAN_MARK_ADD, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x08000000, 0x40000000
+_AT_FDCWD = -100
+_EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
+_INFO = Struct("=BBH8xI")  # info_type, pad, len, fsid, handle_bytes; then handle_type and the handle
+_HANDLE_AT = 12
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
+
+
+class Change(NamedTuple):
+    """One event. The bits of ``mask`` are those of inotify."""
+
+    is_own: bool
+    """Whether this process has made the change."""
+    mask: int
+    handles: list[bytes]
+    """The handles (:mod:`mig.kernel.handles`) of the changed file and of its directory."""
+
+
+class ChangeWatcher:
+    """A fanotify group, which needs no privilege. Its methods and its constructor raise ``OSError``."""
+
+    def __init__(self) -> None:
+        flags = _FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID | _FAN_REPORT_DIR_FID
+        self._fd = int(_libc.fanotify_init(flags, os.O_RDONLY))
+        if self._fd < 0:
+            oserror("fanotify_init")
+
+    def add(self, path: str, mask: int, *, is_directory: bool) -> None:
+        """Report the events ``mask`` of a file, or of a directory and its entries."""
+        mask |= _FAN_ONDIR | _FAN_EVENT_ON_CHILD if is_directory else 0
+        if _libc.fanotify_mark(self._fd, _FAN_MARK_ADD, mask, _AT_FDCWD, os.fsencode(path)) < 0:
+            oserror("fanotify_mark", path)
+
+    def read(self) -> Iterator[Change]:
+        """Yield the queued events without blocking."""
+        while True:
+            try:
+                data = os.read(self._fd, 1 << 16)
+            except BlockingIOError:
+                return
+            start = 0
+            while start < len(data):
+                length, _, _, header, mask, _, pid = _EVENT.unpack_from(data, start)
+                at, handles = start + header, []
+                start += length
+                while at < start:
+                    _, _, size, handle_bytes = _INFO.unpack_from(data, at)
+                    handles.append(data[at + _HANDLE_AT : at + _HANDLE_AT + 8 + handle_bytes])
+                    at += size
+                yield Change(pid == os.getpid(), mask, handles)
+
+    def close(self) -> None:
+        os.close(self._fd)
