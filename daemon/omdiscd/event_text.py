@@ -9,7 +9,7 @@ from typing import Any
 from mig import escaping
 
 _BAD = {"lost": logging.ERROR} | dict.fromkeys(("unknown", "rolled-back", "failed", "frozen", "dead"), logging.WARNING)
-_FIGURES = ("pause_ms", "total_ms", "bytes", "rounds", "mode", "status", "addr")
+_FIGURES = ("pause_ms", "total_ms", "bytes", "rounds", "mode", "status", "cpu_s", "addr")
 _LONGEST = 400
 """Maximum characters logged of a reason or an error."""
 

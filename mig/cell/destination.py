@@ -244,7 +244,7 @@ class DestinationKeeper(KeeperBase):
             self.prepared.files.hold()
         await self.memory.restored()
         cell.guest_cgroup.freeze()  # the barrier: the guest and CRIU stay frozen even if another process dies
-        self._guest = Guest(cell)
+        self._guest = Guest(cell, max(self.facts.cpu_s, self.request.cpu_s, head.cpu_s))
         if self._internal is not None:
             self._internal.release()
         if head.sockets:

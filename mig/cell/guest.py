@@ -9,14 +9,15 @@ from mig.cell.namespaces.cell import Cell
 from mig.kernel import procfs
 from mig.kernel.page_out import page_out
 
-TICK = os.sysconf("SC_CLK_TCK")
-
 
 class Guest:
     """The guest's process tree in one cell. ``pid`` is the host PID of its root."""
 
-    def __init__(self, cell: Cell) -> None:
+    def __init__(self, cell: Cell, cpu_s: float) -> None:
+        """``cpu_s`` is the CPU time that the guest has used before it came to this cell."""
         self.cell = cell
+        self._cpu_s = cpu_s
+        self._cpu_offset_s = cpu_s - cell.guest_cgroup.cpu_s()  # the restore is not the guest's work
         self.pid = cell.guest_pid
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
@@ -70,12 +71,16 @@ class Guest:
             with contextlib.suppress(ProcessLookupError):
                 page_out(pid)
 
-    def usage(self) -> tuple[float, int]:
-        """Return the CPU seconds and resident bytes of the guest's current processes."""
-        cpu, rss = 0.0, 0
+    def cpu_s(self) -> float:
+        """Return the CPU seconds of all processes that the guest has ever had, on any node."""
+        with contextlib.suppress(FileNotFoundError):  # the cell has been removed
+            self._cpu_s = self._cpu_offset_s + self.cell.guest_cgroup.cpu_s()
+        return self._cpu_s
+
+    def rss(self) -> int:
+        """Return the resident bytes of the guest's processes."""
+        rss = 0
         for p in self.pids():
             with contextlib.suppress(ProcessLookupError):
-                s = procfs.stat(p)
-                cpu += (s.utime + s.stime) / TICK
                 rss += procfs.status(p).rss
-        return cpu, rss
+        return rss

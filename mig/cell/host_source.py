@@ -119,7 +119,7 @@ async def look(keeper: Host) -> ProcessFacts:
     pid, ppid = (then.pid, then.ppid) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
         now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
-        device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.row.cpu_s, uses=keeper.used(),
+        device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
         **keeper.withheld.whole(now),
     )  # fmt: skip
 
@@ -155,6 +155,10 @@ class HostSource(SourceBase):
     def orphans(self) -> list[int]:
         """Return the guest's processes that the cell's init has adopted."""
         return self.guest.orphans()
+
+    def guest_cpu_s(self) -> float:
+        """Return the guest's CPU seconds on all nodes."""
+        return self.guest.cpu_s()
 
     def cpu_used(self) -> float:
         """Return the CPU seconds used by the keeper and its helpers, excluding the guest."""

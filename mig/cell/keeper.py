@@ -138,6 +138,7 @@ class Keeper(DestinationKeeper):
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
+            await self._send_stats()
             await self.tell_agent(home.Exit(status=status, positions=at))
             self.over.set()
         elif not self._without_files:
@@ -211,13 +212,17 @@ class Keeper(DestinationKeeper):
 
     async def _report(self) -> None:
         while True:
-            cpu, self.row.rss = self.guest.usage()
-            self.row.cpu_s = self.facts.cpu_s + cpu
+            self.row.rss = self.guest.rss()
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()
-            await self.tell_agent(home.Stats.from_map(vars(self.row)))
+            if not self.holding:  # else the next keeper reports
+                await self._send_stats()
             await asyncio.sleep(1)
+
+    async def _send_stats(self) -> None:
+        self.row.cpu_s = self.guest.cpu_s()
+        await self.tell_agent(home.Stats.from_map(vars(self.row)))
 
     async def _report_ipc(self) -> None:
         reported: list[str] = []

@@ -98,7 +98,7 @@ def _inspect(
         rights=has,
         hostname="" if guest else os.uname().nodename,
         rss=sum(_memory(s.fields) for s in status),
-        cpu_s=_cpu(outer),
+        cpu_s=procfs.cpu_s_of(outer),
         age_s=time.clock_gettime(time.CLOCK_BOOTTIME) - st.start / TICKS,
         externals=externals,
         shared_files=_shared_files(scene),
@@ -208,17 +208,6 @@ def _inner_thread(pid: int, tid: int) -> int:
 def _memory(fields: dict[str, str]) -> int:
     """Return the number of bytes that a move has to transfer: anonymous, shared and swapped-out memory."""
     return sum(int(fields[k].split()[0]) * 1024 for k in ("RssAnon", "RssShmem", "VmSwap") if k in fields)
-
-
-def _cpu(pids: list[int]) -> float:
-    total = 0
-    for p in pids:
-        try:
-            st = procfs.stat(p)
-        except ProcessLookupError:
-            continue
-        total += st.utime + st.stime
-    return total / TICKS
 
 
 def _pipes(scene: TreeSnapshot, known: dict[str, int]) -> list[External]:

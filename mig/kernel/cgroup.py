@@ -101,6 +101,10 @@ class Cgroup:
         """Return the sorted PIDs of the members, without zombies and without processes outside our PID namespace."""
         return sorted({p for p in map(int, procfs.read(f"{self.path}/cgroup.procs").split()) if p})
 
+    def cpu_s(self) -> float:
+        """Return the CPU seconds that processes have used while they were in the group, including those that have exited."""
+        return int(procfs.read(f"{self.path}/cpu.stat").split()[1]) / 1e6  # the first line is usage_usec
+
     def capture(self, pids: Callable[[], Iterable[int]]) -> list[int]:
         """Move the processes that ``pids()`` lists into the group, repeating until none is outside, and return the members.
 

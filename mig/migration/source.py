@@ -459,7 +459,12 @@ class SourceBase:
             sockets=[vars(r) for _, r in self.rests],
             lacking=self.carrier.lacking(),
             same_mapped=self._dumped is not None and self._dumped.same_mapped,
+            cpu_s=self.guest_cpu_s(),
         )
+
+    def guest_cpu_s(self) -> float:
+        """Return the CPU seconds that the frozen guest and its children have used."""
+        return procfs.cpu_s_of(self.group.procs())
 
     async def fill(self) -> None:
         """Have the destination fetch all missing memory before the commit, if none may stay on this node."""

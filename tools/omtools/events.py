@@ -51,6 +51,8 @@ def line(e: dict[str, Any]) -> str:
         words.append(f"{output.milliseconds(float(e['total_ms']))} in all")
     if e.get("gain_s") is not None:
         words.append(f"gains {e['gain_s']:.1f} s, costs {e.get('cost_s', 0):.2f} s")
+    if e.get("cpu_s") is not None:
+        words.append(f"{float(e['cpu_s']):.2f} s of CPU time")
     if e.get("bytes"):
         words.append(output.size(float(e["bytes"])))
     because = f"  because: {e['reason']}" if e.get("reason") else ""
