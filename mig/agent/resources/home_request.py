@@ -47,7 +47,7 @@ class RequestBuilder:
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
             survivors=True, root_group=None if has_root else g.facts.pgid,
-            limits=cgroups.state(g.pid).limits,
+            limits=cgroups.state(g.pid).limits, cpu_s=g.row.cpu_s,
         ).to_map()  # fmt: skip
 
     def _offer_network(self, kind: str, *, saves: bool) -> HomesNetwork | None:

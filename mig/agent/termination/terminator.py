@@ -62,7 +62,7 @@ class Terminator:
             reported = 0
             await g.event("end", "ended", status=self._report.status(0), reason=self._report.warnings or "its last process has exited")
         else:
-            await g.event("end", "ended", status=reported)
+            await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
         await self._end_deputy(reported)
         g.post(Finished())
 
