@@ -61,6 +61,7 @@ from omdiscd.reload import Reloader
 from omdiscd.requests import ops
 from omdiscd.requests.checkpoints import CheckpointOperations
 from omdiscd.requests.control import Control
+from omdiscd.requests.exports import ExportOperations
 from omdiscd.requests.invitations import Invitations
 from omdiscd.requests.owner_ops import OwnerOperations
 from omdiscd.requests.peers import PeerServer
@@ -144,6 +145,7 @@ class Daemon:
         self.results = ResultFetcher(self.events)
         saved = CheckpointOperations(self.mover, self.spawner, self.jobs, self.guards, self.results, operations.subject)
         tables = operations.table() | saved.table() | owner_ops.table() | self.settings.table() | self.peers.invitations.table()
+        tables |= ExportOperations(saved, self.events).table()
         processes = PoolProcesses(self.targets, operations.rows)
         self.peers.processes = processes.answer
         self.control = Control(paths.CONTROL, tables | processes.table())

@@ -316,6 +316,36 @@ class Drop(Message, op="drop checkpoint", by="a tool", answered=(Dropped,)):
     checkpoint: str = ""
 
 
+class Exported(TypedDict):
+    """The reply to ``export checkpoint`` and ``import checkpoint``."""
+
+    checkpoint: str
+    """The name of the checkpoint on this node's disk."""
+    pid: int
+    comm: str
+
+
+@record(frozen=True, kw_only=True)
+class Export(Message, op="export checkpoint", by="a tool", answered=(Exported,)):
+    """Stop a job, and send one of its checkpoints to the caller."""
+
+    fd: int
+    """The caller's descriptor of one end of a socket pair, to which the checkpoint is written."""
+    checkpoint: str = ""
+    pid: int = 0
+    """Without ``checkpoint``: the process of which a new one is taken."""
+
+
+@record(frozen=True, kw_only=True)
+class Import(Message, op="import checkpoint", by="a tool", answered=(Exported,)):
+    """Store an exported checkpoint of the caller on this node, for ``recover``."""
+
+    fd: int
+    """The caller's descriptor of one end of a socket pair, from which the checkpoint is read."""
+    force: bool = False
+    """Whether to accept it even if files that the job writes have changed."""
+
+
 @record(frozen=True, kw_only=True)
 class Flags(Message, by="mosrun"):
     """The options of mosrun, as part of ``job``."""
@@ -336,6 +366,8 @@ class Flags(Message, by="mosrun"):
     """With checkpoints: the node that takes over if this one stays unreachable."""
     keep: int = 0
     """With checkpoints: how many are kept, even after the job fails. 0 keeps two and removes them with the job."""
+    queued: bool = False
+    """With checkpoints: whether a batch queue restarts the job after a failure of its home, so that omdiscd must not."""
 
 
 class Placed(TypedDict):

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import COUNT, migrate, numbers, where
-from tests.support.lab.slurm import Slurm
+from tests.support.lab.helpers import COUNT, GUESTS, PYTHON, migrate, numbers, where
+from tests.support.lab.slurm import Slurm, documented
 
 
 @pytest.fixture
 def slurm(own_lab: Any, tmp_path: Path) -> Slurm:
-    return Slurm(own_lab("--set", "auto=none"), tmp_path / "shared")
+    return Slurm(own_lab("--set", "auto=none"), tmp_path / "shared", documented("PreemptType="))
 
 
 def why_not(lab: Any, node: str) -> str:
@@ -39,3 +40,97 @@ def test_an_idle_node_works_for_the_pool_and_gives_way(slurm: Slurm) -> None:
     lab.path("n1", "/tmp/stop").touch()
     lab.wait_for(lambda: not lab.alive("n1", guest), "the guest's exit")
     assert numbers(lab.output("n1", guest).partition("\n")[2])
+
+
+def submit_resumable(slurm: Slurm, *options: str) -> int:
+    """Submit the script of the manual, with a job of two processes and a short interval, and wait until it computes."""
+    script = documented("#!/bin/sh").replace("./simulate input.dat", f"sh -c '{PYTHON} {GUESTS}/tally.py log stop 16; exit $?'")
+    job = slurm.submit(re.sub(r"-A \d+", "-A 5s", script), *options)
+    wait_for_progress(slurm)
+    return job
+
+
+def wait_for_progress(slurm: Slurm, name: str = "log") -> None:
+    before = len(slurm.text(name))
+    slurm.lab.wait_for(lambda: len(slurm.text(name)) > before + 10, "the job's progress")
+
+
+def finish_elsewhere(slurm: Slurm, job: int, first: str) -> None:
+    """Cut the power of the requeued job's ``first`` node, and check that the job completes on the other as if it had never stopped."""
+    lab = slurm.lab
+    lab.wait_for(lambda: (slurm.shared / f"saved-{job}/checkpoint").exists() and slurm.field(job, "JobState") == "PENDING", "the requeue")
+    assert not lab.ask(first, "checkpoints")["checkpoints"]
+    lab.kill(first)
+    slurm.admin(f"scontrol update job={job} StartTime=now; scontrol update partition=low State=UP")
+    lab.wait_for(lambda: "resumed from" in slurm.text(f"slurm-{job}.out") or slurm.field(job, "JobState") == "FAILED", "the resume")
+    assert slurm.field(job, "JobState") == "RUNNING", slurm.text(f"slurm-{job}.out")
+    wait_for_progress(slurm)
+    second = slurm.field(job, "BatchHost")
+    assert second != first and [g["where"] for g in lab.guests(second)][0] == second
+    (slurm.shared / "stop").touch()
+    slurm.wait_for(job, "FAILED")
+    assert slurm.field(job, "ExitCode") == "37:0"
+    assert slurm.text("result.txt") == slurm.text("log") + "done\n" and numbers(slurm.text("log"))
+    assert not lab.ask(second, "checkpoints")["checkpoints"]
+
+
+@pytest.mark.long
+def test_a_job_outlives_its_time_limit_and_its_node(slurm: Slurm) -> None:
+    job = submit_resumable(slurm)
+    first = slurm.field(job, "BatchHost")
+    slurm.admin(f"scontrol update partition=low State=DOWN; scontrol update node={first} State=DRAIN Reason=test")
+    slurm.admin(f"scontrol update job={job} TimeLimit=5")  # the script asks for its signal this many minutes before the limit
+    finish_elsewhere(slurm, job, first)
+
+
+@pytest.mark.long
+def test_a_preempted_job_continues_on_another_node(slurm: Slurm) -> None:
+    job = submit_resumable(slurm, "-c", "2")
+    first = slurm.field(job, "BatchHost")
+    slurm.lab.wait_for(lambda: any(not c["checkpoint"].endswith(("/1", "/2")) for c in slurm.lab.ask(first, "checkpoints")["checkpoints"]))
+    slurm.admin("scontrol update partition=low State=DOWN")
+    slurm.wait_for(slurm.submit("true", "-p", "high", "-c", "2", "-w", first), "COMPLETED")
+    slurm.admin(f"scontrol update node={first} State=DRAIN Reason=test")
+    finish_elsewhere(slurm, job, first)
+
+
+TREE = """trap 'wait; exit 1' TERM
+sh -c 'trap "echo terminated >child; exit" TERM; echo $$ >child-pid; while :; do echo step >>log; sleep 0.05; done' 2>/dev/null &
+echo $$ >root-pid
+until [ -e stop ]; do sleep 0.05; done; kill $!; exit 37"""
+
+
+def submit_and_move(slurm: Slurm) -> int:
+    """Start a script with a child on n2, and move both to n1, which is not a node of Slurm."""
+    job = slurm.submit(TREE, "-w", "n2")
+    wait_for_progress(slurm)
+    migrate(slurm.lab, int(slurm.lab.wait_for(lambda: slurm.text("root-pid"))), "n1", node="n2")
+    return job
+
+
+def states(slurm: Slurm) -> list[str]:
+    """Return the states of the job's two shells on n1."""
+    rows = [line.split(None, 1) for line in slurm.admin("ps -u 1000 -o state=,args= || true").splitlines()]
+    return [state for state, command in rows if "slurm_script" in command or "child-pid" in command]
+
+
+@pytest.mark.long
+def test_suspend_resume_and_the_exit_status_reach_a_moved_job(slurm: Slurm) -> None:
+    job = submit_and_move(slurm)
+    slurm.admin(f"scontrol suspend {job}")
+    slurm.lab.wait_for(lambda: (now := states(slurm)) and set(now) <= {"T", "D"}, "all its processes are stopped")
+    slurm.admin(f"scontrol resume {job}")
+    wait_for_progress(slurm)
+    (slurm.shared / "stop").touch()
+    slurm.wait_for(job, "FAILED")
+    assert slurm.field(job, "ExitCode") == "37:0"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("command", "state"), [("scancel {}", "CANCELLED"), ("scontrol update job={} EndTime=now+5", "TIMEOUT")])
+def test_cancel_and_time_limit_reach_every_process_of_a_moved_job(slurm: Slurm, command: str, state: str) -> None:
+    job = submit_and_move(slurm)
+    slurm.admin(command.format(job))
+    slurm.lab.wait_for(lambda: slurm.text("child") == "terminated\n", "the child's SIGTERM")
+    slurm.wait_for(job, state)
+    slurm.lab.wait_for(lambda: not states(slurm), "nothing is left on the host")

@@ -33,7 +33,7 @@ def _job(c: dict[str, Any]) -> str:
 
 
 def add_verbs(verb: Add) -> None:
-    """Register ``checkpoints`` and ``recover`` through mosctl's ``verb`` function."""
+    """Register ``checkpoints``, ``recover``, ``export`` and ``resume`` through mosctl's ``verb`` function."""
     verb(
         "checkpoints", _checkpoints, "show the checkpoints on this machine's disk, or remove those of a job that is gone",
         ("action", {"metavar": "drop", "nargs": "?", "choices": ("drop",), "help": "remove them"}),
@@ -43,6 +43,16 @@ def add_verbs(verb: Add) -> None:
         "recover", _recover, "restart a job from its checkpoint, for example after a reboot; exits with the job's status",
         ("name", {"metavar": "CHECKPOINT", "help": "as mosctl checkpoints shows it; without /NUMBER, the job's latest"}),
         ("--force", {"action": "store_true", "help": "even after a power failure, with changed inputs, or if a silent node may run it"}),
+    )  # fmt: skip
+    verb(
+        "export", _export, "stop a job and move its checkpoint into a directory, from which any node can resume it",
+        ("job", {"metavar": "PID|CHECKPOINT", "help": "a process, of which a new checkpoint is taken, or an existing checkpoint"}),
+        ("directory", {"metavar": "DIR", "help": "created if it is missing"}),
+    )  # fmt: skip
+    verb(
+        "resume", _resume, "continue your job from the directory that export has written; exits with the job's status",
+        ("directory", {"metavar": "DIR", "help": "the directory with the checkpoint"}),
+        ("--force", {"action": "store_true", "help": "even if it was resumed before, or the job's files have changed"}),
     )  # fmt: skip
 
 
@@ -68,4 +78,26 @@ def _checkpoints(a: argparse.Namespace) -> int:
 def _recover(a: argparse.Namespace) -> int:
     from omtools import mosctl_recover
 
-    return mosctl_recover.recover(a.name, force=a.force)
+    return mosctl_recover.start(a.name, force=a.force).wait()
+
+
+def _export(a: argparse.Namespace) -> int:
+    from pathlib import Path
+
+    from omtools import mosctl_export
+
+    is_pid = a.job.isascii() and a.job.isdigit() and len(a.job) < 10
+    done = mosctl_export.export(int(a.job) if is_pid else a.job, Path(a.directory))
+    if a.json:
+        output.print_json({"pid": done["pid"], "comm": done["comm"], "directory": a.directory})
+    else:
+        print(output.plain(f"{done['comm']} ({done['pid']}) has stopped; to continue it on any node: mosctl resume {a.directory}"))
+    return 0
+
+
+def _resume(a: argparse.Namespace) -> int:
+    from pathlib import Path
+
+    from omtools import mosctl_export
+
+    return mosctl_export.resume(Path(a.directory), force=a.force).wait()

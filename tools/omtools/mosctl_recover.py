@@ -15,7 +15,7 @@ import termios
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from mig.checkpoints import CUT_OFF
 from mig.errors import MigError
@@ -27,13 +27,24 @@ WAIT_S = 3600.0
 """Timeout in seconds for a recovery request, which includes rolling back the job's files at home."""
 
 
-def recover(name: str, *, force: bool = False) -> int:
-    """Restart the job of checkpoint ``name``, wait for it to exit, and return its exit status. Raises :class:`MigError`."""
+class Restarted(NamedTuple):
+    """A restarted job: its deputy, a child of this process, and the threads that copy its output. ``pid`` is 0 if its old process lives."""
+
+    pid: int
+    pumps: list[threading.Thread]
+
+    def wait(self) -> int:
+        """Wait for the job to exit, and return its exit status."""
+        return _wait(self.pid, self.pumps) if self.pid else 0
+
+
+def start(name: str, *, force: bool = False) -> Restarted:
+    """Restart the job of checkpoint ``name``. Raises :class:`MigError`."""
     with Client() as client:
         job = client.call("recover", wait=WAIT_S, checkpoint=name, force=force)
         if job.get("runs"):
             print(f"{job['comm']} ({job['pid']}) resumes where it was started", file=sys.stderr)
-            return 0
+            return Restarted(0, [])
         ends, pumps, terminal = _ends(job["needs"])
         pid = _fork_placeholder(lambda: client.call("recover", wait=WAIT_S, checkpoint=name, force=force), int(job["pid"]), ends, terminal)
         try:
@@ -49,7 +60,7 @@ def recover(name: str, *, force: bool = False) -> int:
         os.close(fd)  # the job's deputy has them
     for pump in pumps:
         pump.start()
-    return _wait(pid, [p for p in pumps if not p.daemon])
+    return Restarted(pid, [p for p in pumps if not p.daemon])
 
 
 def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> int:

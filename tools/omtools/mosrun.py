@@ -76,6 +76,7 @@ class Options(NamedTuple):
     strict: bool = False
     guard: str = ""
     keep: int = 0
+    queued: bool = False
 
     def flags(self) -> dict[str, Any]:
         """Return the options as the ``flags`` map of the ``job`` request."""
@@ -94,6 +95,8 @@ class Options(NamedTuple):
             f["guard"] = self.guard
         if self.keep:
             f["keep"] = self.keep
+        if self.queued:
+            f["queued"] = True
         return f
 
     @property
@@ -122,7 +125,7 @@ def main(argv: list[str] | None = None) -> int:
         print(f"mosrun {__version__}")
         return 0
     try:
-        return _start(parse(args))
+        return start(parse(args))
     except MigError as e:
         _say(*e.lines())
         return e.exit_code
@@ -135,7 +138,8 @@ def _say(*lines: str) -> None:
     print("mosrun: " + "\n".join(map(shown, lines)), file=sys.stderr)
 
 
-def _start(o: Options) -> int:
+def start(o: Options) -> int:
+    """Register this process as a job and execute its command. Return 126 or 127 if that fails. Raises :class:`MigError`."""
     environment = _environment()
     try:
         program = find(os.fsencode(o.command[0]), environment.get(b"PATH", SEARCH_PATH))
@@ -204,7 +208,7 @@ def option_texts() -> dict[str, str]:
 
 def _valued(letter: str, value: str) -> dict[str, Any]:
     if letter == "A":
-        return {"save_s": _seconds(value)}
+        return {"save_s": seconds(value)}
     if letter == "N":
         return {"node": value}
     nodes = tuple(n for n in value.split(",") if n)
@@ -219,16 +223,16 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def _seconds(text: str) -> float:
+def seconds(text: str) -> float:
     """Parse a checkpoint interval such as ``5`` (minutes), ``30s``, ``5m`` or ``1h`` into seconds. Raises :class:`BadInput`."""
     number, unit = (text[:-1], text[-1]) if text[-1] in UNITS else (text, "m")
     try:
-        seconds = float(number) * UNITS[unit]
+        value = float(number) * UNITS[unit]
     except ValueError:
-        seconds = 0.0
-    if not SHORTEST <= seconds <= LONGEST:
+        value = 0.0
+    if not SHORTEST <= value <= LONGEST:
         raise BadInput(f"-A {text}: not a time between {SHORTEST} seconds and a week", hint="as in -A 5 (minutes), -A 30s or -A 1h")
-    return seconds
+    return value
 
 
 def find(command: bytes, path: bytes) -> bytes:

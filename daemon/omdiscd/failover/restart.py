@@ -42,10 +42,14 @@ async def after_agent_death(who: ProcessId, events: Events) -> None:
     """Restart job ``who`` from its last periodic checkpoint, after its agent was killed and its deputy and guest died with it."""
     kept = CheckpointDir.of(who)
     try:
-        if kept.numbers() and (about := kept.about()).every and not about.failed:
+        if kept.numbers() and _restarts_by_itself(about := kept.about()):
             await _start_when_permitted(kept, about, events)
     except Damaged as e:
         log.warning("%s", e)
+
+
+def _restarts_by_itself(about: About) -> bool:
+    return bool(about.every) and not about.failed and not about.flags.get("queued")
 
 
 def _interrupted_jobs() -> Iterator[tuple[CheckpointDir, About]]:
@@ -55,7 +59,7 @@ def _interrupted_jobs() -> Iterator[tuple[CheckpointDir, About]]:
         except Damaged as e:
             log.warning("%s", e)
             continue
-        if about.every and about.boot != pidfd.boot_id() and (kept.numbers() or about.guarded) and not (kept.elsewhere or about.failed):
+        if _restarts_by_itself(about) and about.boot != pidfd.boot_id() and (kept.numbers() or about.guarded) and not kept.elsewhere:
             yield kept, about
 
 

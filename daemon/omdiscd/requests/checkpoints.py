@@ -147,7 +147,7 @@ class CheckpointOperations:
         After a takeover, terminate the process and return None, so that the caller restarts it from the checkpoint. If the job is only
         frozen, resume it and return the reply. Otherwise return None.
         """
-        kept, _, about = _find_own(call, name)
+        kept, _, about = find_own(call, name)
         who = ProcessId(about.pid, about.start, about.boot)
         agent = self.mover.guests.agent(about.pid)
         if not about.guarded or not pidfd.still(who) or agent is None or agent.state is None:
@@ -207,14 +207,15 @@ class CheckpointOperations:
 
 
 def _find_stopped(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
-    """Look up a checkpoint as :func:`_find_own` does, and raise :class:`BadInput` if its process is still running."""
-    kept, number, about = _find_own(call, name)
-    if pidfd.still(ProcessId(about.pid, about.start, about.boot)):
+    """Look up a checkpoint as :func:`find_own` does, and raise :class:`BadInput` if its process is still running."""
+    kept, number, about = find_own(call, name)
+    is_zombie = about.failed and procfs.state(about.pid) == "Z"
+    if pidfd.still(ProcessId(about.pid, about.start, about.boot)) and not is_zombie:
         raise BadInput(f"{about.comm} ({about.pid}) still runs; nothing was done")
     return kept, number, about
 
 
-def _find_own(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
+def find_own(call: Call, name: str) -> tuple[CheckpointDir, int, About]:
     """Look up the checkpoint ``name``. Raises :class:`NotPermitted` unless the caller is its owner or root."""
     kept, number = disk.find(name)
     about = kept.about()

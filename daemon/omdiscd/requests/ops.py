@@ -163,7 +163,7 @@ class Operations:
         job = Job(
             s.pid, procfs.stat(s.pid).start, s.uids[0], s.comm, home=flags.home, locked=flags.locked, quiet=flags.quiet, nodes=names,
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
-            keep=max(0, flags.keep),
+            keep=max(0, flags.keep), queued=flags.queued,
         )  # fmt: skip
         if flags.guard:
             job.guarded = await self._request_guard(s, flags.guard)

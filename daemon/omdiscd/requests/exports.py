@@ -1,0 +1,185 @@
+"""Control requests that export a job's checkpoint to its user, and import one that any node of the pool has exported.
+
+The data passes through a socket of the caller, so root never opens a user's path.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import os
+import re
+import signal
+import socket
+import struct
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from mig import timeouts
+from mig.checkpoints import disk, home_files
+from mig.checkpoints.disk import About, CheckpointDir
+from mig.checkpoints.export import archive, checks, sealed
+from mig.errors import BadInput, CannotMove, MigError, NotPermitted
+from mig.inspect import rights
+from mig.kernel import libc, pidfd, procfs
+from mig.messages import control as c
+from mig.model import ProcessId
+from mig.os_errors import failure
+from mig.trust import keys
+from omdiscd.events import Events
+from omdiscd.requests.checkpoints import CheckpointOperations, find_own
+from omdiscd.requests.control import Call, Caller, Handler
+from omdiscd.requests.limits import Quota
+
+T = TypeVar("T")
+_TRANSFERS = 256
+"""The most concurrent transfers of one user: a job on each CPU of a large node may reach its time limit at once."""
+_STALLED_S = 600.0
+"""Seconds after which a transfer is aborted if the caller's file system takes or gives no data."""
+_JOB = re.compile(r"\d+-\d+-[0-9a-f]{8}", re.ASCII)
+_INCOMING = "incoming-"
+
+
+class ExportOperations:
+    """The handlers for ``mosctl export`` and ``mosctl resume``."""
+
+    def __init__(self, checkpoints: CheckpointOperations, events: Events) -> None:
+        self._checkpoints, self._events = checkpoints, events
+        self._transfers = Quota("user", "transfers of checkpoints", _TRANSFERS)
+
+    def table(self) -> dict[str, Handler]:
+        """Return the handlers by op name."""
+        return {"export checkpoint": self.export, "import checkpoint": self.import_}
+
+    async def export(self, call: Call) -> c.Exported:
+        """Stop a job, roll its files back to a checkpoint, and send that to the caller. The local checkpoints stay."""
+        m, key = call.read(c.Export), _keys()[0]
+        with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as to:
+            name = m.checkpoint or (await self._checkpoints.save(call))["result"]["checkpoint"]
+            async with self._checkpoints.results.busy(name.partition("/")[0]):
+                kept, number, about = find_own(call, name)
+                what = f"{about.comm} ({about.pid})"
+                if about.guarded or about.root or kept.elsewhere:
+                    raise CannotMove(f"{what} is not exported, and is left as it was", reasons=["it has a guard, which could run it too"])
+                await self._stop(kept, number, about)
+                kept, number, about = find_own(call, name)  # it may have exited first
+                try:
+                    await _in_own_thread(lambda: _send(kept, number, to, key))
+                except OSError as e:
+                    raise failure(f"{what} could not be exported", e, f"it does not run; mosctl recover {kept.name} resumes it here") from e
+        self._events.add("checkpoint", pid=about.pid, comm=about.comm, outcome="exported", reason=f"user {call.caller.uid} asked")
+        return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
+
+    async def _stop(self, kept: CheckpointDir, number: int, about: About) -> None:
+        """Stop the job if it runs, keeping its checkpoints, and wait until it can change no more files."""
+        who = ProcessId(about.pid, about.start, about.boot)
+        if not pidfd.still(who):
+            return
+        if reasons := checks.against_stopping(await asyncio.to_thread(kept.facts, number)):
+            raise CannotMove(f"{about.comm} ({about.pid}) is not exported, and runs on", reasons=reasons, hint="use files instead of pipes")
+        if (agent := self._checkpoints.mover.guests.agent(about.pid)) is not None and agent.state is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(agent.state.helper, signal.SIGTERM)  # as when this machine is shut down
+        end = asyncio.get_running_loop().time() + timeouts.UNDOING()
+        while (agent is not None and not agent.closed) or (pidfd.still(who) and procfs.state(who.pid) not in (None, "Z")):
+            if asyncio.get_running_loop().time() > end:
+                raise MigError(f"{about.comm} ({about.pid}) does not stop, and is not exported", hint="mosps shows its state")
+            await asyncio.sleep(0.05)
+
+    async def import_(self, call: Call) -> c.Exported:
+        """Receive an exported checkpoint of the caller, and store it for ``recover``."""
+        m, known = call.read(c.Import), _keys()
+        with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as source, _incoming() as fresh:
+            try:
+                number = await _in_own_thread(lambda: _receive(source, known, call.caller, fresh, force=m.force))
+            except OSError as e:
+                raise failure("the checkpoint could not be stored on this node", e, "nothing was started") from e
+            about = fresh.about()
+            who = ProcessId(about.pid, about.start, about.boot)
+            kept = CheckpointDir.of(who)
+            async with self._checkpoints.results.busy(kept.name):
+                if kept.directory.exists() and (kept.about().uid != about.uid or not kept.about().failed):
+                    raise CannotMove(f"this node has another job named {kept.name}; nothing was started")
+                await asyncio.to_thread(kept.forget)  # left by an earlier attempt
+                fresh.directory.rename(kept.directory)
+        return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
+
+
+def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> None:
+    """Roll the files of a stopped job back to the checkpoint ``number``, and send it."""
+    about = kept.about()
+    kept.note(dataclasses.replace(about, failed=True))  # else the next boot would start it here too
+    refused = f"{about.comm} ({about.pid}) is not exported; it does not run, and its checkpoints stay on this node"
+    if not kept.trusted(number):
+        raise CannotMove(refused, reasons=["this node has lost power, and the job's files may be incomplete"])
+    if kept.load(number)[1].files is None:
+        raise CannotMove(refused, reasons=["the checkpoint is of version 0.1, which has no list of the job's files"])
+    if conflicts := home_files.put_back(kept, number).conflicts:
+        raise CannotMove(refused, reasons=conflicts)
+    os.sync()  # the next node reads these files from their server
+    with to.makefile("wb") as stream:
+        sealed.write(stream, key, archive.pack(kept, number))
+
+
+def _receive(source: socket.socket, known: list[bytes], caller: Caller, into: CheckpointDir, *, force: bool) -> int:
+    """Verify and store the caller's stream, and return the checkpoint's number."""
+    status = procfs.status(caller.pid)
+    with source.makefile("rb") as stream:
+        records = sealed.read(stream, known)
+        about = archive.description(head := next(records, {}))
+        if not _JOB.fullmatch(f"{about.pid}-{about.start}-{about.boot[:8]}"):
+            raise sealed.damaged("its job has no valid name")
+        _permit(checks.against_caller(about, caller.uid, caller.gid, status.groups))
+        number = archive.unpack(head, records, into)
+    _permit(checks.against_processes(about, into.facts(number), rights.of(caller.pid, status)))
+    if not force and (reasons := checks.changed_outputs(into.state(number), home_files.user_of(into))):
+        hint = "put them back as they were, or go on with them as they are now: mosctl resume --force"
+        raise CannotMove("files that it writes are not as they were at its checkpoint", reasons=reasons, hint=hint)
+    return number
+
+
+def _permit(reasons: list[str]) -> None:
+    if reasons:
+        raise NotPermitted("you may not resume this checkpoint", reasons=reasons)
+
+
+def _keys() -> list[bytes]:
+    if known := keys.load():
+        return known
+    raise CannotMove("this node has no cluster key, which protects exported checkpoints", hint="as root: mosctl key new")
+
+
+def _socket_of(caller: Caller, fd: int) -> socket.socket:
+    """Return a duplicate of the caller's socket ``fd``. Raises :class:`BadInput` unless the caller has created it with socketpair(2)."""
+    with contextlib.suppress(OSError, OverflowError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, ours := libc.pidfd_getfd(caller.pid, fd))
+        s = socket.socket(fileno=ours)
+        stack.pop_all()
+        stack.enter_context(s)
+        pid, uid, _ = struct.unpack("iII", s.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        if (pid, uid, s.type) == (caller.pid, caller.uid, socket.SOCK_STREAM):
+            s.settimeout(_STALLED_S)
+            stack.pop_all()
+            return s
+    raise BadInput(f"descriptor {fd} of process {caller.pid} is not one end of its own socket pair")
+
+
+@contextlib.contextmanager
+def _incoming() -> Iterator[CheckpointDir]:
+    """Provide a directory for an import, in which no other request finds it, and remove it unless it was renamed."""
+    disk.DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=_INCOMING, dir=disk.DIRECTORY.parent) as directory:
+        yield CheckpointDir(Path(directory, "job"))
+
+
+async def _in_own_thread(work: Callable[[], T]) -> T:
+    """Run ``work`` outside of the loop's thread pool, which a caller with a slow file system could otherwise exhaust."""
+    executor = ThreadPoolExecutor(1)
+    try:
+        return await asyncio.get_running_loop().run_in_executor(executor, work)
+    finally:
+        executor.shutdown(wait=False)

@@ -1,0 +1,146 @@
+"""``mosctl export`` and ``resume``: a job continues on another node from a directory, and a file that is not right starts nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mig.checkpoints.export import sealed
+from mig.trust import keys
+from tests.support.lab.helpers import GUESTS, PYTHON, migrate, numbers
+from tests.support.lab.shared_directory import SHARED, share
+
+TALLY = f"{PYTHON} {GUESTS}/tally.py log stop"
+
+
+class Job:
+    """A job of user 1000 in the directory that the nodes share, started on n1."""
+
+    def __init__(self, lab: Any, shared: Path, command: str = f"exec {TALLY} 16 >out") -> None:
+        self.lab, self.shared, self.file = lab, shared, shared / "saved" / "checkpoint"
+        self.pid = lab.spawn("n1", f"exec 2>/dev/null; {command}", 1000, cwd=SHARED)
+        self.wait_for_progress()
+
+    def text(self, name: str) -> str:
+        return (self.shared / name).read_text() if (self.shared / name).exists() else ""
+
+    def wait_for_progress(self) -> None:
+        before = len(self.text("log"))
+        self.lab.wait_for(lambda: len(self.text("log")) > before + 10, "the job's progress")
+
+    def run(self, node: str, command: str, uid: int = 1000, *, check: bool = False) -> Any:
+        return self.lab.run(node, command, uid, cwd=SHARED, check=check)
+
+    def export(self, node: str = "n1") -> None:
+        self.run(node, f"mosctl export {self.pid} saved", check=True)
+        assert not self.lab.alive(node, self.pid) and not self.lab.ask(node, "checkpoints")["checkpoints"]
+
+    def finish(self, node: str, options: str = "") -> None:
+        """Resume it on ``node``, and check that its results are those of one uninterrupted run."""
+        resumed = self.lab.spawn(node, f"mosctl resume {options} saved; echo status $?", 1000, cwd=SHARED)
+        self.lab.wait_for(lambda: "goes on" in (said := self.lab.output(node, resumed)) or "status" in said, "the resume")
+        assert "status" not in self.lab.output(node, resumed)
+        self.wait_for_progress()
+        (self.shared / "stop").touch()
+        self.lab.wait_for(lambda: not self.lab.alive(node, resumed), "the job's exit")
+        assert self.lab.output(node, resumed).endswith("status 37\n")
+        assert self.text("out") == self.text("log") + "done\n" and numbers(self.text("log"))
+
+    def refuses(self, status: int, said: str, command: str = "mosctl resume saved", uid: int = 1000) -> None:
+        before = self.text("log"), sorted(self.file.parent.iterdir())
+        done = self.run("n2", command, uid)
+        assert done.returncode == status and said in " ".join(done.stderr.split()), done.stderr
+        assert (self.text("log"), sorted(self.file.parent.iterdir())) == before
+        assert not self.lab.ask("n2", "checkpoints")["checkpoints"] and not self.lab.guests("n2")
+
+
+@pytest.fixture
+def start(own_lab: Any, tmp_path: Path) -> Callable[..., Job]:
+    lab = own_lab("--set", "auto=none", nodes=2)
+    shared = share(lab, tmp_path / "shared")
+    return lambda *command: Job(lab, shared, *command)
+
+
+@pytest.mark.thorough
+def test_only_an_intact_checkpoint_resumes_and_only_for_its_owner(start: Callable[..., Job]) -> None:
+    job = start()
+    job.export()
+    job.lab.kill("n1")
+    intact = job.file.read_bytes()
+    middle = len(intact) // 2
+    for wrong, said in [
+        (intact[:middle] + bytes([intact[middle] ^ 1]) + intact[middle + 1 :], "damaged or modified"),
+        (intact[:-21], "truncated"),
+        (intact[:16] + b"00000000" + intact[24:], "lacks the cluster key"),
+        (b"#!/bin/sh\n" * 10, "not an exported checkpoint"),
+    ]:
+        job.file.write_bytes(wrong)
+        job.refuses(3, said)
+    job.file.write_bytes(intact)
+    for path in (job.file, job.file.parent):
+        path.chmod(0o777)
+    job.refuses(6, "belongs to user 1000", uid=1001)
+    out = job.text("out")
+    (job.shared / "out").write_text(f"x{out[1:]}")
+    job.refuses(3, f"{SHARED}/out was changed")
+    (job.shared / "out").write_text(out)
+    job.finish("n2")
+    job.refuses(3, "was resumed before")
+
+
+def reseal(job: Job, change: Callable[[dict[str, Any]], None]) -> None:
+    """Change the description in the job's file, as root of a node could, who has the cluster key."""
+    known = keys.load(job.lab.path("n2", "/etc/mig/cluster.key"))
+    with job.file.open("rb") as source:
+        records = list(sealed.read(source, known))
+    change(records[0]["about"])
+    with job.file.open("wb") as to:
+        sealed.write(to, known[0], records)
+
+
+@pytest.mark.long
+def test_a_resealed_checkpoint_does_not_make_its_user_another(start: Callable[..., Job]) -> None:
+    job = start(f"exec {TALLY} >/dev/null")
+    job.export()
+    for path in (job.shared, *job.shared.rglob("*")):
+        path.chmod(0o777)
+    reseal(job, lambda about: about.update(groups=[6]))
+    job.refuses(6, "in group 6")
+    reseal(job, lambda about: about.update(uid=1001, gid=1001, groups=[]))
+    job.refuses(6, "is user 1000's", uid=1001)
+
+
+@pytest.mark.long
+def test_a_tree_on_a_host_is_exported_twice(start: Callable[..., Job]) -> None:
+    job = start(f"exec >out; {TALLY}; exit $?")
+    migrate(job.lab, job.pid, "n2")
+    job.export()
+    job.lab.spawn("n1", "mosctl resume saved", 1000, cwd=SHARED)
+    job.wait_for_progress()
+    job.pid = job.lab.ask("n1", "checkpoints")["checkpoints"][0]["pid"]
+    job.export()
+    job.finish("n2")
+
+
+@pytest.mark.long
+def test_a_failed_export_loses_nothing(start: Callable[..., Job]) -> None:
+    job = start()
+    assert job.run("n1", f"mosctl export {job.pid} /etc/saved").returncode == 4 and job.lab.alive("n1", job.pid)
+    assert job.run("n1", f"mosctl export {job.pid} /tmp/saved", 1001).returncode == 6 and job.lab.alive("n1", job.pid)
+    job.run("n1", "mkdir /mnt/small && mount -t tmpfs -o size=1m none /mnt/small", 0, check=True)
+    done = job.run("n1", f"mosctl export {job.pid} /mnt/small")
+    assert done.returncode == 4 and "No space left" in done.stderr and not list(job.lab.path("n1", "/mnt/small").iterdir())
+    (row,) = job.lab.ask("n1", "checkpoints")["checkpoints"]
+    job.run("n1", f"mosctl export {row['checkpoint']} saved", check=True)
+    job.finish("n2")
+
+
+@pytest.mark.long
+def test_a_job_that_writes_to_a_pipe_runs_on(start: Callable[..., Job]) -> None:
+    job = start(f"exec {TALLY} > >(setsid -f cat >out)")
+    done = job.run("n1", f"mosctl export {job.pid} saved")
+    assert done.returncode == 3 and "writes to pipe:" in done.stderr and not list(job.file.parent.iterdir())
+    job.wait_for_progress()
