@@ -66,7 +66,7 @@ def finish_elsewhere(slurm: Slurm, job: int, first: str) -> None:
     assert slurm.field(job, "JobState") == "RUNNING", slurm.text(f"slurm-{job}.out")
     wait_for_progress(slurm)
     second = slurm.field(job, "BatchHost")
-    assert second != first and [g["where"] for g in lab.guests(second)][0] == second
+    assert second != first and {g["where"] for g in lab.guests(second)} == {second}
     (slurm.shared / "stop").touch()
     slurm.wait_for(job, "FAILED")
     assert slurm.field(job, "ExitCode") == "37:0"

@@ -55,7 +55,7 @@ def mospam_main(argv: list[str]) -> int:
 VERBS = [
     "status", "whois", "isup", "getload", "getspeed", "getmem", "getfree", "getutil", "block", "noblock", "lock", "unlock",
     "why", "setspeed", "stay", "nostay", "lstay", "nolstay",
-    "quiet", "noquiet", "mask", "events", "checkpoints", "recover",
+    "quiet", "noquiet", "mask", "events", "checkpoints", "recover", "export", "resume",
     "pool", "expel", "bring", "pam", "setup", "doctor", "key", "invite", "join", "reload",
     "completion",
 ]  # fmt: skip
@@ -68,7 +68,7 @@ TOOLS = {
     "moslab": lambda: cli.parser().format_help() + "".join(help_of_verbs()),
     "omdiscd": lambda: help_of(omdiscd_main),
     "mospam": lambda: help_of(mospam_main),
-    "mosbatch": lambda: "".join(help_of(mosbatch.main, *v) for v in ([], ["exit"])),
+    "mosbatch": lambda: "".join(help_of(mosbatch.main, *v) for v in ([], ["run"])),
 }
 
 

@@ -31,6 +31,8 @@ declare -gA _mig_options=(
     ['mosctl events']='-h --help --follow --pool --since --json'
     ['mosctl checkpoints']='-h --help --json'
     ['mosctl recover']='-h --help --force --json'
+    ['mosctl export']='-h --help --json'
+    ['mosctl resume']='-h --help --force --json'
     ['mosctl pool']='-h --help --json'
     ['mosctl expel']='-h --help --fast --for --json'
     ['mosctl bring']='-h --help --json'
@@ -90,6 +92,8 @@ declare -gA _mig_places=(
     ['mosctl mask']='process nodes'
     ['mosctl checkpoints']='words:drop none'
     ['mosctl recover']=none
+    ['mosctl export']='none none'
+    ['mosctl resume']=none
     ['mosctl expel']=node
     ['mosctl pam']='words:install,remove,show file*'
     ['mosctl key']='words:new,show,install,use,drop file'
@@ -107,7 +111,7 @@ declare -gA _mig_places=(
     ['moslab heal']=node
 )
 declare -gA _mig_verbs=(
-    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events checkpoints recover pool expel bring pam setup doctor key invite join reload completion'
+    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events checkpoints recover export resume pool expel bring pam setup doctor key invite join reload completion'
     [moslab]='up run spawn start restart-daemon kill cut heal status down'
 )
 

@@ -89,6 +89,8 @@ _mig_mosctl() {
         'events:show what moved where and why, oldest first'
         'checkpoints:show the checkpoints on this machine'\''s disk, or remove those of a job that is gone'
         'recover:restart a job from its checkpoint, for example after a reboot; exits with the job'\''s status'
+        'export:stop a job and move its checkpoint into a directory, from which any node can resume it'
+        'resume:continue your job from the directory that export has written; exits with the job'\''s status'
         'pool:show whether this node is in the pool, why not, who is logged in, and when it rejoins'
         'expel:block a node, evict its guests, and wait until all have left'
         'bring:bring all guests whose home is this node back home, and wait for them'
@@ -256,6 +258,20 @@ _mig_mosctl() {
                         '--force[even after a power failure, with changed inputs, or if a silent node may run it]' \
                         '--json[print JSON]' \
                         '1:CHECKPOINT: ' ;;
+                export)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--json[print JSON]' \
+                        '1:PID|CHECKPOINT: ' \
+                        '2:DIR: ' ;;
+                resume)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--force[even if it was resumed before, or the job'\''s files have changed]' \
+                        '--json[print JSON]' \
+                        '1:DIR: ' ;;
                 pool)
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \

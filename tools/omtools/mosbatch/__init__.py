@@ -1,4 +1,5 @@
 """``mosbatch``: connects the pool with Slurm and HTCondor.
 
-``cli.py`` is the command. ``hooks.py`` lends a queue's idle nodes to the pool, and ``run.py`` carries a job from one allocation to the next.
+``cli.py`` is the command. ``hooks.py`` lends a queue's idle nodes to the pool, and ``run.py``
+carries a job from one allocation to the next.
 """

@@ -17,8 +17,8 @@ DESCRIPTION = """Connect the pool with a batch queue.
 
 Without arguments it is Slurm's Prolog and Epilog, or HTCondor's hook before a job. Guests leave the node before a job, and may \
 return after the last one."""
-RUN = """Start CMD, or resume it if DIR holds its checkpoint. On SIGUSR1 or SIGTERM, stop it and move a checkpoint into DIR. After SIGUSR1, \
-a Slurm job requeues itself."""
+RUN = """Start CMD, or resume it if DIR holds its checkpoint. On SIGUSR1 or SIGTERM, stop it and move a checkpoint into DIR. After \
+SIGUSR1, a Slurm job requeues itself."""
 EXIT_CODES = """exit status:
   0 done (a hook never fails a job)   2 bad input   3 cannot be done   4 failed   6 not permitted   7 no omdiscd answers on this machine
   run: that of CMD, or 85 if it was stopped and its checkpoint is in DIR"""

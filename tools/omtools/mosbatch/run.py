@@ -78,7 +78,7 @@ class Run:
         return pid
 
     def _become_job(self, stdin: int, out: int) -> NoReturn:
-        """Execute the command as ``mosrun -h -A`` does. It gets a file of its own, because the queue writes to the job's standard output."""
+        """Execute the command as ``mosrun -h -A`` does. It gets its own output file, because the queue also writes to ours."""
         status = 1
         try:
             for number in (signal.SIGUSR1, signal.SIGTERM):
