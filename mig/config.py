@@ -26,6 +26,7 @@ from mig.records import record
 
 AUTO = ("mosrun", "all", "none")
 POLICIES = tuple(policies.BUILT_IN)
+METRICS_PORT = 7231
 
 
 @record(frozen=True)
@@ -216,6 +217,12 @@ class Config:
     # limit.  Lower: guests make progress beside local work; cost: local users feel them.  Ten is hardly felt.
     guest_nice: int = 10
 
+    # -- metrics --------------------------------------------------------------------------------------------------------------------
+
+    # Where the exporter serves metrics to Prometheus, as "ADDR" or "ADDR:PORT" (default port 7231); "0.0.0.0" means all IPv4 addresses.
+    # "": nowhere, because it has no login (docs/metrics.md).  Cost: a process of about 25 MB.
+    metrics_listen: str = ""
+
     @classmethod
     def from_map(cls, m: dict[str, Any], *, source: str = "configuration") -> Self:
         """Check types and ranges of a parsed TOML table; raises :class:`BadInput` with every mistake found."""
@@ -244,6 +251,11 @@ class Config:
                 split_address(s, self.port)
             except ValueError as e:
                 out.append(f"{key}: {e}")
+        try:
+            if self.metrics_listen and split_address(self.metrics_listen, METRICS_PORT)[1] == self.port:
+                out.append(f"metrics_listen = {self.metrics_listen!r}: omdiscd itself uses port {self.port}; name another as ADDR:PORT")
+        except ValueError:
+            out.append(f'metrics_listen = {self.metrics_listen!r}: must be an IP address with an optional port, such as "0.0.0.0:7231"')
         for f in _POSITIVE:
             if getattr(self, f) <= 0:
                 out.append(f"{f} = {getattr(self, f)}: must be greater than 0")

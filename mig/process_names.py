@@ -11,6 +11,7 @@ from mig.kernel import libc
 NAMES = {
     "omdiscd.guests.forkserver": "mig-forkserver",
     "omdiscd.guests.holder": "mig-exec-holder",
+    "omtools.metrics.exporter": "mig-exporter",
     "mig.agent.main": "mig-agent",
     "mig.agent.fileserver": "mig-fileserver",
     "mig.cell.keeper": "mig-keeper",

@@ -10,6 +10,7 @@ omdiscd never moves a process itself. Agents and keepers do, as separate process
 * ``guests``: starting and tracking agents and keepers.
 * ``failover``: restart from checkpoints, guards and their quorum.
 * ``owner``: leaving the pool while the machine's owner needs it.
+* ``metrics``: counters for Prometheus, and the exporter's supervisor.
 
 Read ``app.py`` first: it bindings the components together. To follow a move, read ``requests/ops.py``, then ``moves/mover.py``.
 """

@@ -46,6 +46,8 @@ from omdiscd.guests.verdicts import Verdicts
 from omdiscd.load import resources
 from omdiscd.load.node_facts import Facts
 from omdiscd.load.sampler import Sampler
+from omdiscd.metrics.counters import Counters
+from omdiscd.metrics.exporter_process import ExporterProcess
 from omdiscd.moves.evict import ADMINISTRATOR, Evictor
 from omdiscd.moves.home_orders import HomeOrders
 from omdiscd.moves.jobs import Jobs
@@ -63,6 +65,7 @@ from omdiscd.requests.checkpoints import CheckpointOperations
 from omdiscd.requests.control import Control
 from omdiscd.requests.exports import ExportOperations
 from omdiscd.requests.invitations import Invitations
+from omdiscd.requests.metrics import MetricsReport
 from omdiscd.requests.owner_ops import OwnerOperations
 from omdiscd.requests.peers import PeerServer
 from omdiscd.requests.pool_processes import PoolProcesses
@@ -89,11 +92,13 @@ class Daemon:
             log.warning("no cluster key in %s: this node stays alone on loopback until mosctl invite or join", paths.KEY)
         info, bindings = _identity(config, interfaces, bool(cluster))
         self.known = links.known()
-        self.events = Events()
+        counters = Counters(info.name)
+        self.events = Events(counters.count_event)
         self.sampler = Sampler(config, info)
         self.facts = Facts(info)
         self.guests = Guests(self.me, self.events.relay, self._guests_changed)
         self.guests.on_agent_gone = self._agent_gone
+        self.guests.on_state = counters.count_cpu
         self.spawner = Spawner(self.me, self.guests, faults=config.faults)
         self.sampler.helpers = lambda: self.spawner.pids | self.guests.helpers() | {links.pid(), self.spawner.fork_server.pid}
         self.sampler.guests = self.guests.hosts
@@ -148,6 +153,8 @@ class Daemon:
         tables |= ExportOperations(saved, self.events).table()
         processes = PoolProcesses(self.targets, operations.rows)
         self.peers.processes = processes.answer
+        self.exporter = ExporterProcess(config, self.spawner.pids)
+        tables |= MetricsReport(counters, self.targets, operations.rows).table()
         self.control = Control(paths.CONTROL, tables | processes.table())
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -196,7 +203,7 @@ class Daemon:
         pollers = (self.sampler.run, self.guests.run, self._keep_publishing_peers, self.owner.run)
         background = (
             self.balancer.run, self._recover, self.evictor.run, self.stored.run, self.netwatch.run, self.facts.run, self.results.run,
-            Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run,
+            Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run, self.exporter.run,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in pollers), *map(lasting, background))]
         waiting = asyncio.ensure_future(stop.wait())

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from mig.model import EventMap
@@ -19,9 +20,10 @@ _MAX_BACKLOG = 200
 
 
 class Events:
-    """The recent events of this node, its agents and its keepers."""
+    """The recent events of this node, its agents and its keepers. ``on_event`` is called with each new one."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_event: Callable[[EventMap], None] = lambda event: None) -> None:
+        self._on_event = on_event
         self._ring: deque[EventMap] = deque(maxlen=KEEP)
         self._followers: set[asyncio.Queue[EventMap | None]] = set()
 
@@ -33,6 +35,7 @@ class Events:
         """Record an event that an agent or a keeper reported; it becomes a line of our log."""
         log.log(level(event), "%s", line(event))
         self._ring.append(event)
+        self._on_event(event)
         for q in list(self._followers):
             if q.qsize() >= _MAX_BACKLOG:
                 self._followers.discard(q)

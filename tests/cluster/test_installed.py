@@ -74,7 +74,7 @@ def test_a_wheel_holds_all_that_is_needed_and_is_the_same_from_an_sdist(built: P
     assert {n: b for n, b in content(built / "again").items() if wheel.get(n) != b} == {}
     for root in (ROOT, ROOT / "daemon", ROOT / "tools"):
         for package in ("mig", "omdiscd", "omtools"):
-            for kind in ("*.py", "*.c", "*.h", "mig.*", "page/*"):
+            for kind in ("*.py", "*.c", "*.h", "mig.*", "page/*", "*.yml", "*.json"):
                 for file in (root / package).rglob(kind):
                     assert wheel[str(file.relative_to(root))] == file.read_bytes()
     assert not [n for n in wheel if n.startswith("omdev")], "what only a clone needs"
@@ -82,6 +82,7 @@ def test_a_wheel_holds_all_that_is_needed_and_is_the_same_from_an_sdist(built: P
     for page in (ROOT / "docs" / "man").glob("*.md"):
         assert any(n.startswith(f"{data}/data/share/man/man") and n.split("/")[-1][:-2] == page.stem for n in wheel), page.name
     assert f"{data}/data/share/bash-completion/completions/migrate" in wheel
+    assert {f"{data}/data/share/openmosix/{name}" for name in ("alerts.yml", "dashboard.json")} <= set(wheel)
     (licence,) = [b for n, b in wheel.items() if n.endswith("/LICENSE")]
     assert licence == (ROOT / "LICENSE").read_bytes()
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from mig.errors import BadInput, NoDaemon
-from omtools import mosctl_checkpoints, mosctl_completion, mosctl_economy, mosctl_pool, mosctl_setup, output
+from omtools import mosctl_checkpoints, mosctl_completion, mosctl_economy, mosctl_metrics, mosctl_pool, mosctl_setup, output
 
 if TYPE_CHECKING:
     import argparse
@@ -75,6 +75,7 @@ def parser() -> argparse.ArgumentParser:
         ("--pool", {"action": "store_true", "help": "show the events of all nodes, each with its node's name"}),
         ("--since", {"metavar": "S", "type": float, "help": "show only the last S seconds"}),
     )  # fmt: skip
+    mosctl_metrics.add_verbs(verb)
     mosctl_checkpoints.add_verbs(verb)
     mosctl_pool.add_verbs(verb)
     mosctl_setup.add_verbs(verb)

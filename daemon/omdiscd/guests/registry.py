@@ -105,6 +105,8 @@ class Guests:
         """Callback that gets the measured cost of each guest's move away from this node."""
         self.on_renamed: Callable[[GuestState, GuestState], None] = lambda old, new: None
         """Callback for each of this node's guests that gets another PID, because its root has exited and other processes live on."""
+        self.on_state: Callable[[Link, GuestState], None] = lambda link, state: None
+        """Callback for each state that an agent or keeper reports."""
         self.links: dict[Path, Link] = {}
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._refused: dict[Path, float] = {}
@@ -182,6 +184,7 @@ class Guests:
                         self.on_renamed(old, state)
                 link.known.set()
                 self._changed()
+                self.on_state(link, state)
             case Event(event=event):
                 self._event(event)
             case Costs() as costs:

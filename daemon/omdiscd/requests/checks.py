@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import stat
 
-from mig import paths
-from mig.config import Config
+from mig import paths, process_names
+from mig.config import METRICS_PORT, Config, split_address
+from mig.kernel import ports
 from mig.trust import keys
 from omdiscd.gossip import reach
 from omdiscd.gossip.discovery import Discovery
 from omdiscd.gossip.reach import Check
+from omdiscd.metrics import exporter_process
 from omdiscd.moves.targets import Targets
 
 
@@ -40,7 +43,17 @@ async def checks(config: Config, targets: Targets, discovery: Discovery) -> list
             Check("id", False, f"node {discovery.pool.clash} has our id {me.id}", "give one of the two another id in its configuration")
         )
     out.append(Check("guests", me.accepting, "guests are accepted" if me.accepting else f"no guests: {me.why_not}", "mosctl noblock"))
+    if config.metrics_listen:
+        out.append(await asyncio.to_thread(_exporter, *split_address(config.metrics_listen, METRICS_PORT)))
     return out
+
+
+def _exporter(addr: str, port: int) -> Check:
+    holders = ", ".join(ports.holders(port))
+    if process_names.NAMES[exporter_process.MODULE] in holders:
+        return Check("metrics", True, f"the exporter listens on {addr} port {port}")
+    text = f"the exporter does not listen on {addr} port {port}" + (f": {holders} has it" if holders else "")
+    return Check("metrics", False, text, "omdiscd's log has the error; after correcting metrics_listen: mosctl reload")
 
 
 def _key() -> Check:

@@ -55,6 +55,7 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
         assert list(tree.glob(f"usr/share/man/man?/{page.stem}.?.gz")), page.stem
     for f in ("bash-completion/completions/mosctl", "fish/vendor_completions.d/mosctl.fish", "zsh/vendor-completions/_mig"):
         assert (tree / "usr/share" / f).is_file()
+    assert (tree / "usr/share/openmosix/alerts.yml").is_file() and (tree / "usr/share/openmosix/dashboard.json").is_file()
     page = tree / "usr/share/cockpit/openmosix"
     assert (page / "manifest.json").is_file() and '"/usr/bin/python3"' in (page / "interpreter.js").read_text()
     assert field(tree, "Suggests") == "cockpit"

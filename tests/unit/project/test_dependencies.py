@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-CALLED = {"google": "protobuf", "nacl": "pynacl", "zmq": "pyzmq"}
+CALLED = {"google": "protobuf", "nacl": "pynacl", "prometheus_client": "prometheus-client", "zmq": "pyzmq"}
 """Packages whose modules have another name."""
 OWN = {"mig", "omdiscd", "omtools"}
 

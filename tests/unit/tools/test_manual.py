@@ -55,7 +55,7 @@ def mospam_main(argv: list[str]) -> int:
 VERBS = [
     "status", "whois", "isup", "getload", "getspeed", "getmem", "getfree", "getutil", "block", "noblock", "lock", "unlock",
     "why", "setspeed", "stay", "nostay", "lstay", "nolstay",
-    "quiet", "noquiet", "mask", "events", "checkpoints", "recover", "export", "resume",
+    "quiet", "noquiet", "mask", "events", "metrics", "checkpoints", "recover", "export", "resume",
     "pool", "expel", "bring", "pam", "setup", "doctor", "key", "invite", "join", "reload",
     "completion",
 ]  # fmt: skip

@@ -18,6 +18,7 @@ SCRIPTS = Path(__file__).parent / "debian"
 PYTHON = {
     "lz4": "python3-lz4 (>= 4)",
     "msgpack": "python3-msgpack (>= 1.0)",
+    "prometheus-client": "python3-prometheus-client (>= 0.16)",
     "protobuf": "python3-protobuf (>= 3.21)",  # as Debian counts: Python's own number of it is 4.21
     "psutil": "python3-psutil (>= 5.9)",
     "pynacl": "python3-nacl (>= 1.5)",

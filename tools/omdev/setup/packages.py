@@ -31,6 +31,7 @@ GROUPS: dict[str, Signs] = {
         "libpam-systemd": "",
         # what the Debian package depends on, which is installed in a node
         **{f"python3-{name}": "" for name in ("lz4", "msgpack", "protobuf", "psutil", "nacl", "zmq", "xxhash", "zstandard")},
+        "python3-prometheus-client": "",
     },
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
     "thorough": {"chromium-headless-shell": "chromium-headless-shell"},

@@ -29,6 +29,7 @@ declare -gA _mig_options=(
     ['mosctl noquiet']='-h --help --json'
     ['mosctl mask']='-h --help --json'
     ['mosctl events']='-h --help --follow --pool --since --json'
+    ['mosctl metrics']='-h --help --json'
     ['mosctl checkpoints']='-h --help --json'
     ['mosctl recover']='-h --help --force --json'
     ['mosctl export']='-h --help --json'
@@ -90,6 +91,7 @@ declare -gA _mig_places=(
     ['mosctl why']=process
     ['mosctl setspeed']=none
     ['mosctl mask']='process nodes'
+    ['mosctl metrics']=words:alerts,dashboard
     ['mosctl checkpoints']='words:drop none'
     ['mosctl recover']=none
     ['mosctl export']='none none'
@@ -111,7 +113,7 @@ declare -gA _mig_places=(
     ['moslab heal']=node
 )
 declare -gA _mig_verbs=(
-    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events checkpoints recover export resume pool expel bring pam setup doctor key invite join reload completion'
+    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events metrics checkpoints recover export resume pool expel bring pam setup doctor key invite join reload completion'
     [moslab]='up run spawn start restart-daemon kill cut heal status down'
 )
 

@@ -87,6 +87,7 @@ _mig_mosctl() {
         'noquiet:resume advertising the load and balancing'
         'mask:restrict a process to the given nodes; does not move it now'
         'events:show what moved where and why, oldest first'
+        'metrics:print this node'\''s metrics in Prometheus'\''s format'
         'checkpoints:show the checkpoints on this machine'\''s disk, or remove those of a job that is gone'
         'recover:restart a job from its checkpoint, for example after a reboot; exits with the job'\''s status'
         'export:stop a job and move its checkpoint into a directory, from which any node can resume it'
@@ -244,6 +245,12 @@ _mig_mosctl() {
                         '--pool[show the events of all nodes, each with its node'\''s name]' \
                         '--since[show only the last S seconds]:S: ' \
                         '--json[print JSON]' ;;
+                metrics)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--json[print JSON]' \
+                        '1::file:(alerts dashboard)' ;;
                 checkpoints)
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
