@@ -1,0 +1,107 @@
+"""Jobs of version 0.1.0 outlive an upgrade that replaces the installed files under their agents and keepers.
+
+The old version comes from the clone's history.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from mig import __version__, paths
+from tests.faults.conftest import HOME, nothing_left
+from tests.support.faults.checkpointed_job import Surviving, expected
+from tests.support.faults.guarded_job import GUARD, Guarded, home_has_all
+from tests.support.lab.helpers import migrate
+
+__all__ = ["expected"]  # a fixture
+
+pytestmark = pytest.mark.long
+
+RELEASE = "30fae3e"
+ROOT = Path(__file__).parents[2]
+SOURCES = ("mig", "daemon", "tools")
+INSTALLED = "/var/tmp/installed"
+
+
+def environment(prefix):
+    return {"PYTHONPATH": f"{prefix}:{prefix}/daemon:{prefix}/tools", "MIG_LIBEXEC": f"{prefix}/libexec"}
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """The sources and compiled helpers of the old version."""
+    prefix = tmp_path_factory.mktemp("release")
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *SOURCES], check=True, stdout=subprocess.PIPE).stdout
+    subprocess.run(["tar", "-C", prefix, "-x"], input=archive, check=True)
+    shutil.copytree(paths.libexec(), prefix / "libexec", symlinks=True)
+    build = "from mig import paths; from omtools.setup import helpers; helpers.build(paths.libexec())"
+    subprocess.run([sys.executable, "-c", build], env=os.environ | environment(prefix), cwd=prefix, check=True)
+    return prefix
+
+
+@pytest.fixture
+def old(own_lab, release):
+    """A lab whose daemons are of the old version."""
+    lab = own_lab()
+    for node in lab.lab.nodes:  # for similar uptimes: the old version miscalculates clock offsets inside a node's time namespace
+        lab.kill(node.name)
+        lab.start(node.name)
+    lab.let_move(False)
+    install(lab, release, release / "libexec", "0.1.0")
+    return lab
+
+
+def install(lab, sources, libexec, version):
+    for node in lab.lab.nodes:
+        prefix = lab.path(node.name, INSTALLED)
+        for name in SOURCES:
+            shutil.rmtree(prefix / name, ignore_errors=True)
+            shutil.copytree(sources / name, prefix / name)
+        if prefix.joinpath("libexec").exists():  # an upgrade leaves the private CRIU alone
+            helpers = [path for path in libexec.iterdir() if path.name != "criu"]
+            subprocess.run(["cp", "-a", "--remove-destination", *helpers, prefix / "libexec"], check=True)
+        else:
+            shutil.copytree(libexec, prefix / "libexec", symlinks=True)
+        with pytest.MonkeyPatch.context() as m:
+            for name, value in environment(INSTALLED).items():
+                m.setenv(name, value)
+            lab.restart_daemon(node.name)
+    lab.wait_for(lambda: {n["version"] for n in lab.ask(HOME, "status")["nodes"]} == {version}, f"all nodes run {version}")
+
+
+def upgrade(lab):
+    install(lab, ROOT, paths.libexec(), __version__)
+
+
+def test_a_job_moves_on_and_is_restarted_after_an_upgrade(old, expected):
+    lab, job = old, Surviving(old, "upgraded", "-A", "5s", "-N", "n2")
+    lab.wait_for(lambda: job.host() == "n2" and job.saved(), "it is checkpointed on n2")
+    upgrade(lab)
+    lab.wait_for(lambda: job.host() == "n2", "the new omdiscd has found it")
+    for to in ("n3", "home", "n2"):
+        migrate(lab, job.pid, to)
+    seen = job.saved()
+    lab.wait_for(lambda: job.saved() > seen, "it is checkpointed again")
+    lab.kill("n2")
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", outcome="stored"), "it is restarted")
+    lab.start("n2")
+    assert job.end() == expected
+    nothing_left(lab)
+
+
+def test_an_old_agent_still_replicates_to_its_guard(old, expected):
+    lab, job = old, Guarded(old, "replicated", "-N", "n2")
+    upgrade(lab)
+    lab.wait_for(lambda: len(lab.events(HOME, kind="guard", outcome="saved")) > 1, "the guard gets further checkpoints")
+    lab.kill(HOME)
+    lab.wait_for(job.taken_over, "the guard takes over")
+    job.let_end_there()
+    lab.wait_for(lambda: job.has_been(GUARD, "end", "ended"), "it ends")
+    lab.start(HOME)
+    home_has_all(lab, job, expected)
