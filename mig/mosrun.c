@@ -1,5 +1,6 @@
 /*
- * mosrun [-bhLSq] CMD [ARG...]: a fast path of tools/omtools/mosrun.py for the most common options, without an interpreter.
+ * mosrun [-bhLSq] [-N NODE | -j NODES] CMD [ARG...]: a fast path of tools/omtools/mosrun.py for the most common options, without an
+ * interpreter.
  *
  * In every other case it executes "mosrun.py" beside this program, which starts over from the beginning: other options, no
  * omdiscd, a refusal, a command that cannot be started, a job that was moved.  So all messages come from there, except that for Ctrl-C.
@@ -22,6 +23,14 @@
 #define READY "\5READY\13Socket-Type\0\0\0\6DEALER\10Identity\0\0\0\0"
 #define COMMAND 4
 #define SOON 200 /* ms in which omdiscd answers, as a rule */
+#define LONGEST_NAME 31 /* bytes of a msgpack fixstr */
+#define MOST_NAMES 15   /* items of a msgpack fixarray */
+
+struct options {
+	char switches[64];
+	char place;        /* 'N', 'j' or 0 */
+	const char *names; /* the value of that option */
+};
 
 static unsigned char buffer[1 << 16];
 static size_t have;
@@ -79,10 +88,15 @@ static int find(const char *command, char *file, size_t size)
 	}
 }
 
+static unsigned char *string(unsigned char *at, const char *text, size_t size)
+{
+	*at++ = 0xa0 | size;
+	return (unsigned char *)mempcpy(at, text, size);
+}
+
 static unsigned char *word(unsigned char *at, const char *text)
 {
-	*at++ = 0xa0 | strlen(text);
-	return (unsigned char *)mempcpy(at, text, strlen(text));
+	return string(at, text, strlen(text));
 }
 
 static unsigned char *flag(unsigned char *at, const char *name, int on)
@@ -90,6 +104,23 @@ static unsigned char *flag(unsigned char *at, const char *name, int on)
 	at = word(at, name);
 	*at++ = on ? 0xc3 : 0xc2;
 	return at;
+}
+
+/* Append the flag for -N or -j. Returns NULL if a name is empty or too long, or if there are too many. */
+static unsigned char *placement(unsigned char *at, const struct options *o)
+{
+	if (o->place == 'N')
+		return strlen(o->names) <= LONGEST_NAME ? word(word(at, "node"), o->names) : NULL;
+	unsigned char *count = word(at, "nodes");
+	*count = 0x90, at = count + 1;
+	for (const char *name = o->names, *end;; name = end + 1) {
+		end = strchrnul(name, ',');
+		if (end == name || end - name > LONGEST_NAME || *count == 0x90 + MOST_NAMES)
+			return NULL;
+		at = string(at, name, end - name), ++*count;
+		if (!*end)
+			return at;
+	}
 }
 
 /* the greeting of a ZeroMQ connection: https://rfc.zeromq.org/spec/23/ */
@@ -104,9 +135,10 @@ static size_t greet(unsigned char *out)
 	return 66 + sizeof READY - 1;
 }
 
-/* the request: a frame of msgpack, as mig.messages.control has it */
-static size_t ask(unsigned char *out, const char *given, char **command)
+/* the request: a frame of msgpack, as mig.messages.control has it; returns 0 if it does not fit into a short frame */
+static size_t ask(unsigned char *out, const struct options *o, char **command)
 {
+	const char *given = o->switches;
 	const char *name = strrchr(command[0], '/') ? strrchr(command[0], '/') + 1 : command[0];
 	int shell = strlen(name) >= 2 && !strcmp(name + strlen(name) - 2, "sh");
 	char program[32];
@@ -125,13 +157,15 @@ static size_t ask(unsigned char *out, const char *given, char **command)
 	snprintf(program, sizeof program, command[1] ? "%.15s %.15s" : "%.15s", name, command[1]);
 	at = word(word(at, "program"), shell ? "" : program);
 	at = word(at, "flags");
-	*at++ = strchr(given, 'S') ? 0x85 : 0x84;
+	*at++ = 0x84 + !!strchr(given, 'S') + !!o->place;
 	at = flag(at, "best", !!strchr(given, 'b'));
 	at = flag(at, "home", !!strchr(given, 'h'));
 	at = flag(at, "locked", !!strchr(given, 'L'));
 	at = flag(at, "quiet", !!strchr(given, 'q'));
 	if (strchr(given, 'S'))
 		at = flag(at, "own_sockets", 1);
+	if ((o->place && !(at = placement(at, o))) || at - length - 1 > UCHAR_MAX)
+		return 0;
 	*length = at - length - 1;
 	return at - out;
 }
@@ -150,12 +184,12 @@ static int peek(int fd, size_t n, int ms)
 }
 
 /* return whether omdiscd registered us as a job within `ms` milliseconds; -1: no timeout */
-static int register_job(const char *given, char **command, int ms)
+static int register_job(const struct options *o, char **command, int ms)
 {
 	static const char yes[] = "\xa4more\xc2\xa2ok\xc3"; /* of a map that begins with "v" and "id" */
 	const char *run = getenv("MIG_RUN");
 	struct sockaddr_un a = {.sun_family = AF_UNIX};
-	unsigned char request[512];
+	unsigned char request[1024];
 	int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
 
 	if (fd < 0 || snprintf(a.sun_path, sizeof a.sun_path, "%s/control.sock", run ? run : "/run/mig") >= (int)sizeof a.sun_path)
@@ -170,36 +204,54 @@ static int register_job(const char *given, char **command, int ms)
 			return asked && memmem(buffer + at + 2, buffer[at + 1] < 24 ? buffer[at + 1] : 24, yes, sizeof yes - 1);
 		at += 2 + buffer[at + 1];
 		if (!asked) {
-			size = ask(request, given, command);
-			if (send(fd, request, size, MSG_NOSIGNAL) != (ssize_t)size)
+			size = ask(request, o, command);
+			if (!size || send(fd, request, size, MSG_NOSIGNAL) != (ssize_t)size)
 				return 0;
 		}
 	}
 }
 
-int main(int argc, char **argv)
+/* Parse the options into `o`, and return the index of the command. Returns 0 if the options are not ours to handle. */
+static int parse(int argc, char **argv, struct options *o)
 {
-	char program[PATH_MAX], given[64] = "";
-	struct sigaction old, act = {.sa_handler = interrupted};
 	int i = 1;
 
-	for (; i < argc && argv[i][0] == '-' && argv[i][1]; i++) {
-		if (!strcmp(argv[i], "--")) {
-			i++;
+	while (i < argc && argv[i][0] == '-' && argv[i][1]) {
+		const char *letters = argv[i++] + 1;
+		size_t n = strspn(letters, SWITCHES);
+
+		if (!strcmp(letters, "-"))
 			break;
-		}
-		if (strspn(argv[i] + 1, SWITCHES) != strlen(argv[i] + 1) || strlen(given) + strlen(argv[i]) > sizeof given)
-			leave_it(argv);
-		strcat(given, argv[i] + 1);
+		if (strlen(o->switches) + n >= sizeof o->switches)
+			return 0;
+		strncat(o->switches, letters, n);
+		if (!letters[n])
+			continue;
+		if (o->place || !strchr("Nj", letters[n]))
+			return 0;
+		o->place = letters[n];
+		o->names = letters[n + 1] ? letters + n + 1 : argv[i++];
+		if (!o->names || !*o->names)
+			return 0;
 	}
-	if (i >= argc || (strchr(given, 'b') && strchr(given, 'h')) || in_cell() || !find(argv[i], program, sizeof program))
+	return i < argc && !!strchr(o->switches, 'b') + !!strchr(o->switches, 'h') + !!o->place <= 1 ? i : 0;
+}
+
+int main(int argc, char **argv)
+{
+	char program[PATH_MAX];
+	struct sigaction old, act = {.sa_handler = interrupted};
+	struct options o = {0};
+	int i = parse(argc, argv, &o);
+
+	if (!i || in_cell() || !find(argv[i], program, sizeof program))
 		leave_it(argv);
 	if (!sigaction(SIGINT, NULL, &old) && old.sa_handler != SIG_IGN)
 		sigaction(SIGINT, &act, NULL);
-	if (!register_job(given, argv + i, strchr(given, 'b') ? -1 : SOON))
+	if (!register_job(&o, argv + i, o.place || strchr(o.switches, 'b') ? -1 : SOON))
 		leave_it(argv);
 	sigaction(SIGINT, &old, NULL);
-	if (!strchr(given, 'h')) /* as tools/omtools/mosrun.py has it */
+	if (!strchr(o.switches, 'h')) /* as tools/omtools/mosrun.py has it */
 		setenv("UV_USE_IO_URING", "0", 0);
 	execv(program, argv + i);
 	if (errno == ENOEXEC) { /* a script without #!: a shell runs it, as execvp(3) and every shell do */

@@ -30,6 +30,7 @@ from mig.kernel.ready import readable
 prepared = False
 """Whether this process descends from the fork server, and may therefore fork its helpers."""
 
+_SIGNALS = signal.valid_signals()  # too slow to repeat in each child
 _ARG_START, _ARG_END = 48, 49  # fields of /proc/PID/stat; see proc_pid_stat(5)
 
 
@@ -158,7 +159,7 @@ def run(module: str, args: Iterable[str], keep: Iterable[int]) -> NoReturn:
 def _forget_parent() -> None:
     """Reset the signal handlers, event loop and logging inherited from the parent. Ignored signals stay ignored, as across an exec."""
     signal.set_wakeup_fd(-1)
-    for number in signal.valid_signals():
+    for number in _SIGNALS:
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     asyncio.events._set_running_loop(None)

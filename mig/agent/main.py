@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import sys
@@ -14,6 +15,7 @@ from mig.kernel import priority
 from mig.kernel.cgroup import leave_unit
 from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
+from mig.trust import links
 
 
 def main() -> int:
@@ -42,6 +44,8 @@ def main() -> int:
 
             for move in unfinished_moves(a.pid):
                 asyncio.run(recover(move))  # an earlier agent died in the middle of this move
+            with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
+                links.start()  # it initializes OpenSSL while the process is inspected
             node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
             asyncio.run(Agent(a.pid, node).run())
     except MigError as e:

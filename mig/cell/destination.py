@@ -164,6 +164,8 @@ class DestinationKeeper(KeeperBase):
         """Connect to the home agent: one control link, and one channel for each external."""
         await reach(Fault.BEFORE_PREPARE)
         try:
+            if self.mode == "remote":  # first, because the relay is still starting
+                self._namespace, self._no_network = cells.take(self.request.network)
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
             self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
             if self.request.children:
@@ -172,8 +174,6 @@ class DestinationKeeper(KeeperBase):
                 self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
             if self.home.id == self.node.id:
                 await self._ask_home()
-            if self.mode == "remote":
-                self._namespace, self._no_network = cells.take(self.request.network)
             if self._namespace is not None and self.facts.connected:
                 self._to_network = await agent_link.connect(self.home, self.request, kind="channel", id=home.TUNNEL)
         except (OSError, EOFError, TimeoutError) as e:

@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import logging
 import os
+import secrets
 import socket
 import struct
 from collections.abc import Iterator
@@ -54,7 +55,7 @@ def unable() -> str:
     except OSError as e:
         return f"{TUN}: {e.strerror}"
     try:
-        table = Table(f"mig-try-{os.getpid()}")
+        table = Table(f"mig-try-{secrets.token_hex(8)}")
     except OSError as e:
         return str(e.strerror)
     try:
@@ -62,7 +63,7 @@ def unable() -> str:
     except OSError as e:
         return f"packet rules: {e.strerror}"
     finally:
-        table.close()
+        table.discard()
     return ""
 
 

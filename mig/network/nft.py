@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import socket
 import struct
+import threading
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
@@ -173,6 +174,10 @@ class Table:
     def close(self) -> None:
         """Close the socket, which removes the table; idempotent."""
         self._link.close()
+
+    def discard(self) -> None:
+        """Close the socket in the background, because the kernel waits for an RCU grace period, 10 to 30 ms, to remove the table."""
+        threading.Thread(target=self.close, name="nft-close", daemon=True).start()
 
     def make(self, messages: Iterable[Message]) -> None:
         """Apply ``messages`` as one atomic batch. Raises ``OSError``."""

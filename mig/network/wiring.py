@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import secrets
 import socket
 from typing import TypeVar
 
@@ -115,11 +116,11 @@ class Wiring:
 
 
 def unable() -> str:
-    """Return why this node cannot lend its network, or "" if it can. Probes for a millisecond, and leaves nothing behind."""
+    """Return why this node cannot lend its network, or "" if it can. The probe leaves nothing behind."""
     with contextlib.ExitStack() as parts:
         try:
             parts.callback(Queue().close)
-            parts.callback((table := nft.Table(f"mig-try-{os.getpid()}")).close)
+            parts.callback((table := nft.Table(f"mig-try-{secrets.token_hex(8)}")).discard)
             way_in(table)
         except OSError as e:
             return str(e.strerror or e)

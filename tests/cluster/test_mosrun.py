@@ -31,6 +31,18 @@ def test_a_job_for_a_node_runs_there_and_its_pipes_and_status_are_home_s(lab: An
     assert (move["from"], move["to"], move["outcome"]) == ("n1", "n2", "arrived")
 
 
+def test_every_spelling_of_a_placement_means_the_same(lab: Any) -> None:
+    """The compiled mosrun parses -N and -j itself, and leaves whatever it cannot encode or place to the one in Python."""
+    many = ",".join(["n1"] * 16)
+    here = ["-N n1", "-Nn1", "-qLN n1", "-N n1 -S --", "-j n1", "-Sjn1,n1", "-j ,n1,", f"-j {many}", "-N n2 -N n1"]
+    refused = ["-N ''", "-j ,", "-b -N n1", "-N n1 -h", "-N n1 -j n1", "-N nowhere", "-j n1,nowhere", f"-N {'n' * 40}"]
+    done = lab.run("n1", "; ".join(f"mosrun {options} sh -c 'exit 37'; echo $?" for options in (*here, *refused)), 1000)
+    assert done.stdout.split() == ["37"] * len(here) + ["2"] * len(refused), done.stderr
+    before = len(moves(lab))
+    lab.run("n1", "mosrun -qj n2,n2 true", 1000, check=True)
+    assert lab.wait_for(lambda: moves(lab)[before:], what="the event of the move")[0]["to"] == "n2"
+
+
 def test_programs_are_told_to_do_without_what_cannot_move(lab: Any) -> None:
     """As the compiled mosrun says it, and the one in Python, which sees to all but the plainest options."""
     told = "; ".join(f"{mosrun} printenv UV_USE_IO_URING || echo none" for mosrun in (

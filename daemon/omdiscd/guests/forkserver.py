@@ -10,6 +10,7 @@ is omdiscd's handle on the server.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import ctypes
@@ -238,7 +239,9 @@ def main() -> None:
         importlib.import_module(module)
     with contextlib.suppress(ImportError):  # no CRIU: the move will tell
         validate.warm_up()
+        importlib.import_module("mig.cell.restore.connections").warm_up()  # not at the top: omdiscd imports this module too
     message.warm_up()
+    _warm_up_argparse()
     features.here()
     try:
         os.setpriority(os.PRIO_PROCESS, 0, before)
@@ -248,6 +251,14 @@ def main() -> None:
     gc.freeze()  # pages that no collection writes to stay shared
     _send(control, Ready())
     _serve(control)
+
+
+def _warm_up_argparse() -> None:
+    """Have argparse compile its regular expressions, which each helper would otherwise do again."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--option")
+    parser.add_argument("--switch", action="store_true")
+    parser.parse_args(["--option", "1", "--switch"])
 
 
 def _serve(control: socket.socket) -> None:

@@ -11,6 +11,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -80,13 +81,14 @@ class Spawner:
         """Wait until ``child``, the new agent of process ``pid``, reports its state, and return its connection. Return None if it exits
         first.
         """
+        began = time.monotonic()
         while child in self.pids:
             if (link := self._guests.agent(pid)) is not None:
                 await link.known.wait()
                 if link.state is not None:
                     return link
             self._guests.look()
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.002 if time.monotonic() - began < 0.05 else 0.01)  # an idle node needs 20 ms
         return None
 
     def starting(self, pid: int) -> bool:

@@ -148,7 +148,6 @@ class HomeSource(SourceBase):
 
     async def _ask(self) -> None:
         a = self.home
-        self.converter = Helper()  # started early: that costs as much CPU time as the dump
         facts = await self._inspect()
         if reasons := cgroups.reasons_against_move(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
             raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
@@ -165,6 +164,11 @@ class HomeSource(SourceBase):
         await self.prepare(request, used)
         await a.listener.wait_for(1, [*(e.id for e in facts.externals), *([TUNNEL] if facts.connected else [])])
         a.resources.network.join(1, a.listener.take(1, TUNNEL))
+
+    async def start_dumper(self, cell_init: int | None = None) -> None:
+        """Start the converter too, while the destination prepares its cell."""
+        self.converter = Helper()
+        await super().start_dumper(cell_init)
 
     async def _inspect(self) -> ProcessFacts:
         """Gather the facts and duplicate the shared descriptors, retrying if one was closed meanwhile.  Raises :class:`MigError`."""
