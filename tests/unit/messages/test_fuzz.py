@@ -139,7 +139,9 @@ def framed(data: bytes) -> None:
     decoder = frames.Decoder()
     try:
         for at in range(0, len(data), 7):
-            decoder.feed(data[at : at + 7])
+            piece = data[at : at + 7]
+            decoder.space()[: len(piece)] = piece
+            decoder.received(len(piece))
     except frames.FrameError:
         pass
 
