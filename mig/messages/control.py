@@ -356,6 +356,7 @@ class Flags(Message, by="mosrun"):
     quiet: bool = False
     own_sockets: bool = False
     anywhere: bool = False
+    children: bool = False
     node: str = ""
     nodes: list[str] = field(default_factory=list)
     save_s: float = 0.0
@@ -383,6 +384,8 @@ class Placed(TypedDict):
     """With ``anywhere``: the nodes that do not report their CPU features."""
     uncovered: NotRequired[list[str]]
     """With ``save_s``: the obstacles to checkpoints on this node."""
+    children: NotRequired[bool]
+    """With ``children``: confirms that omdiscd knows the option."""
 
 
 @record(frozen=True, kw_only=True)

@@ -19,7 +19,8 @@ from mig.escaping import shown
 from mig.paths import in_cell
 
 USAGE = """usage: mosrun [-b | -h | -N NODE | -j NODES] [-A MINUTES [--strict]
-              [--keep N] [--guard NODE]] [-L] [-S] [-q] [--anywhere] CMD [ARG…]
+              [--keep N] [--guard NODE]] [-L] [-S] [-q] [--anywhere]
+              [--children] CMD [ARG…]
 """
 HELP = (
     USAGE
@@ -38,6 +39,7 @@ mosrun.
               from which it is restarted
   -q          quiet: do not warn when no omdiscd answers, or options do nothing
   --anywhere  use only CPU features that all nodes have, so it can move to any
+  --children  CMD stays at home, and the balancer spreads its descendants
   --strict    with -A: kill it if its output differs after a restart
   --keep N    with -A: keep the last N checkpoints (2), also if it fails
   --guard NODE  with -A: NODE takes the job over if this machine is lost
@@ -50,7 +52,7 @@ exit status: that of CMD; 127 CMD not found, 126 not executable, and before CMD
 """
 )
 SWITCHES = {"b": "best", "h": "home", "L": "locked", "S": "own_sockets", "q": "quiet"}
-WORDS = {"--anywhere": "anywhere", "--strict": "strict"}
+WORDS = {"--anywhere": "anywhere", "--children": "children", "--strict": "strict"}
 VALUED = {"N": "NODE", "j": "NODES", "A": "MINUTES"}
 GUARD, KEEP = "--guard", "--keep"
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
@@ -77,6 +79,7 @@ class Options(NamedTuple):
     guard: str = ""
     keep: int = 0
     queued: bool = False
+    children: bool = False
 
     def flags(self) -> dict[str, Any]:
         """Return the options as the ``flags`` map of the ``job`` request."""
@@ -87,6 +90,8 @@ class Options(NamedTuple):
             f["own_sockets"] = True
         if self.anywhere:
             f["anywhere"] = True
+        if self.children:
+            f["children"] = True
         if self.nodes:
             f["nodes"] = list(self.nodes)
         if self.save_s:
@@ -193,6 +198,8 @@ def parse(args: list[str]) -> Options:
     o = Options(rest, **given)
     if o.best + o.home + bool(o.node) + bool(o.nodes) > 1:
         raise BadInput("only one of -b, -h, -N and -j can be given")
+    if o.children and (o.placed or o.home or o.locked or o.save_s):
+        raise BadInput("--children cannot be combined with -b, -h, -N, -j, -L or -A, which apply to the command with all its children")
     if (o.strict or o.keep) and not o.save_s:
         raise BadInput(f"{'--strict' if o.strict else KEEP} needs -A")
     if o.guard and not o.save_s:
@@ -294,6 +301,8 @@ def _register(o: Options) -> dict[str, str]:
         older = [f"an older version of omdiscd runs here: {KEEP} does nothing"] if o.keep and "uncovered" not in answer else []
         known = [f"  - {line}" for line in (*older, *answer.get("uncovered", ()), *checkpoint_warnings.inherited())]
         _say(f"{o.command[0]} is saved every {o.save_s:g} s, but not while it is connected to others (see mosctl events)", *known)
+    if o.children and not o.quiet and "children" not in answer:
+        _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --children")
     if o.anywhere and not o.quiet and "unknown" not in answer:
         _say(f"an older version of omdiscd runs here: {o.command[0]} starts as without --anywhere")
     elif unknown := answer.get("unknown") or () if not o.quiet else ():
@@ -307,7 +316,7 @@ def _check_nested(o: Options) -> None:
     if o.node or o.nodes:
         why = f"this is part of a job that was moved, and goes where that goes; {cmd} was not started"
         raise BadInput(why, hint="start it outside of that job, or without -N and -j")
-    if (o.best or o.home or o.locked or o.anywhere or o.save_s) and not o.quiet:
+    if (o.best or o.home or o.locked or o.anywhere or o.children or o.save_s) and not o.quiet:
         unsaved = "; it is saved only if that job is" if o.save_s else ""
         _say(f"this is part of a job that was moved: {cmd} goes where that goes, whatever its options say{unsaved}")
 

@@ -155,6 +155,8 @@ class Candidates:
         job = self.jobs.of(p.pid, line[1:])
         if job and (job.locked or job.home):
             return "it is locked" if job.locked else "it was started to stay at home"
+        if job and job.children and job.pid == p.pid:
+            return "only its descendants move (mosrun --children)"
         if self.config.auto == "none" or (self.config.auto == "mosrun" and job is None):
             return f"auto = {self.config.auto}: the balancer moves only jobs of mosrun" if self.config.auto == "mosrun" else "auto = none"
         if (agent := self.guests.agent(p.pid)) and agent.state and (agent.state.locked or agent.state.state != "running"):

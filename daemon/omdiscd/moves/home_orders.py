@@ -66,5 +66,5 @@ class HomeOrders:
         job, home = self.jobs.table.get(link.state.pid), self.mover.targets.me()
         if link.state.locked or (job and job.locked):
             raise CannotMove(f"process {link.state.pid} ({link.state.comm}) is locked")
-        if job and to.id != home.id and (job.home or (job.nodes and to.name not in job.nodes)):
+        if job and to.id != home.id and (job.home or job.children or (job.nodes and to.name not in job.nodes)):
             raise CannotMove(f"process {link.state.pid} ({link.state.comm}) may not run on {to.name}")

@@ -53,6 +53,8 @@ class Job(Mapped):
     guarded: dict[str, Any] = field(default_factory=dict)
     keep: int = 0
     queued: bool = False
+    children: bool = False
+    """Whether the balancer moves only its descendants."""
 
     @property
     def flags(self) -> dict[str, Any]:

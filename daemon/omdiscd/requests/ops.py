@@ -163,7 +163,7 @@ class Operations:
         job = Job(
             s.pid, procfs.stat(s.pid).start, s.uids[0], s.comm, home=flags.home, locked=flags.locked, quiet=flags.quiet, nodes=names,
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
-            keep=max(0, flags.keep), queued=flags.queued,
+            keep=max(0, flags.keep), queued=flags.queued, children=flags.children,
         )  # fmt: skip
         if flags.guard:
             job.guarded = await self._request_guard(s, flags.guard)
@@ -191,6 +191,8 @@ class Operations:
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
         if job.save_s:
             answer["uncovered"] = await asyncio.to_thread(preflight.of, s.pid)
+        if flags.children:
+            answer["children"] = True
         if flags.anywhere:
             cpus, answer["unknown"] = self.targets.kinds()
             answer["environment"] = masks.environment(cpus)

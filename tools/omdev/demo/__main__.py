@@ -18,7 +18,7 @@ from omtools.moslab import init, ready
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError, NotPermitted
-from omdev.demo import jobs, show
+from omdev.demo import jobs, parallel, show
 from omdev.demo.estimate import Work, shared_cpu
 from omdev.demo.story import HOME, Run, Story
 
@@ -59,7 +59,7 @@ def _demo() -> int:
             try:
                 story = Story(lab, work, directory)
                 story.play()
-                good = _judge(story, cpus / NODES, busy)
+                good = _judge(story, cpus / NODES, busy) and parallel.play(lab, cpus)
             except KeyboardInterrupt:
                 show.say("\nInterrupted; the lab is taken down.")
                 raise
