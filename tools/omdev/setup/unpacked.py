@@ -34,6 +34,7 @@ TREES = (
         Tree("logins", ("openssh-server", "openssh-client", "pamtester"), ("sshd", "ssh", "ssh-keygen", "pamtester"), users, group)
         for group, users in (("test", "the tests of logins"), ("bench", "the benchmark"), ("soak", "the benchmark"))
     ),
+    Tree("prometheus", ("prometheus",), ("prometheus", "promtool"), "the tests of metrics", "thorough"),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
     *(Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm", group) for group in ("thorough", "soak")),
     Tree(
