@@ -65,7 +65,10 @@ class Agent:
         self.deputy = DeputyHandle(
             pid, self._on_deputy_signal, self._on_deputy_death, lambda m: self.children.forward(m), lambda: self.children.wake()
         )
-        self.children: Children = Children(g, self.keepers, self.deputy, lambda sig: self.supervisor.detect_shutdown(sig))
+        self.children: Children = Children(
+            g, self.keepers, self.deputy, lambda sig: self.supervisor.detect_shutdown(sig),
+            lambda why: self.exit_report.warn(why, unreliable=False),
+        )  # fmt: skip
         self.externals = Externals(
             pid, self.deputy.close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
             lambda *what: self.supervisor.on_output_differs(*what), lambda why: g.emit("connection", "failed", reason=why),

@@ -132,6 +132,33 @@ def test_a_signal_to_the_unit_reaches_a_guest_at_home_once(machine: Booted) -> N
     assert machine.show("Result", "signals") == "success"
 
 
+FAMILY = """import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted := [signal.SIGRTMIN, signal.SIGRTMIN + 1])
+os.fork()
+os.fork()
+while True:
+    os.write(1, b"got " if signal.sigwait(wanted) == signal.SIGRTMIN else b"last ")"""
+
+
+@pytest.mark.thorough
+def test_a_signal_to_the_unit_reaches_each_child_once(machine: Booted) -> None:
+    machine.lab.run("n1", ["tee", "/opt/family.py"], input=FAMILY, check=True)
+    machine.sh(f"systemd-run -q --unit=family -p User={USER} -p StandardOutput=append:/root/family python3 /opt/family.py")
+    pid = machine.show("MainPID", "family")
+    machine.lab.wait_for(lambda: machine.sh("pgrep -cf '[/]opt/family.py'") == "4", "it has forked")
+    pids = machine.sh("pgrep -f '[/]opt/family.py' | xargs")
+    for number, to in enumerate(("n2", "home"), 1):
+        machine.sh(f"migrate {pid} {to}")
+        machine.lab.wait_for(lambda: machine.sh(f"cd /proc; for p in {pids}; do readlink $p/exe; done", check=False).count("deputy") == 4)
+        machine.sh(f"systemctl kill -s RTMIN family; kill -RTMIN+1 {pids}")
+        machine.lab.wait_for(lambda n=number: machine.sh("cat /root/family").count("last") == 4 * n, "each has got the second signal")
+        assert machine.sh("cat /root/family").count("got") == 4 * number
+    machine.sh(f"migrate {pid} n2")
+    assert machine.sh("cat /root/family").count("got") == 8, "a move delivers what was held back"
+    machine.run("systemctl", "stop", "family")
+    assert machine.show("Result", "family") == "success"
+
+
 def kill_agent(job: Job) -> None:
     """Its deputy and guest end with it, and omdiscd restarts the job."""
     job.wait_for(job.saved, "it has a checkpoint")

@@ -31,12 +31,18 @@ _MOST_PROCESSES = 65536
 
 
 class Children:
-    """The children of one guest. ``is_shutdown`` tells whether a signal only means that this machine is shutting down."""
+    """The children of one guest. ``is_shutdown`` tells whether a signal only means that this machine is shutting down.
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, is_shutdown: Callable[[int], bool]) -> None:
+    ``warn`` takes a warning to print when the guest exits.
+    """
+
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, is_shutdown: Callable[[int], bool], warn: Callable[[str], None]
+    ) -> None:
+        self._warn = warn
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
         self._deputies = ChildDeputies(self)
-        self._reservations = Reservations(self.report)
+        self._reservations = Reservations(self.report_duplicate)
         self._epoch = 0
         """The epoch of the latest scan."""
         self._scanning_epochs: set[int] = set()
@@ -98,8 +104,8 @@ class Children:
 
     async def close(self) -> None:
         """End all child deputies; idempotent."""
+        self._is_closed, self._deputies.processes = True, {}  # a pass that is under way creates no more
         async with self._updating:
-            self._is_closed = True
             await self._deputies.end_all()
 
     async def release(self) -> None:
@@ -116,7 +122,7 @@ class Children:
                 self._scanning_epochs.add(k.epoch)
                 await k.send(await self._reservations.allocate(k.epoch, question))
             case Processes() as scan:
-                if k.epoch == self._guest.life.epoch:
+                if k.epoch == self._guest.life.epoch and not self._is_closed:
                     self._on_scan(k.epoch, scan)
             case _:
                 return False
@@ -132,7 +138,7 @@ class Children:
         deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
         self._reservations.advance(epoch, scan.first, scan.highest)
         if scan.overrun:
-            self.report(
+            self.report_duplicate(
                 "it has started processes faster than its PID range was renewed, so some may have had the PID of another process; "
                 "on all nodes, run: sysctl kernel.pid_max=4194304"
             )
@@ -202,6 +208,12 @@ class Children:
             for m in self._queued:
                 self._keepers.send(m)
             self._queued.clear()
+
+    def report_duplicate(self, problem: str) -> None:
+        """Report that a PID may be in use twice. Files that are named after it may be mixed up, so the job's user is warned too."""
+        if problem not in self._reported:
+            self._warn(problem)
+        self.report(problem)
 
     def report(self, problem: str) -> None:
         """Make a problem an event, once."""

@@ -38,6 +38,8 @@ class Reservations:
     async def allocate(self, epoch: int, m: AskPids) -> Pids:
         """Reserve a range for the cell of ``epoch``."""
         async with self._lock:
+            if m.avoid:  # a new cell: earlier ones of this epoch were aborted, though their links may not have closed yet
+                self.release(lambda e: e == epoch)
             held = sum(e == epoch for e in self._ranges.values())
             if held >= _RANGES_PER_CELL:
                 return Pids(why_not="its cell has enough ranges")

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import socket
 import struct
 import subprocess
 import tempfile
+import termios
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -54,6 +56,8 @@ def can_fork(deputy: int) -> bool:
 
 async def by_deputy(creator: DeputyLink, request: Request, *, as_child: bool) -> Deputy:
     """Have ``creator`` make the deputy, as its child or as an orphan. Raises ``OSError``, and ``TimeoutError`` if it does not run."""
+    if any(fcntl.ioctl(creator.deputy.sock, termios.TIOCOUTQ, bytes(4))):  # in a frozen unit the requests would pile up
+        raise TimeoutError("the creator has not read its previous request")
     with _link(request, as_child=as_child) as (ours, theirs), _spawner(request.pid) as program:
         await creator.run_spawner(program, theirs.fileno())
         theirs.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from mig.deputy.link import MAX_ARGS
@@ -13,7 +13,8 @@ from mig.kernel import procfs
 from mig.messages.children import Process
 
 MIN_AGE_S = 0.05
-"""How long the scan must have known a process before it reports it. Most children are gone sooner, and need no deputy."""
+"""The age from which the scan reports a process. Most children are gone sooner, and need no deputy."""
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class Scan(NamedTuple):
@@ -29,32 +30,26 @@ class Scanner:
     """Scans one guest repeatedly."""
 
     def __init__(self) -> None:
-        self._first_seen: dict[int, float] = {}
         self._known: dict[int, tuple[tuple[int, int, int, int, str], Process]] = {}
         """The latest description of each reported process, and the fields of its ``stat`` that it was derived from."""
 
-    def scan(self, members: Iterable[int], is_urgent: Callable[[int], bool]) -> Scan:
+    def scan(self, members: Collection[int], is_urgent: Callable[[int], bool]) -> Scan:
         """Describe ``members`` (host PIDs). This can block on the guest's memory, which holds the arguments.
 
         A young process is included if it is an orphan, or if ``is_urgent`` is true of its PID in the cell.
         """
-        now = time.monotonic()
-        self._first_seen = {p: self._first_seen.get(p, now) for p in members}
+        born_before = (time.clock_gettime(time.CLOCK_BOOTTIME) - MIN_AGE_S) * _TICKS_PER_S
         known, self._known, has_young = self._known, {}, False
-        for pid, since in self._first_seen.items():
+        for pid in members:
             with contextlib.suppress(ProcessLookupError):
                 stat = procfs.stat(pid)
-                if pid in known or now - since >= MIN_AGE_S or is_urgent(procfs.inner(pid)) or _is_orphan(stat, self._first_seen):
+                if pid in known or stat.start <= born_before or stat.ppid not in members or is_urgent(procfs.inner(pid)):
                     key = stat.start, stat.ppid, stat.pgid, stat.sid, stat.comm
                     old_key, old = known.get(pid, (None, None))
                     self._known[pid] = key, _describe(stat, old, same_ids=key == old_key)
                 else:
                     has_young = True
         return Scan({pid: process for pid, (_, process) in self._known.items()}, has_young)
-
-
-def _is_orphan(stat: procfs.Stat, members: dict[int, float]) -> bool:
-    return stat.ppid not in members
 
 
 def _describe(stat: procfs.Stat, old: Process | None, *, same_ids: bool) -> Process:

@@ -16,6 +16,8 @@ from mig.pids.ranges import CellAction, PidRange, steer_cell
 
 IDLE_S, BUSY_S = 0.05, 0.01
 """Seconds between two checks of the cursor: while it rests, and while it advances quickly."""
+_BURST_PER_S = 30_000
+"""The rate of a sudden burst of forks that the rest of a range must absorb until the next check."""
 _BUSY_FORKS = 8
 
 
@@ -41,7 +43,8 @@ class PidCursor:
             return False
         cursor = registry.read_cursor(self._fd)
         action = steer_cell(cursor, self._previous, self._own)
-        self.timeout = BUSY_S if abs(cursor - self._previous) >= _BUSY_FORKS * self.timeout / IDLE_S else IDLE_S
+        is_busy = abs(cursor - self._previous) >= _BUSY_FORKS * self.timeout / IDLE_S
+        self.timeout = BUSY_S if is_busy else min(IDLE_S, max(BUSY_S, (self._own.last - cursor) / _BURST_PER_S))
         self._previous, self._highest = cursor, max(self._highest, min(cursor, self._own.last))
         self._overrun |= action is CellAction.OVERRUN
         if new is not None:
