@@ -122,6 +122,7 @@ class External(Mapped):
     type: int = 0  # socket: SOCK_STREAM, …
     ended: bool = False  # pipe, in a checkpoint: its writers are gone and all their data is saved
     x11: bool = False  # socket: to an X server, made at home (mig.cell.namespaces.mounts)
+    capacity: int = 0  # pipe: its size in bytes (F_GETPIPE_SZ); 0 if unknown
 
 
 FIRST_REMOTE_ID = 1 << 16

@@ -5,7 +5,9 @@ This costs about a millisecond per process, plus one pass over all descriptors o
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import fcntl
 import os
 import time
 from collections.abc import Callable, Collection
@@ -20,7 +22,7 @@ from mig.inspect.outer_terminals import count, outer_terminals
 from mig.inspect.outside_holders import OutsideHolders, offset_matters
 from mig.inspect.reasons import cannot_move
 from mig.inspect.snapshot import Socket, TreeSnapshot
-from mig.kernel import mounts, pidfd, procfs
+from mig.kernel import libc, mounts, pidfd, procfs
 from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile
 
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -70,7 +72,7 @@ def _inspect(
     scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network)
     scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
     outer, status = list(seen), list(seen.values())
-    externals = _pipes(scene, known)
+    externals = _pipes(scene, known, {m.pid: p for p, m in zip(outer, scene.members, strict=True)})
     externals += _services(scene, known, len(externals))
     free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < FIRST_REMOTE_ID)]) + 1
     externals += outer_terminals(scene, outer, known, free_id)
@@ -210,7 +212,7 @@ def _memory(fields: dict[str, str]) -> int:
     return sum(int(fields[k].split()[0]) * 1024 for k in ("RssAnon", "RssShmem", "VmSwap") if k in fields)
 
 
-def _pipes(scene: TreeSnapshot, known: dict[str, int]) -> list[External]:
+def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) -> list[External]:
     """Return the pipes whose other end is outside the tree (for a guest: those that its keeper proxies). CRIU dumps all others.
 
     A pipe whose other end is not found counts too: its holder may be in an outer PID namespace, and if there is none, the proxy passes
@@ -230,8 +232,20 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int]) -> list[External]:
         if direction == "rw":
             continue  # both ends are inside; those that others hold too are among the reasons
         shared = direction == "r" and any("r" in h.access for h in others)
-        out.append(External(known.get(target, len(out)), "pipe", target, direction, inside, shared, alone=not others))
+        capacity = _capacity(outer[inside[0][0]], inside[0][1])
+        out.append(External(known.get(target, len(out)), "pipe", target, direction, inside, shared, alone=not others, capacity=capacity))
     return out
+
+
+def _capacity(pid: int, fd: int) -> int:
+    """Return the size of the pipe behind a descriptor of ``pid``, or 0 if that was closed meanwhile or may not be duplicated."""
+    with contextlib.suppress(OSError):
+        copy = libc.pidfd_getfd(pid, fd)
+        try:
+            return fcntl.fcntl(copy, fcntl.F_GETPIPE_SZ)
+        finally:
+            os.close(copy)
+    return 0
 
 
 def _services(scene: TreeSnapshot, known: dict[str, int], free_id: int) -> list[External]:

@@ -139,3 +139,26 @@ def test_a_reader_of_a_file_shared_with_the_shell(lab: Any) -> None:
     migrate(lab, pid_of(lab, "/tmp/pid"), "n2")
     lab.run("n1", "touch /tmp/go", check=True)
     assert finished(lab, shell) == "1\n2\n3\n4\n5\nstatus 0\n"
+
+
+SIZED = """
+import fcntl, hashlib, os, sys, time
+fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, 1 << 20)
+fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 4096)
+with open("/tmp/pid", "w") as f:
+    print("pid", os.getpid(), file=f)
+while not os.path.exists("/tmp/go"):
+    time.sleep(0.05)
+print(*(fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) for fd in (0, 1)), hashlib.md5(sys.stdin.buffer.read()).hexdigest())
+"""
+
+
+def test_pipes_keep_their_size_and_unread_input(lab: Any) -> None:
+    count = 400_000  # more than the pipes at home and in the cell hold together
+    shell = lab.spawn("n1", ["bash", "-c", f'seq {count} | {PYTHON} -S -c "$0" | cat', SIZED], uid=1000)
+    pid = pid_of(lab, "/tmp/pid")
+    for to in ("n2", "n3"):
+        migrate(lab, pid, to)
+    lab.run("n1", "touch /tmp/go", check=True)
+    digest = hashlib.md5("".join(f"{i + 1}\n" for i in range(count)).encode()).hexdigest()
+    assert finished(lab, shell) == f"{1 << 20} 4096 {digest}\n"

@@ -8,6 +8,7 @@ when the guest closes its own.
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import os
 import socket
@@ -23,6 +24,18 @@ from mig.kernel import libc, procfs
 from mig.model import External
 
 log = logging.getLogger(__name__)
+
+_MAX_CAPACITY = 1 << 20
+"""The largest pipe that is created for a guest: the default of fs.pipe-max-size, which does not bind root."""
+
+
+def _resize(pipe: int, capacity: int) -> None:
+    """Give an empty pipe the size that the guest's pipe had, if that is known."""
+    if capacity > 0:
+        try:
+            fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, min(capacity, _MAX_CAPACITY))
+        except OSError as e:
+            log.warning("a pipe of the guest cannot keep its size of %d bytes: %s", capacity, e)
 
 
 class Proxies:
@@ -71,6 +84,7 @@ class Proxies:
                 out.append(GuestEnd(e, theirs))
                 continue
             r, w = os.pipe2(os.O_CLOEXEC)
+            _resize(w, e.capacity)
             self._ours[e.id], theirs = (w, r) if e.dir == "r" else (r, w)
             self._keys[e.id] = f"pipe:[{os.fstat(theirs).st_ino}]"
             if self.mode == "home":
