@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -144,3 +145,48 @@ def test_a_job_that_writes_to_a_pipe_runs_on(start: Callable[..., Job]) -> None:
     done = job.run("n1", f"mosctl export {job.pid} saved")
     assert done.returncode == 3 and "writes to pipe:" in done.stderr and not list(job.file.parent.iterdir())
     job.wait_for_progress()
+
+
+@pytest.mark.long
+def test_processes_that_outlive_a_failed_root_are_stopped_before_the_rollback(start: Callable[..., Job]) -> None:
+    script = f"{TALLY} >out & until [ -e stop ]; do [ -e fail ] && exit 1; sleep 0.1; done; wait $!"
+    job = start(f"exec mosrun -q -h -A 5s --keep 2 sh -c '{script}' >/dev/null")
+    job.lab.wait_for(lambda: len(job.lab.ask("n1", "checkpoints")["checkpoints"]) == 2, "two checkpoints")
+    (job.shared / "fail").touch()
+    job.lab.wait_for(lambda: job.lab.events("n1", pid=job.pid, outcome="ended"), "the root's exit")
+    (job.shared / "fail").unlink()
+    name = job.lab.ask("n1", "checkpoints")["checkpoints"][-1]["checkpoint"]
+    done = job.run("n1", f"mosctl recover {name}")
+    assert done.returncode == 2 and "still run" in done.stderr, done.stderr
+    job.run("n1", f"mosctl export {name} saved", check=True)
+    job.lab.wait_for(lambda: not job.lab.guests("n1"), "the end of its other processes")
+    job.finish("n2")
+
+
+@pytest.mark.long
+def test_mosbatch_keeps_a_directory_to_one_job(start: Callable[..., Job]) -> None:
+    command = f"mosbatch run --output out saved {TALLY}"
+    job = start(f"exec {command}")
+    done = job.run("n2", command)
+    assert done.returncode == 3 and "another job is using saved" in done.stderr
+    job.lab.signal("n1", job.pid, signal.SIGUSR1)
+    job.lab.wait_for(lambda: not job.lab.alive("n1", job.pid), "the export")
+    job.refuses(2, "checkpoint of another command", f"{command} 2")
+    job.finish("n2")
+
+
+@pytest.mark.long
+def test_a_reboot_does_not_restart_a_job_of_a_queue(start: Callable[..., Job]) -> None:
+    job = start(f"exec mosbatch run -A 5s saved {TALLY}")
+    lab = job.lab
+    lab.spawn("n1", "exec mosrun -q -h -A 5s sleep 1000 >/dev/null 2>&1", 1000)
+
+    def jobs(*, runs: bool) -> set[str]:
+        return {row["comm"] for row in lab.ask("n1", "checkpoints")["checkpoints"] if row["runs"] == runs}
+
+    lab.wait_for(lambda: len(jobs(runs=True)) == 2, "a checkpoint of both jobs")
+    lab.kill("n1")
+    lab.start("n1")
+    lab.wait_for(lambda: lab.events("n1", kind="recover"), "the attempt to restart the other job")
+    assert len(jobs(runs=False) - {"sleep"}) == 1
+    assert not list(job.shared.glob("mosrun-*.out")), "a restart creates this file first"
