@@ -83,6 +83,8 @@ class About(Mapped):
     """Whether the job has exited unsuccessfully; it then restarts only on request."""
     placement: dict[str, Any] = field(default_factory=dict)
     """The job's cgroups, as :class:`mig.agent.cgroups.Placement`; version 0.1 does not record them."""
+    agent: list[int] = field(default_factory=list)
+    """The PID and start time of the job's home agent, which outlives the root while other processes of the job run; may be unknown."""
 
 
 @dataclass

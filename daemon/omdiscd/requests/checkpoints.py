@@ -97,6 +97,9 @@ class CheckpointOperations:
         if m.force and (runs := await self._force_resume(call, m.checkpoint)) is not None:
             return runs
         kept, number, about = _find_stopped(call, m.checkpoint)
+        if (left := self.agent_of(about)) is not None and left.state is not None and left.state.pid != about.pid:
+            why = f"processes that {about.comm} ({about.pid}) has started still run, as guest {left.state.pid}; nothing was done"
+            raise BadInput(why, hint=f"end them first: kill -9 {left.state.pid}")
         if "/" not in m.checkpoint and kept.numbers()[0] < number:
             good, damaged = await asyncio.to_thread(kept.last_good, number)
             number = good or number
@@ -131,6 +134,12 @@ class CheckpointOperations:
             if m.force:
                 await begun.enter_async_context(failback.insisting(kept, about, heard=partial(self.guards.hears, about)))
             return await self._restore(agent, order, s, about)
+
+    def agent_of(self, about: About) -> Link | None:
+        """Return the agent that serves the job, or the processes that have outlived its root. None if there is none."""
+        if about.agent and pidfd.still(ProcessId(about.agent[0], about.agent[1], about.boot)):
+            return next((a for a in self.mover.guests.agents() if a.state and a.state.helper == about.agent[0]), None)
+        return self.mover.guests.agent(about.pid) if pidfd.still(ProcessId(about.pid, about.start, about.boot)) else None
 
     async def _complete(self, call: Call, job: str) -> None:
         """Make sure that a dead job with a guard has a usable local checkpoint, fetching the guard's replica if needed."""

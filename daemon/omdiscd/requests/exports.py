@@ -14,6 +14,7 @@ import signal
 import socket
 import struct
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -42,6 +43,7 @@ _STALLED_S = 600.0
 """Seconds after which a transfer is aborted if the caller's file system takes or gives no data."""
 _JOB = re.compile(r"\d+-\d+-[0-9a-f]{8}", re.ASCII)
 _INCOMING = "incoming-"
+_POLL_S = 0.2
 
 
 class ExportOperations:
@@ -76,19 +78,17 @@ class ExportOperations:
 
     async def _stop(self, kept: CheckpointDir, number: int, about: About) -> None:
         """Stop the job if it runs, keeping its checkpoints, and wait until it can change no more files."""
-        who = ProcessId(about.pid, about.start, about.boot)
-        if not pidfd.still(who):
-            return
-        if reasons := checks.against_stopping(await asyncio.to_thread(kept.facts, number)):
+        root = ProcessId(about.pid, about.start, about.boot)
+        if _runs(root) and (reasons := checks.against_stopping(await asyncio.to_thread(kept.facts, number))):
             raise CannotMove(f"{about.comm} ({about.pid}) is not exported, and runs on", reasons=reasons, hint="use files instead of pipes")
-        if (agent := self._checkpoints.mover.guests.agent(about.pid)) is not None and agent.state is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(agent.state.helper, signal.SIGTERM)  # as when this machine is shut down
-        end = asyncio.get_running_loop().time() + timeouts.UNDOING()
-        while (agent is not None and not agent.closed) or (pidfd.still(who) and procfs.state(who.pid) not in (None, "Z")):
-            if asyncio.get_running_loop().time() > end:
+        end = time.monotonic() + timeouts.UNDOING()
+        while kept.numbers() and ((agent := self._checkpoints.agent_of(about)) is not None or _runs(root)):
+            if time.monotonic() > end:
                 raise MigError(f"{about.comm} ({about.pid}) does not stop, and is not exported", hint="mosps shows its state")
-            await asyncio.sleep(0.05)
+            if agent is not None and agent.state is not None:
+                with contextlib.suppress(ProcessLookupError):  # repeated, because the agent ignores it while it reports the root's exit
+                    os.kill(agent.state.helper, signal.SIGTERM)  # as when this machine is shut down
+            await asyncio.sleep(_POLL_S)
 
     async def import_(self, call: Call) -> c.Exported:
         """Receive an exported checkpoint of the caller, and store it for ``recover``."""
@@ -107,6 +107,10 @@ class ExportOperations:
                 await asyncio.to_thread(kept.forget)  # left by an earlier attempt
                 fresh.directory.rename(kept.directory)
         return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
+
+
+def _runs(who: ProcessId) -> bool:
+    return pidfd.still(who) and procfs.state(who.pid) not in (None, "Z")
 
 
 def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> None:

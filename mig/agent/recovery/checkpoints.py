@@ -198,7 +198,7 @@ class Checkpoints:
             about.command, about.directory, about.began = self._root.command, self._root.directory, self._root.began
         about.guarded = self.guarded.to_map() if self.guarded else {}
         about.keep, about.flags, about.strict = self._keep, self._flags, self.strict
-        about.placement = Placement.of(about.pid).to_map()
+        about.placement, about.agent = Placement.of(about.pid).to_map(), _own_identity()
         return about
 
     async def _wait_for_dump(self, arrival: CheckpointReceiver, what: str) -> None:
@@ -378,7 +378,7 @@ class Checkpoints:
         self.every, self._opened = about.every, True
         self._set_keep(about.keep)
         self._flags, self.strict = about.flags, about.strict
-        about.failed, about.placement = False, Placement.of(about.pid).to_map()
+        about.failed, about.placement, about.agent = False, Placement.of(about.pid).to_map(), _own_identity()
         self.number = self._restarted_from = self.kept.adopt(old, number, about)
         self.files.on_adopted()
         self._resources.set_root(about.root)
@@ -494,6 +494,10 @@ class Checkpoints:
         self._abort("the guest is lost")
         if self._opened and not self.guarded and not self.kept.numbers():
             self.kept.forget()
+
+
+def _own_identity() -> list[int]:
+    return [os.getpid(), procfs.stat(os.getpid()).start]
 
 
 def _about(who: ProcessId, facts: ProcessFacts, every: float) -> About:

@@ -58,7 +58,7 @@ def description(head: dict[str, Any]) -> About:
 
     The job counts as failed, so that omdiscd never starts it by itself.
     """
-    return dataclasses.replace(About.from_map(head["about"]), guarded={}, root="", placement={}, failed=True)
+    return dataclasses.replace(About.from_map(head["about"]), guarded={}, root="", placement={}, agent=[], failed=True)
 
 
 def unpack(head: dict[str, Any], records: Records, into: CheckpointDir) -> int:
