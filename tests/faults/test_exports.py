@@ -190,3 +190,16 @@ def test_a_reboot_does_not_restart_a_job_of_a_queue(start: Callable[..., Job]) -
     lab.wait_for(lambda: lab.events("n1", kind="recover"), "the attempt to restart the other job")
     assert len(jobs(runs=False) - {"sleep"}) == 1
     assert not list(job.shared.glob("mosrun-*.out")), "a restart creates this file first"
+
+
+@pytest.mark.long
+def test_it_resumes_with_other_inodes_and_a_pid_that_is_taken(start: Callable[..., Job]) -> None:
+    """As on a network file system, which has another device number on each node."""
+    job = start(f"exec 3>/tmp/scratch; echo kept >&3; exec {TALLY} >out")
+    job.export()
+    job.run("n2", f"cp -a {SHARED} /srv/copy && cd / && mount --bind /srv/copy {SHARED}", 0, check=True)
+    job.shared = job.lab.path("n2", "/srv/copy")
+    leave_session = f"echo {job.pid - 1} >/proc/sys/kernel/ns_last_pid; setsid sh -c 'sleep 1000 &' >/dev/null 2>&1; true"
+    job.lab.run("n2", leave_session, check=True)  # no process has the job's PID, but a session has it as its ID
+    job.finish("n2")
+    assert job.lab.path("n2", "/tmp/scratch").read_text() == "kept\n"

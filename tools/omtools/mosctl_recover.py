@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 from mig.checkpoints import CUT_OFF
-from mig.errors import MigError
 from omtools.client import Client
 
 TRIES = 200
@@ -64,17 +63,21 @@ def start(name: str, *, force: bool = False) -> Restarted:
 
 
 def _fork_placeholder(again: Callable[[], object], wanted: int, ends: dict[int, int], terminal: int) -> int:
-    """Fork a placeholder process with PID ``wanted`` (0: any), and return its PID. ``again`` resets the next PID before each retry."""
-    for _ in range(TRIES):
+    """Fork a placeholder process with PID ``wanted`` (0: any), and return its PID. ``again`` resets the next PID before each retry.
+
+    The last attempt takes any PID: the wanted one may be in use as the ID of a process group or session.
+    """
+    tries = TRIES
+    while True:
         pid = os.fork()
         if not pid:
             _run_placeholder(ends, terminal)
-        if wanted in (pid, 0):
+        tries -= 1
+        if wanted in (pid, 0) or not tries:
             return pid
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         again()
-    raise MigError(f"PID {wanted} could not be obtained, because other processes keep being started", hint="try again")
 
 
 def _run_placeholder(ends: dict[int, int], terminal: int) -> NoReturn:

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import os
 import re
+import shutil
 import signal
 import socket
 import struct
@@ -52,6 +53,7 @@ class ExportOperations:
     def __init__(self, checkpoints: CheckpointOperations, events: Events) -> None:
         self._checkpoints, self._events = checkpoints, events
         self._transfers = Quota("user", "transfers of checkpoints", _TRANSFERS)
+        self._has_imported = False
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers by op name."""
@@ -93,6 +95,10 @@ class ExportOperations:
     async def import_(self, call: Call) -> c.Exported:
         """Receive an exported checkpoint of the caller, and store it for ``recover``."""
         m, known = call.read(c.Import), _keys()
+        if not self._has_imported:
+            self._has_imported = True
+            for stale in disk.DIRECTORY.parent.glob(f"{_INCOMING}*"):  # an earlier omdiscd was killed during an import
+                shutil.rmtree(stale, ignore_errors=True)
         with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as source, _incoming() as fresh:
             try:
                 number = await _in_own_thread(lambda: _receive(source, known, call.caller, fresh, force=m.force))
