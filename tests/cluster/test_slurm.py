@@ -31,7 +31,7 @@ def test_an_idle_node_works_for_the_pool_and_gives_way(slurm: Slurm) -> None:
     first, second = (slurm.submit(script, "-w", "n2") for _ in range(2))
     for job in (first, second):
         assert "0 guests run here" in lab.wait_for(lambda job=job: slurm.text(f"slurm-{job}.out"), "the job's output")
-    assert where(lab, guest) in ("n1", "n3")
+    lab.wait_for(lambda: where(lab, guest) in ("n1", "n3"), "home knows the guest's new node")
     (slurm.shared / f"stop-{first}").touch()
     slurm.wait_for(first, "COMPLETED")
     assert why_not(lab, "n2") == "reserved for slurm"

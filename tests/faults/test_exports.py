@@ -55,7 +55,8 @@ class Job:
         done = self.run("n2", command, uid)
         assert done.returncode == status and said in " ".join(done.stderr.split()), done.stderr
         assert (self.text("log"), sorted(self.file.parent.iterdir())) == before
-        assert not self.lab.ask("n2", "checkpoints")["checkpoints"] and not self.lab.guests("n2")
+        assert not self.lab.ask("n2", "checkpoints")["checkpoints"]
+        self.lab.wait_for(lambda: not self.lab.guests("n2"), "nothing runs")
 
 
 @pytest.fixture

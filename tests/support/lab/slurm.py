@@ -29,7 +29,6 @@ SlurmdParameters=config_overrides
 MessageTimeout=100
 BatchStartTimeout=180
 KillWait=180
-AuthInfo=cred_expire=5
 NodeName=n[2-3] CPUs=2
 PartitionName=low Nodes=n[2-3] PriorityTier=1 Default=YES
 PartitionName=high Nodes=n[2-3] PriorityTier=2 PreemptMode=OFF
