@@ -12,6 +12,7 @@ import errno
 import os
 import select
 import socket
+import time
 from collections.abc import Callable
 
 from mig.channels.byte_queue import ByteQueue
@@ -28,6 +29,8 @@ BATCH, BATCH_DELAY = 128 << 10, 0.001
 the receiver grants without delay.
 """
 _READS = 8  # per wakeup, so that one fast writer does not starve the loop
+_REFILL_S = 20e-6
+"""A pause in which a fast writer fills its pipe; in epoll, each of its writes would wake us. The loop's timers are too coarse for this."""
 
 
 def reopen(fd: int, flags: int) -> int:
@@ -89,6 +92,10 @@ class Link:
             self._send_batch()
         elif self._batch_timer is None:
             self._batch_timer = self._loop.call_later(BATCH_DELAY, self._on_batch_timer)
+
+    def is_batching(self) -> bool:
+        """Return whether :meth:`stream` holds back data."""
+        return self._batch.size > 0
 
     async def request(self, kind: Kind) -> None:
         """Send STOP, FIN or SYNC and wait for the peer's ACK; raises ``ConnectionError`` when the link is or gets lost."""
@@ -189,11 +196,16 @@ class Link:
 
 
 class Source:
-    """A descriptor that is read only as far as the receiver has granted credit. The source owns ``fd``."""
+    """A descriptor that is read only as far as the receiver has granted credit. The source owns ``fd``.
 
-    def __init__(self, fd: int, on_data: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
+    ``is_batching()`` returns whether the data that was read last is held back anyway, so that the next read need not hurry.
+    """
+
+    def __init__(
+        self, fd: int, on_data: Callable[[bytes], None], on_end: Callable[[], None], is_batching: Callable[[], bool] = lambda: False
+    ) -> None:
         self.fd = fd
-        self._on_data, self._on_end = on_data, on_end
+        self._on_data, self._on_end, self._is_batching = on_data, on_end, is_batching
         self._credit = 0
         self._paused = False
         self._loop = asyncio.get_running_loop()
@@ -245,8 +257,10 @@ class Source:
 
     def _readable(self) -> None:
         for _ in range(_READS):
-            if not self._watching or self._read(min(self._credit, MAX_PAYLOAD)) < select.PIPE_BUF:
+            if not self._watching or (n := self._read(min(self._credit, MAX_PAYLOAD))) < select.PIPE_BUF:
                 return
+            if self._is_batching() and n < MAX_PAYLOAD // 2:
+                time.sleep(_REFILL_S)
 
     def read_some(self, n: int) -> bytes:
         """Do one non-blocking read; raise ``BlockingIOError`` if no data is available."""

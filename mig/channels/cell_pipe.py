@@ -88,7 +88,7 @@ class CellOutput(CellPipe):
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(sock, ends, on_lost)
         os.set_blocking(fd, False)
-        self._source = Source(fd, self._link.stream, self._end)
+        self._source = Source(fd, self._link.stream, self._end, self._link.is_batching)
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 

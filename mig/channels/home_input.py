@@ -26,7 +26,7 @@ class HomeInput(HomePipe):
         if shared:
             self._source = DemandedSource(own, lambda: self._send(Kind.WANT), self._data, self._end)
         else:
-            self._source = Source(own, self._data, self._end)
+            self._source = Source(own, self._data, self._end, lambda: self._link is not None and self._link.is_batching())
         self._preview = HomePreview(own, lambda: self._send(Kind.RETRACT))
         self._eof = self._eof_sent = False
         self._held = False
