@@ -88,9 +88,10 @@ def session(web_lab: WebLab, browser: Browser) -> Tab:
 @pytest.fixture
 def page(lab: WebLab, session: Tab) -> Iterator[Tab]:
     """The page, freshly loaded in the login that the tests share."""
+    session.wait("#app .top")
     session.browser.errors.clear()
-    session.wait("#app")
-    session.evaluate("(frame.contentDocument.body.replaceChildren(), frame.contentWindow.location.reload())")
+    session.evaluate("(frame.contentDocument.body.classList.add('old'), frame.contentWindow.location.reload())")
+    session.wait("body:not(.old) > #app")
     session.wait(".top", "live")
     yield session
     assert not session.browser.errors

@@ -59,7 +59,8 @@ class Browser:
         write_all(self._out, json.dumps(command).encode() + b"\0")
         while (message := self._receive()).get("id") != number:
             text = json.dumps(message)
-            if message.get("method") in ("Runtime.exceptionThrown", "Log.entryAdded") and "/openmosix/" in text:
+            level = message.get("params", {}).get("entry", {}).get("level")
+            if (message.get("method") == "Runtime.exceptionThrown" or level == "error") and "/openmosix/" in text:
                 self.errors.append(text)
         if "error" in message:
             raise ProtocolError(f"{method}: {message['error']}")
