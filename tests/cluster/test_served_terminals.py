@@ -101,7 +101,7 @@ def test_a_tmux_server_whose_client_is_gone(lab: Any, uid: int) -> None:
         for to in ROUTE:
             r = lab.run("n1", ["migrate", "--own-sockets", str(server), to])
             assert r.returncode == 0, r.stdout + r.stderr
-        assert not lab.alive("n1", job) or lab.run("n1", f"ps -o tty= -p {job}").stdout.strip() == "pts/0"
+        lab.wait_for(lambda: lab.run("n1", f"readlink /proc/{job}/exe").stdout.endswith("/deputy\n"), "the pane's job has a deputy")
         lab.run("n1", f"touch {AT}/go", check=True)
         before, after, *descriptors, _ = wait_text(lab, f"{AT}/log", when=lambda t: t.endswith("end\n")).splitlines()
         assert after == before
