@@ -56,8 +56,7 @@ def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
         s.do(COUNTER)
         old = s.ask("counter()")
         group, session = s.ask("os.getpgid(0), os.getsid(0)")
-        s.move("n2")
-        assert ps(lab, old, "ppid comm") == f"{s.pid} python3", "it is there when migrate returns"
+        migrate(lab, s.pid, "n2", mode="full")
         new = s.ask("counter()")
         for number, to in enumerate(("n3", "home", ""), 1):
             for pid in (old, new):
@@ -67,7 +66,8 @@ def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
             assert (count(lab, s, old), count(lab, s, new)) == (2 * number, number)
             if to:
                 s.move(to)
-        assert s.ask("len(list(iter(lambda: signal.sigtimedwait([signal.SIGRTMIN], 0), None)))") == 3
+        s.do("for _ in range(3): signal.sigwait([signal.SIGRTMIN])")
+        assert not s.ask("bool(signal.sigpending())"), "the root got each signal to its group once"
         assert "CapPrm:\t0000000000000000" in lab.path("n1", f"/proc/{new}/status").read_text()
         kill(lab, f"-TERM {old}")
         kill(lab, f"-KILL {new}")

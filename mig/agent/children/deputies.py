@@ -139,6 +139,8 @@ class ChildDeputies:
 
     def _mirror_stop(self, child: _Child, now: Process) -> None:
         is_news, child.last_report = now is not child.last_report, now
+        if is_news and now.stopped and _has_pending_sigcont(child.pid):  # SIGSTOP would discard it, and the report is about to be outdated
+            return
         if is_news and now.stopped != child.is_stopped:
             child.deputy.drain()
             child.is_stopped = now.stopped
@@ -289,6 +291,12 @@ class ChildDeputies:
                     await deputy.gone.wait()
         for deputy in list(self._ending):
             deputy.kill(signal.SIGKILL)
+
+
+def _has_pending_sigcont(pid: int) -> bool:
+    with contextlib.suppress(ProcessLookupError):
+        return bool(procfs.status(pid).shd_pending >> (signal.SIGCONT - 1) & 1)
+    return False
 
 
 def _group_exists(pgid: int) -> bool:

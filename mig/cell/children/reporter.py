@@ -199,24 +199,24 @@ class ProcessReporter:
         elif group:  # the deputies of the others report their own SIGCONT, if it was meant for them
             self._kill(self._group_of(guest.pid) - self.covered, sig)
         else:
-            others = self._note(self._facts.pid, guest.pid, sig, sender)
+            others = self._targets(self._facts.pid, guest.pid, sig, sender) - {self._facts.pid}
             guest.signal(sig, group=False)
             self._kill(others, sig)
 
     def signal_child(self, pid: int, sig: int, sender: int) -> None:
         """Deliver a signal that the deputy of process ``pid`` has received."""
         if (here := self._find(pid)) is not None:
-            self._kill({pid, *self._note(pid, here, sig, sender)}, sig)
+            self._kill(self._targets(pid, here, sig, sender), sig)
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
 
-    def _note(self, pid: int, here: int, sig: int, sender: int) -> set[int]:
+    def _targets(self, pid: int, here: int, sig: int, sender: int) -> set[int]:
         if sig == signal.SIGCONT or not self.covered:
-            return set()
+            return {pid}
         try:
             key = os.getpgid(here), sig, sender
         except ProcessLookupError:
-            return set()
+            return {pid}
         return self._group_signals.note(pid, key, time.monotonic(), lambda: self._group_of(here), {self._facts.pid, *self.covered})
 
     def _group_of(self, here: int) -> set[int]:

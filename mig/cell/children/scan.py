@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -52,6 +53,14 @@ class Scanner:
         return Scan({pid: process for pid, (_, process) in self._known.items()}, has_young)
 
 
+def _is_stopped(stat: procfs.Stat) -> bool:
+    """A SIGSTOP that is still pending counts, or home would continue the deputy that has just forwarded it."""
+    if stat.state not in "RD":
+        return stat.state == "T"
+    status = procfs.status(stat.pid)
+    return status.fields["State"].startswith("T") or bool(status.shd_pending >> (signal.SIGSTOP - 1) & 1)
+
+
 def _describe(stat: procfs.Stat, old: Process | None, *, same_ids: bool) -> Process:
     if old is not None and same_ids:
         pid, ppid, pgid, sid, uid = old.pid, old.ppid, old.pgid, old.sid, old.uid
@@ -63,4 +72,4 @@ def _describe(stat: procfs.Stat, old: Process | None, *, same_ids: bool) -> Proc
             ppid = procfs.inner(stat.ppid)
     # A command line reads as empty during an exec or exit, and while its page has not arrived.
     args = b"\0".join(procfs.cmdline(stat.pid))[:MAX_ARGS] or (old.args if old is not None else b"")
-    return Process(pid=pid, ppid=ppid, pgid=pgid, sid=sid, uid=uid, comm=os.fsencode(stat.comm), args=args, stopped=stat.state == "T")
+    return Process(pid=pid, ppid=ppid, pgid=pgid, sid=sid, uid=uid, comm=os.fsencode(stat.comm), args=args, stopped=_is_stopped(stat))
