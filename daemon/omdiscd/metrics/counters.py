@@ -37,6 +37,7 @@ class Counters:
         )  # fmt: skip
         self.failing_checkpoints: set[int] = set()
         """The PIDs of the jobs whose latest checkpoint failed. An agent reports a failure once, however often it recurs."""
+        self._initial_cpu: WeakKeyDictionary[Hashable, float] = WeakKeyDictionary()
         self._cpu: WeakKeyDictionary[Hashable, deque[float]] = WeakKeyDictionary()
 
     def count_event(self, e: EventMap) -> None:
@@ -77,7 +78,11 @@ class Counters:
 
     def count_cpu(self, reporter: Hashable, state: GuestState) -> None:
         """Add the CPU time that a guest has used away from home since the previous state from ``reporter``, its agent or keeper."""
-        recent = self._cpu.setdefault(reporter, deque([state.cpu_s], _CPU_REPORTS))
+        if (recent := self._cpu.get(reporter)) is None:
+            # A new helper reports the time as of the start of the move. Its first change adds what the source gave during pre-copy.
+            if self._initial_cpu.setdefault(reporter, state.cpu_s) != state.cpu_s:
+                self._cpu[reporter] = deque([state.cpu_s], _CPU_REPORTS)
+            return
         used = max(0.0, state.cpu_s - max(recent))
         recent.append(state.cpu_s)
         if state.where != state.home:

@@ -68,9 +68,9 @@ def test_checkpoints_fail_until_one_is_saved_or_the_job_is_gone(then: dict[str, 
 @pytest.mark.parametrize(
     ("reports", "used"),
     [
-        ([100, 101, 101, 103], 3),  # what it used before it came is not counted
-        ([10, 12, 11, 11, 13], 3),  # a report is out of date
-        ([50, 51, 20, 20, 20, 20, 21, 22], 3),  # it is restarted from a checkpoint
+        ([100, 100, 130, 131, 131, 133], 3),  # what it used before and during its move is not counted
+        ([9, 10, 12, 11, 11, 13], 3),  # a report is out of date
+        ([49, 50, 51, 20, 20, 20, 20, 21, 22], 3),  # it is restarted from a checkpoint
     ],
 )
 def test_cpu_time_is_counted_once(reports: list[float], used: float) -> None:
