@@ -11,7 +11,7 @@ import sys
 
 from mig import faults, logs, paths, process_names
 from mig.errors import MigError
-from mig.kernel import priority
+from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
 from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
@@ -30,6 +30,7 @@ def main() -> int:
     logs.about(a.recover or "")
     faults.enabled = a.faults or os.environ.get("MIG_FAULTS") == "1"
     leave_unit()
+    oom.protect()
     if a.pid:
         priority.ordinary()
     paths.make_run_dirs()

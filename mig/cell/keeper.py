@@ -36,7 +36,7 @@ from mig.control_socket import Reply
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import mount
-from mig.kernel import clocks, priority
+from mig.kernel import clocks, oom, priority
 from mig.kernel.cgroup import leave_unit
 from mig.messages import children, home, keeper_orders
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
@@ -501,6 +501,7 @@ def main() -> int:
     a = p.parse_args()
     faults.enabled = os.environ.get("MIG_FAULTS") == "1"
     leave_unit()
+    oom.protect()
     priority.ordinary()
     paths.make_run_dirs()
     with os.fdopen(a.request, "rb") as f:

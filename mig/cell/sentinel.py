@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from mig import paths, timeouts
 from mig.deputy import link
-from mig.kernel import procfs
+from mig.kernel import oom, procfs
 from mig.kernel.ready import readable
 
 MANAGERS = ("systemd", "slurmstepd", "condor_procd")
@@ -62,7 +62,7 @@ class Sentinel:
     def start(self, uid: int, gid: int) -> int:
         """Start the process; returns its pid once it catches signals.  It is killed with the cell.  Raises ``OSError``."""
         self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        with theirs, oom.unprotected():
             self._process = subprocess.Popen(
                 ["mig-sentinel"], executable=paths.libexec() / "deputy", env={"DEPUTY": f"{theirs.fileno()},0,mig-sentinel"},
                 pass_fds=[theirs.fileno()], user=uid, group=gid, extra_groups=[], cwd="/", start_new_session=True,

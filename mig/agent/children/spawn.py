@@ -24,7 +24,7 @@ from mig import paths, timeouts
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
-from mig.kernel import hierarchies, procfs
+from mig.kernel import hierarchies, oom, procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
 
@@ -68,7 +68,8 @@ async def by_agent(beside: int, request: Request) -> Deputy:
     """Make the deputy in the cgroups of process ``beside``, but outside of its family. Raises ``OSError`` and ``TimeoutError``."""
     groups = hierarchies.of(beside)
     with _link(request, as_child=False, queued=False) as (ours, theirs):
-        spawner = subprocess.Popen([paths.libexec() / "deputy-spawn"], stdin=theirs.fileno(), env={}, cwd="/", start_new_session=True)
+        with oom.unprotected():
+            spawner = subprocess.Popen([paths.libexec() / "deputy-spawn"], stdin=theirs.fileno(), env={}, cwd="/", start_new_session=True)
         theirs.close()
         try:
             for group in groups:
