@@ -205,7 +205,7 @@ TERMINAL_QUEUE = WhileFrozen(1.0)
 CELL = Work(20.0)
 """Timeout for a cell to become ready. That takes 0.1 s unless home's file server does not answer."""
 CELL_REAPED = Work(1.0)
-"""Timeout for the reaper of a cell's init to exit."""
+"""Timeout for the init of a killed cell to exit."""
 DYING = WhileFrozen(2.0)
 """Timeout for a keeper to say whether its cell is being killed, while a guest's close that would release a lock is blocked."""
 NAMES = WhileFrozen(1.0)

@@ -72,7 +72,8 @@ class Cell:
         self.tty_masters: dict[int, int] = {}
         self._control = control
         self._tty_sock = tty_sock
-        self._middle = middle
+        self._child = middle
+        """Our child in the cell: the process that creates PID 1, then PID 1, and 0 after :meth:`kill`."""
         self._pidfd = -1
         self._peer_pidfds: list[int] = []
         """Pidfds of the processes that must reply until CRIU exits. Their sockets are shared, so EOF does not reveal their death."""
@@ -140,7 +141,8 @@ class Cell:
                 raise CellError("prepare", f"no {' and no '.join(sorted(waiting))} within {limit:g} s") from e
             match m := read(wire.unpack(packet) if packet else None, *c.NEWS):
                 case c.Init(pid=pid):
-                    self.init_pid = pid
+                    os.waitpid(self._child, 0)
+                    self.init_pid = self._child = pid
                 case c.Terminal(id=number):
                     (self.tty_masters[number],) = fds
                 case c.Worker(pid=pid):
@@ -274,7 +276,7 @@ class Cell:
         :meth:`kill`.
         """
         self._doomed = True
-        if self._middle:
+        if self._child:
             self.cgroup.begin_to_kill()
 
     def is_dying(self) -> bool:
@@ -291,14 +293,14 @@ class Cell:
         Raises ``TimeoutError`` if a process does not exit. Closing one of home's files waits for home's reply, so abort the mount first
         if home is unreachable.
         """
-        if self._middle:
+        if self._child:
             self.cgroup.kill()
-            pidfd = os.pidfd_open(self._middle)
-            if not readable(pidfd, seconds=timeouts.CELL_REAPED()):  # pid 1 was not in the cgroup yet: it dies with its parent
-                os.kill(self._middle, signal.SIGKILL)
+            pidfd = os.pidfd_open(self._child)
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)  # it may not have entered the cgroup yet
+            if readable(pidfd, seconds=timeouts.CELL_REAPED()):  # else it waits until a process that entered the cell is reaped
+                os.waitpid(self._child, 0)
             os.close(pidfd)
-            os.waitpid(self._middle, 0)
-            self._middle = 0
+            self._child = 0
         self.cgroup.remove()
         self._stop_watching()
         if self._listening:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import socket
@@ -10,18 +9,12 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
-from mig.cell.namespaces.processes import next_pid, reset_signals
+from mig.cell.namespaces.processes import fork_sibling, next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
 from mig.criu import layout, orphans
 from mig.criu.session import Worker
-from mig.kernel import libc
+from mig.kernel import libc, oom
 from mig.kernel.ready import readable
-
-CLONE_PARENT = 0x8000
-_NR_CLONE = 56  # x86-64
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.syscall.argtypes = [ctypes.c_long] * 6
-_libc.syscall.restype = ctypes.c_long
 
 
 class WorkerLauncher:
@@ -48,8 +41,7 @@ class WorkerLauncher:
     def fork(self, *, sibling: bool, pass_fds: Iterable[int]) -> None:
         """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session."""
         next_pid(self.pid)
-        # fork(2) has no flags; none of what Python does after a fork matters to a child that only execs
-        pid = _libc.syscall(_NR_CLONE, CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0) if sibling else os.fork()
+        pid = fork_sibling() if sibling else os.fork()
         if pid == 0:
             try:
                 self._exec(pass_fds)
@@ -62,6 +54,7 @@ class WorkerLauncher:
         if self.group:
             os.setpgid(0, self.group)
         reset_signals()
+        oom.unprotect()  # CRIU restores only an oom_score_adj that is not 0
         libc.new_session_keyring(self.uid)  # the guest inherits it, and would read the keys of this node's root
         os.setgroups([])  # CRIU sets no groups for a process that had none, which would keep root's
         for target, fd in enumerate((self.null_fd, self.null_fd, self.stderr_fd)):

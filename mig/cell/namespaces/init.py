@@ -2,9 +2,10 @@
 
 ::
 
-    keeper ── middle (unshares, waits) ── init, pid 1 (enters the cgroup, mounts, changes the root, reaps)
-                                                        └─ leader, pid = home's session ── parent, pid = home's parent ── CRIU, guest
-                                                                                                └─ leaders of process groups
+    keeper ─┬─ middle (unshares, forks init as its sibling, exits)
+            └─ init, pid 1 (enters the cgroup, mounts, changes the root, reaps)
+                 └─ leader, pid = home's session ── parent, pid = home's parent ─┬─ CRIU, guest
+                                                                                 └─ leaders of process groups
 
 The leader and the parent may be one process, or init itself. If the parent is PID 1 and the leader is not, the leader forks CRIU with
 ``CLONE_PARENT``, so that CRIU and the guest are in the leader's session but are children of init.
@@ -64,22 +65,17 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         # Create a time namespace even without an offset. A thread frozen in the vDSO of a time namespace may be reading a page that only
         # exists in time namespaces, and would get SIGBUS elsewhere. In the other direction the vDSO notices and retries.
         clocks.offset_children(spec.clocks)
-        alive, never = os.pipe()
-        pid = os.fork()
-        if pid:
-            os.close(alive)
-            libc.set_name("mig-cell-reaper")
+        keeper, middle = os.pidfd_open(os.getppid()), os.pidfd_open(os.getpid())
+        if pid := processes.fork_sibling():
             send_packet(control, messages.Init(pid=pid))
-            for fd in (control.fileno(), tty_control.fileno(), spec.img_fd, *spec.given_fds):
-                os.close(fd)  # our copies would hide that all others are gone
-            os.waitpid(pid, 0)
             os._exit(0)
         libc.pdeathsig()
-        os.close(never)
-        if readable(alive, seconds=0):
-            os._exit(1)  # the middle process has died (getppid() cannot tell across the PID namespace)
-        os.close(alive)
-        own.add(0)  # init only: the middle process must survive a kill of the cell to reap init
+        readable(middle)  # the keeper learns our PID before anything can fail
+        if readable(keeper, seconds=0):
+            os._exit(1)  # it died before we could ask to die with it (getppid() cannot tell across the PID namespace)
+        os.close(keeper)
+        os.close(middle)
+        own.add(0)
         libc.set_name(paths.CELL)
         step = "setup"
         Init(spec, guest.path, control, tty_control).run()

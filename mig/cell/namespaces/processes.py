@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 
 from mig.kernel import libc
+
+_CLONE_PARENT = 0x8000
+_NR_CLONE = 56  # x86-64
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.syscall.argtypes = [ctypes.c_long] * 6
+_libc.syscall.restype = ctypes.c_long
+
+
+def fork_sibling() -> int:
+    """Fork a child of our parent, and return like fork(2). This skips all fork handlers, so the caller must have only one thread."""
+    if (pid := int(_libc.syscall(_NR_CLONE, _CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0))) < 0:
+        libc.oserror("clone")
+    return pid
 
 
 def next_pid(pid: int) -> None:

@@ -73,7 +73,7 @@ def _kind(pid: int) -> str:
     except OSError:
         return ""  # it ended just now
     if (m := _MODULE.search(command)) and not m[1].startswith(b"omdiscd."):
-        is_fork = name.startswith("mig-") and name not in {*process_names.NAMES.values(), "mig-cell-reaper"} - {"mig-pager"}
+        is_fork = name.startswith("mig-") and name not in set(process_names.NAMES.values()) - {"mig-pager"}
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
