@@ -54,7 +54,7 @@ class Channel:
         """Serve requests until the peer closes.  Raises ``OSError`` if the connection breaks, ``EOFError`` if it ends within a message."""
         libc.unshare(libc.CLONE_FS)  # an umask of our own
         credentials, request = Credentials(self._groups, self._guest), Request()
-        buffer = memoryview(bytearray(2 * p.MAX_MESSAGE))
+        buffer = p.lazy_buffer(2 * p.MAX_MESSAGE)
         have = 0
         while n := self._sock.recv_into(buffer[have:] if have else buffer):
             have += n

@@ -59,7 +59,7 @@ class Request:
     uid: int = 0  # in whose name the host's kernel asks
     pid: int = 0
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
-    buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(p.OUT_HEADER.size + p.MAX_WRITE)))
+    buffer: memoryview = field(default_factory=lambda: p.lazy_buffer(p.OUT_HEADER.size + p.MAX_WRITE))
     through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.special.file_offsets
 
     @property

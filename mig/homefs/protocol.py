@@ -6,6 +6,7 @@ Constants keep the kernel's names; byte order is the machine's (both ends of a m
 
 from __future__ import annotations
 
+import mmap
 import os
 from struct import Struct
 
@@ -156,3 +157,8 @@ def made_by(uid: int, entry: bytes) -> bytes:
         return entry
     attr[_OWNER] = uid
     return ENTRY_OUT.pack(node, generation, entry_s, 0, entry_ns, 0) + ATTR.pack(*attr)
+
+
+def lazy_buffer(size: int) -> memoryview:
+    """Return a message buffer whose pages take memory only once they are used. A ``bytearray`` would write to all of them."""
+    return memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))

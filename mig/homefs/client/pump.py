@@ -109,7 +109,7 @@ class _Answers:
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self._buffer = memoryview(bytearray(2 * p.MAX_MESSAGE))
+        self._buffer = p.lazy_buffer(2 * p.MAX_MESSAGE)
         self._have = 0
 
     def take(self) -> list[memoryview]:
@@ -151,7 +151,7 @@ def _carry(fuse: int, sock: socket.socket, down: int) -> None:
     poll.register(fuse, select.EPOLLIN)
     poll.register(sock, select.EPOLLIN)
     poll.register(down, select.EPOLLIN)
-    buffer, answers = memoryview(bytearray(p.MAX_MESSAGE)), _Answers(sock)
+    buffer, answers = p.lazy_buffer(p.MAX_MESSAGE), _Answers(sock)
     unsent = buffer[:0]
     while True:
         for fd, events in poll.poll():
