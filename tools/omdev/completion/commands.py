@@ -21,6 +21,7 @@ def mosrun_parser() -> argparse.ArgumentParser:
     for letter, metavar in mosrun.VALUED.items():
         p.add_argument(f"-{letter}", metavar=metavar, help=texts[f"-{letter}"])
     p.add_argument("--anywhere", action="store_true", help="use only CPU features that all nodes have")
+    p.add_argument("--children", action="store_true", help="CMD stays at home, and the balancer spreads its descendants")
     p.add_argument("--strict", action="store_true", help="with -A: kill it if its output differs after a restart")
     p.add_argument("--keep", metavar="N", help="with -A: keep the last N checkpoints, also if it fails")
     p.add_argument("--help", action="store_true", help="print help")

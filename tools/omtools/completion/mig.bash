@@ -4,7 +4,7 @@
 # by command and verb: options; options that take a value, each with its kind; places, each with its kind; verbs
 declare -gA _mig_options=(
     [migrate]='-h --help --version --checkpoint --dry-run --json --timeout --mode --free --own-sockets --limit'
-    [mosrun]='-b -h -L -S -q -N -j -A --anywhere --strict --keep --help --version'
+    [mosrun]='-b -h -L -S -q -N -j -A --anywhere --children --strict --keep --help --version'
     [mosps]='-h --help --version -a --all --pool --json'
     [mosctl]='-h --help --version'
     ['mosctl status']='-h --help --json'

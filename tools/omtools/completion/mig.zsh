@@ -42,6 +42,7 @@ _mig_mosrun() {
         '-j[on the best of these nodes, given as n1,n2,…]:NODES:_mig_lists' \
         '-A[survive node failures\: take a checkpoint this often (30s, 1h),]:MINUTES: ' \
         '--anywhere[use only CPU features that all nodes have]' \
+        '--children[CMD stays at home, and the balancer spreads its descendants]' \
         '--strict[with -A\: kill it if its output differs after a restart]' \
         '--keep[with -A\: keep the last N checkpoints, also if it fails]:N: ' \
         '--help[print help]' \
