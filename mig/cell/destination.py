@@ -244,7 +244,7 @@ class DestinationKeeper(KeeperBase):
             self.prepared.files.hold()
         await self.memory.restored()
         cell.guest_cgroup.freeze()  # the barrier: the guest and CRIU stay frozen even if another process dies
-        self._guest = Guest(cell, max(self.facts.cpu_s, self.request.cpu_s, head.cpu_s))
+        self._guest = Guest(cell, max(self.facts.cpu_s, self.request.cpu_s or 0.0, head.cpu_s or 0.0))
         if self._internal is not None:
             self._internal.release()
         if head.sockets:

@@ -162,7 +162,7 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Home's network; missing: home cannot lend it, and the guest uses its host's."""
     limits: Limits | None = None
     """The hard limits of the guest's cgroups at home."""
-    cpu_s: float = 0.0
+    cpu_s: float | None = None
     """The guest's CPU seconds as last reported to home. After a restart they include the work that was lost."""
     children: bool | None = None
     """Whether home reserves PID ranges and creates child deputies (:mod:`mig.messages.children`)."""
@@ -296,7 +296,7 @@ class Images(Message, op="images", by="the source", answered=(Ready, Failed)):
     """Shared memory that was sent ahead of the images: the omitted image's name, the area's ID and its size in bytes."""
     same_mapped: bool = False
     """Whether the mapped paths named in ``look up`` still refer to the same files."""
-    cpu_s: float = 0.0
+    cpu_s: float | None = None
     """The guest's CPU seconds at the freeze."""
 
 
