@@ -117,7 +117,9 @@ def test_a_resealed_checkpoint_does_not_make_its_user_another(start: Callable[..
 
 @pytest.mark.long
 def test_a_tree_on_a_host_is_exported_twice(start: Callable[..., Job]) -> None:
-    job = start(f"exec >out; {TALLY}; exit $?")
+    """Its file ``large`` is compared by samples and modification time, which the rollback must therefore restore."""
+    grow = "exec >large; head -c 6M /dev/zero; until [ -e stop ]; do echo x; sleep 0.1; done"
+    job = start(f"exec >out; ({grow}) & {TALLY}; exit $?")
     migrate(job.lab, job.pid, "n2")
     job.export()
     job.lab.spawn("n1", "mosctl resume saved", 1000, cwd=SHARED)
