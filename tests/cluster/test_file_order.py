@@ -1,0 +1,31 @@
+"""Home and two guests act at random on one directory, and each sees everything that was done before it was told to act."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import GUESTS, migrate, where
+
+CASES = [pytest.param(0, 100, marks=pytest.mark.thorough), *(pytest.param(seed, 300, marks=pytest.mark.long) for seed in range(1, 9))]
+
+
+@pytest.mark.parametrize(("seed", "turns"), CASES)
+def test_all_agree_with_the_model(lab: Any, seed: int, turns: int) -> None:
+    top = f"/tmp/file-order-{seed}"
+    first = lab.spawn("n1", ["python3", str(GUESTS / "file_order.py"), top, str(seed), str(turns)], 1000)
+    lab.wait_for(lambda: "\n" in lab.output("n1", first), "the PIDs of the guests")
+    guests = [int(pid) for pid in lab.output("n1", first).split()]
+    for pid, host in zip(guests, ("n2", "n3"), strict=True):
+        migrate(lab, pid, host)
+    lab.run("n1", ["touch", f"{top}/go"], 1000, check=True)
+    for actor in range(3):
+        done = lab.path("n1", f"{top}/done{actor}")
+        lab.wait_for(lambda done=done: done.exists() or lab.output("n1", first).count("\n") > 1, "the last turn")
+    hosts = [where(lab, pid) for pid in guests]
+    lab.run("n1", ["touch", f"{top}/end"], 1000, check=True)
+    assert (said := lab.output("n1", first).partition("\n")[2]) in ("", "statuses 0 0\n"), said
+    lab.wait_for(lambda: not lab.alive("n1", first), "the end")
+    assert (lab.output("n1", first).splitlines()[1:], hosts) == (["statuses 0 0"], ["n2", "n3"])
+    lab.run("n1", ["rm", "-r", top], check=True)
