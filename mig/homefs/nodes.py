@@ -415,8 +415,9 @@ class NodeTable:
         return out
 
     def _path(self, parent: int, name: bytes) -> str:
-        parts = [name]
-        while parent != ROOT_ID and (above := self.by_id.get(parent)) is not None:
+        parts, seen = [name], {ROOT_ID}
+        while parent not in seen and (above := self.by_id.get(parent)) is not None:  # renames at home can leave a cycle of stale parents
+            seen.add(parent)
             parts.append(above.name)
             parent = above.parent
         return os.fsdecode(b"/" + b"/".join(reversed(parts)))
