@@ -56,7 +56,7 @@ def test_the_command_of_a_remedy_can_be_typed(elsewhere: Path, monkeypatch: pyte
         command = words.split("`")[1]
         said = subprocess.run(["sh", "-c", command], capture_output=True, text=True, env={"PATH": "/usr/bin:/bin"}).stdout
         assert said == "typed: setup\n", words
-    monkeypatch.setattr(installation, "_EVERYBODYS", str(elsewhere / "bin"))
+    monkeypatch.setattr(installation, "_DEFAULT_PATH", str(elsewhere / "bin"))
     assert installation.remedy("criu") == "run `mosctl setup`"
 
 
