@@ -331,6 +331,11 @@ class HostSource(SourceBase):
             return filelocks.has_records(self.group.procs())
         return any(lock["kind"] != "flock" for lock in await self._held())
 
+    async def precopy(self) -> None:
+        """As :meth:`SourceBase.precopy`; a crash from now on may be the injector's doing."""
+        self.keeper.criu_crash.begin_precopy()
+        await super().precopy()
+
     def _refuse_split_databases(self, paths: list[str]) -> None:
         """Refuse to dump SQLite connections that only home's file server keeps apart. See :mod:`mig.homefs.special.databases`."""
         if paths:

@@ -152,6 +152,9 @@ class Keeper(DestinationKeeper):
                 case Exited(status=status):
                     if self.over.is_set() or self.holding or await self.criu_crash.explains(status):
                         break
+                    if self.criu_crash.injector_explains(status):
+                        await self._report_lost(f"it crashed on {self.node.name} while its dirty pages were tracked")
+                        break
                     if await survivors.any_left(self.guest):
                         if self.prepared.cell.is_dying():
                             break

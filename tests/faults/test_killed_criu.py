@@ -129,3 +129,21 @@ def test_when_the_copy_is_complete(lab: LabUnderTest, job: Job, faults: Faults, 
     job.runs_once("n2")
     job.move("n3")
     job.end()
+
+
+@pytest.mark.thorough
+def test_a_checkpointed_job_that_crashes_in_pre_copy_is_restarted(lab: LabUnderTest, programs: Guests) -> None:
+    """That is what a killed injector leaves behind, if it had changed a thread's registers."""
+    job, faults = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2")), Faults(lab)
+    job.until(lambda: lab.run(HOME, ["migrate", str(job.pid), "--checkpoint"]).returncode == 0, "it is checkpointed")
+    faults.set("n2", "before_freeze", "hang")
+    move = Background(job, "n3")
+    faults.wait("n2", "before_freeze")
+    lab.signal("n2", next(g["host_pid"] for g in lab.ask("n2", "guests", all=True)["guests"] if g["pid"] == job.pid), signal.SIGSEGV)
+    job.until(lambda: events(lab, job, "recover") or events(lab, job, "end"), "home has reacted")
+    faults.clear("n2", "before_freeze")
+    move.wait()
+    assert not events(lab, job, "end")
+    job.goes_on()
+    job.check_lines()
+    job.end()
