@@ -85,7 +85,7 @@ def test_the_output_of_a_resumed_job_goes_to_no_file_of_another_user(lab):
     """The job's directory is not writable, so it goes to /var/tmp, where another user has taken its name."""
     job = f"until [ -e /var/tmp/speak ]; do sleep 0.1; done; echo {SECRET}"
     shell = lab.spawn("n1", ["sh", "-c", 'mosrun -q -A 1h sh -c "$0" 2>&1 | cat', job], OWNER)
-    pid = lab.wait_for(lambda: next((g["pid"] for g in lab.guests("n1") if g["pid"] != shell), 0), "it runs")
+    pid = lab.wait_for(lambda: next((g["pid"] for g in lab.guests("n1") if g["pid"] > shell), 0), "it runs")
     lab.wait_for(lambda: lab.events("n1", kind="checkpoint", outcome="saved", pid=pid), "it is saved")
     lab.run("n1", f"umask 0; touch /var/tmp/mosrun-{pid}.out", OTHER, check=True)
     restart_home(lab)
