@@ -13,7 +13,7 @@ help: ## this list
 env: ## packages, virtual environment, compiled helpers, a CRIU that suits this kernel
 	@sh tools/omdev/setup/bootstrap.sh
 
-demo: env ## watch real programs move from a busy node to idle ones, and finish as if they had stayed (3 minutes)
+demo: env ## watch real programs move from a busy node to idle ones, and finish as if they had stayed (2 minutes)
 	@$(PYTHON) -m omdev.demo
 
 test: env ## the tests; PART=unit|kernel|cluster|faults, or ARGS= for pytest; PART=thorough: more of them; PART=machines: on virtual machines
