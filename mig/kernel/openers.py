@@ -177,12 +177,25 @@ class Openers:
     def allow(self, fd: int) -> None:
         """Let the blocked open of a permission event proceed, and close the event's ``fd``."""
         try:
+            self._respond(fd)
+        finally:
+            os.close(fd)
+
+    def dismiss(self, event: Event) -> None:
+        """Close the descriptor of ``event``, and only then let a blocked open proceed, so that it passes :func:`is_only_one`.
+
+        The response names the event by the closed descriptor's number, so only the thread that calls :meth:`read` may call this.
+        """
+        os.close(event.fd)
+        if event.asks:
+            self._respond(event.fd)
+
+    def _respond(self, fd: int) -> None:
+        try:
             os.write(self.fd, _RESPONSE.pack(fd, FAN_ALLOW))
         except OSError as e:
             if e.errno != errno.ENOENT:  # whoever asked was killed meanwhile
                 raise
-        finally:
-            os.close(fd)
 
     def close(self) -> None:
         """Close the fanotify group, which lets all blocked opens proceed."""

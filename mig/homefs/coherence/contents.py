@@ -402,12 +402,12 @@ class SharingTracker:
     def _on_event(self, events: openers.Openers, e: openers.Event) -> None:
         """Handle a fanotify event: a process opens or has closed a watched file."""
         if e.pid == self._pid or self._copies(e.pid):
-            events.allow(e.fd) if e.asks else os.close(e.fd)
+            events.dismiss(e)
             return
         s = os.fstat(e.fd)
         use = self._uses.get((s.st_dev, s.st_ino))
         if use is None or not use.watched:
-            events.allow(e.fd) if e.asks else os.close(e.fd)
+            events.dismiss(e)
             return
         if not e.asks:
             os.close(e.fd)

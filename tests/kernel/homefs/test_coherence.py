@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import os
+import contextlib
 
 import pytest
 
+from mig.homefs import protocol as p
 from tests.support.kernel.homefs_host import Home, Host, home, host
+from tests.support.kernel.request_counts import CountingHome
 
 __all__ = ["home", "host"]
 
@@ -106,24 +108,27 @@ def test_two_guests_of_one_home(home: Home, host: Host) -> None:
         other.end()
 
 
-def test_what_only_the_guest_uses_is_kept(home: Home, host: Host) -> None:
-    """Reading again asks nothing of home: it works while the server stands still."""
-    host.run('open("file", "wb").write(b"x" * 100000)')
-    guest = host.start("""
-        fds = [os.open("file", os.O_RDWR), os.open("file", os.O_RDONLY)]
-        for fd in fds: assert len(os.pread(fd, 100000, 0)) == 100000
-        say("read"); sys.stdin.readline()
-        for fd in fds: assert os.pread(fd, 5000, 40000) == b"x" * 5000
-        say("again"); sys.stdin.readline()
-    """)
-    assert guest.line() == "read"
-    os.kill(home.pid, 19)
-    try:
-        guest.go_on()
-        assert guest.line() == "again"
-    finally:
-        os.kill(home.pid, 18)
-    guest.end()
+def test_what_only_the_guest_uses_is_kept() -> None:
+    """Reading again fetches no data.  The server must not take the descriptor of its own fanotify event for another user of the file."""
+    with contextlib.ExitStack() as stack:
+        home = CountingHome()
+        stack.callback(home.end)
+        home.run('for i in range(100): open(str(i), "wb").write(b"x" * 100000)')
+        guest = home.host().start("""
+            for i in range(100):
+                fds = [os.open(str(i), os.O_RDWR), os.open(str(i), os.O_RDONLY)]
+                for fd in fds: assert len(os.pread(fd, 100000, 0)) == 100000
+                say("read"); sys.stdin.readline()
+                for fd in fds: assert os.pread(fd, 5000, 40000) == b"x" * 5000
+                say("again"); sys.stdin.readline()
+        """)
+        reads = []
+        for step in ["read", "again"] * 100:
+            assert guest.line() == step
+            reads.append(bool(home.requests()[p.READ]))
+            guest.go_on()
+        guest.end()
+        assert reads == [True, False] * 100
 
 
 def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home, host: Host) -> None:
