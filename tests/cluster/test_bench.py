@@ -52,5 +52,6 @@ def test_one_quick_round(tmp_path: Path) -> None:
     assert result["away"].keys() == away_work.kinds(away_work.SIZES["quick"]).keys() and "guest ÷ ssh" in said
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
+    assert len(result["parallel"]["programs"]) == 3 and all(title in said for title in result["parallel"]["programs"])
     seen = result["connections"]
     assert seen.keys() == {*COMPARED, *COMPARED.values()} and all(value > 0 for (value,) in seen.values()) and "connections" in said

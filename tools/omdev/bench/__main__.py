@@ -20,7 +20,23 @@ from typing import Any
 from omtools.moslab import lab as labs
 
 from mig.errors import MigError, NotPermitted
-from omdev.bench import away, away_work, files, lab, machine, memory, network, peers, saving, shapes, spread, starts, table, target
+from omdev.bench import (
+    away,
+    away_work,
+    files,
+    lab,
+    machine,
+    memory,
+    network,
+    parallel,
+    peers,
+    saving,
+    shapes,
+    spread,
+    starts,
+    table,
+    target,
+)  # fmt: skip
 from omdev.bench.samples import PEERS, RUNC, Sample, rows
 
 OUT = Path(__file__).parents[3] / "out"
@@ -40,7 +56,7 @@ CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 5}
 """The checkpoint benchmark's number of rounds for each process size in MiB."""
 SAVED_QUICK = {4: 1}
-PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away"
+PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel"
 Saved = dict[int, saving.Seen]
 
 
@@ -207,6 +223,16 @@ def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     return found
 
 
+def measure_parallel(quick: bool, failures: list[str]) -> parallel.Result | None:
+    """Measure the speedup of parallel programs on three nodes."""
+    _say("parallel programs")
+    try:
+        return parallel.measure(quick)
+    except MigError as e:
+        failures.append("; ".join(e.lines()))
+        return None
+
+
 def _saving(saved: Saved) -> str:
     return "\n\n".join(table.compared(f"checkpoints, {mib} MiB", seen, saving.COMPARED) for mib, seen in saved.items())
 
@@ -262,6 +288,9 @@ def run_part(part: str, quick: bool) -> int:
         print(_saving(measure_saving(quick, failures)))
     elif part == "away":
         print(away.report(*measure_away(quick, failures)))
+    elif part == "parallel":
+        if speedups := measure_parallel(quick, failures):
+            print(parallel.report(speedups))
     else:
         print(shapes.report(measure_shapes(shapes.QUICK if quick else shapes.SHAPES, failures)))
     if failures:
@@ -287,6 +316,7 @@ def run(quick: bool, out: Path) -> int:
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
     work, builds = measure_away(quick, failures)
+    speedups = measure_parallel(quick, failures)
     result |= {"load_after": machine.load(), "seconds": round(time.monotonic() - began, 1), "failures": failures, "starts": times}
     result["rows"] = [dataclasses.asdict(r) for r in rows(samples)]
     result |= {
@@ -299,12 +329,15 @@ def run(quick: bool, out: Path) -> int:
         "checkpoints": saved,
         "away": work,
         "farm": builds,
+        "parallel": speedups._asdict() if speedups else None,
     }
     result["samples"] = [dataclasses.asdict(s) for s in samples]
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(result, indent=1) + "\n")
     print(_report(result, samples, times, links, tracked, spreads, home, connections, saved, shaped))
     print(f"\n{away.report(work, builds)}")
+    if speedups:
+        print(f"\n{parallel.report(speedups)}")
     print(f"\n{result['seconds']:.0f} s; all samples: {out}")
     if failures:
         raise MigError(f"{len(failures)} measurement(s) failed", reasons=failures)

@@ -8,13 +8,11 @@ from __future__ import annotations
 import json
 import os
 import statistics
-import subprocess
 import sys
 from pathlib import Path
 
 from omtools.moslab import lab as labs
 
-from mig.errors import MigError
 from omdev.bench import lab, table
 from omdev.bench.away_work import DATA, GUEST, HOME, ONE_NODE, PLACES, SSH, Times
 
@@ -51,27 +49,17 @@ mkdir -p /run/sshd
 _DETACHED = "</dev/null >/tmp/start-$$ 2>&1 || { cat /tmp/start-$$ >&2; exit 1; }"  # a daemon must not keep our pipes open
 
 
-def _run(nodes: labs.Lab, node: labs.Node, *argv: str, uid: int = 0, given: bytes = b"") -> bytes:
-    """Run a command in a node with ``given`` as its input, and return its output. Raises :class:`MigError` if it fails."""
-    moslab = str(Path(sys.prefix) / "bin" / "moslab")
-    command = [moslab, "--lab", nodes.name, "run", node.name, "-u", str(uid), "--", *argv]
-    done = subprocess.run(command, input=given, capture_output=True, cwd="/")
-    if done.returncode:
-        raise MigError(f"the comparison with ssh failed on {node.name}", reasons=done.stderr.decode(errors="replace").splitlines()[-3:])
-    return done.stdout
-
-
 def _set_up_ssh(nodes: labs.Lab) -> None:
     """Start sshd on all nodes, mount n1's data directory on the others by sshfs, and open a master connection from n1 to each."""
     home, *hosts = nodes.nodes
     for node in nodes.nodes:
-        _run(nodes, node, "sh", "-ec", _ACCOUNT)
-    keys = _run(nodes, home, "sh", "-ec", _KEYS)
+        lab.run(nodes, node, "sh", "-ec", _ACCOUNT)
+    keys = lab.run(nodes, home, "sh", "-ec", _KEYS)
     for node in nodes.nodes:
-        _run(nodes, node, "sh", "-ec", _SSHD, given=keys)
+        lab.run(nodes, node, "sh", "-ec", _SSHD, given=keys)
     for host in hosts:
-        _run(nodes, host, "sh", "-c", f"sshfs -F /home/away/.ssh/config -o allow_other away@{home.addr}:{DATA} {DATA} {_DETACHED}")
-        _run(nodes, home, "sh", "-c", f"ssh -fNM {host.addr} {_DETACHED}", uid=UID)
+        lab.run(nodes, host, "sh", "-c", f"sshfs -F /home/away/.ssh/config -o allow_other away@{home.addr}:{DATA} {DATA} {_DETACHED}")
+        lab.run(nodes, home, "sh", "-c", f"ssh -fNM {host.addr} {_DETACHED}", uid=UID)
 
 
 def _measure(part: str, quick: bool, *options: str) -> Times:
@@ -79,7 +67,7 @@ def _measure(part: str, quick: bool, *options: str) -> Times:
         _set_up_ssh(nodes)
         home, *hosts = nodes.nodes
         argv = [sys.executable, "-m", "omdev.bench.away_work", part, "quick" if quick else "full", *(host.addr for host in hosts)]
-        found: Times = json.loads(_run(nodes, home, "env", "HOME=/home/away", *argv, uid=UID))
+        found: Times = json.loads(lab.run(nodes, home, "env", "HOME=/home/away", *argv, uid=UID))
     return found
 
 

@@ -25,16 +25,25 @@ from omdev.bench.target import START, Diary
 _ROUTE = ((HERE_TO_N2, "n2"), (ONWARD, "n3"), (HOME, "home"))
 _STANDS_STILL = "freeze"
 _LOG_LINES = 8
+_MOSLAB = str(Path(sys.prefix) / "bin" / "moslab")
 ALL = 120.0
 """Timeout in seconds for all memory to arrive; a GiB takes 9 s at 1 Gbit/s."""
 
 
 def moslab(name: str, *args: str) -> None:
     """Run moslab for the lab ``name``; raise :class:`MigError` with its output if it fails."""
-    script = str(Path(sys.prefix) / "bin" / "moslab")
-    done = subprocess.run([script, "--lab", name, *args], capture_output=True, text=True)
+    done = subprocess.run([_MOSLAB, "--lab", name, *args], capture_output=True, text=True)
     if done.returncode:
         raise MigError(f"moslab {' '.join(args)}: {done.stderr.strip()}")
+
+
+def run(nodes: labs.Lab, node: labs.Node, *argv: str, uid: int = 0, given: bytes = b"") -> bytes:
+    """Run a command in a node with ``given`` as its input, and return its output. Raises :class:`MigError` if it fails."""
+    command = [_MOSLAB, "--lab", nodes.name, "run", node.name, "-u", str(uid), "--", *argv]
+    done = subprocess.run(command, input=given, capture_output=True, cwd="/")
+    if done.returncode:
+        raise MigError(f"{argv[0]} failed on {node.name}", reasons=done.stderr.decode(errors="replace").splitlines()[-3:])
+    return done.stdout
 
 
 @contextlib.contextmanager
