@@ -61,9 +61,10 @@ class PageReceiver:
         self._stream = Stream(self._line)
         self._thread = threading.Thread(target=self._run, daemon=True)
 
-    def _greet(self, source: MemorySource) -> direct.Direct:
+    def _greet(self, source: MemorySource) -> direct.Connection:
         addr = links.addresses().of(source.node) or source.addr
-        line = direct.dial(source.node, addr, source.port, timeout=timeouts.PAGER_CONNECTS(), dead_after=timeouts.SILENCE())
+        key = source.token if source.signs else None
+        line = direct.dial(source.node, addr, source.port, key, timeout=timeouts.PAGER_CONNECTS(), dead_after=timeouts.SILENCE())
         try:
             known = [
                 (index, number, prints) for index, pid in self.places.items() for number, prints in self.memory.prints.get(pid, {}).items()

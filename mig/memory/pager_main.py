@@ -29,7 +29,7 @@ from mig.messages import pager as messages
 from mig.messages.message import Message, read
 from mig.messages.pages import Greeting
 from mig.trust import direct, links
-from mig.trust.direct import Direct
+from mig.trust.direct import Connection
 
 log = logging.getLogger(__name__)
 
@@ -42,11 +42,11 @@ LATE = 60.0
 """Seconds to keep trying to tell an unreachable source that its memory is no longer needed."""
 
 
-def _connect(node: int, addr: str, port: int, token: bytes) -> tuple[Direct, Direct]:
-    pair = []
+def _connect(start: messages.Begin, addr: str) -> tuple[Connection, Connection]:
+    pair, key = [], start.token if start.signs else None
     for role in ("demand", "push"):
-        s = direct.dial(node, addr, port, timeout=timeouts.PAGER_CONNECTS(), dead_after=timeouts.SILENCE())
-        wire.send(s, **Greeting(token=token, role=role, marks=uffd.poisons()).to_map())
+        s = direct.dial(start.node, addr, start.port, key, timeout=timeouts.PAGER_CONNECTS(), dead_after=timeouts.SILENCE())
+        wire.send(s, **Greeting(token=start.token, role=role, marks=uffd.poisons()).to_map())
         pair.append(s)
     return pair[0], pair[1]
 
@@ -63,7 +63,7 @@ class Process:
         self.start = messages.Begin.from_map(wire.recv(control))
         self.cell = Path(self.start.cell)
         self.holders: dict[int, int] = {}  # pid by pidfd
-        self.pairs: queue.SimpleQueue[tuple[Direct, Direct] | str] = queue.SimpleQueue()
+        self.pairs: queue.SimpleQueue[tuple[Connection, Connection] | str] = queue.SimpleQueue()
         self.gone = False  # the source, and we do not need it
         self.placed = self.released = False
         self.bell, self.ring = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -125,8 +125,8 @@ class Process:
         log.warning("an fd holder died; %d replaces it", self.holders[fresh])
         self.say(messages.Guardians(pids=list(self.holders.values())))
 
-    def _first_pair(self) -> tuple[Direct, Direct]:
-        return _connect(self.start.node, self._addr(), self.start.port, self.start.token)
+    def _first_pair(self) -> tuple[Connection, Connection]:
+        return _connect(self.start, self._addr())
 
     def _addr(self) -> str:
         """Return the current address of the source's node."""
@@ -205,11 +205,11 @@ class Process:
             while s.recv(1 << 20):
                 pass
 
-    def _again(self, pager: Pager) -> Direct | None:
+    def _again(self, pager: Pager) -> Connection | None:
         """Release the source over a new connection, if the old one was lost after all memory had arrived."""
         if pager.released:
             return None
-        pair: tuple[Direct, Direct] | str = ""
+        pair: tuple[Connection, Connection] | str = ""
         with contextlib.suppress(queue.Empty):
             pair = "" if self.gone else self.pairs.get(timeout=LATE)
         if isinstance(pair, str):

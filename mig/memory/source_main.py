@@ -258,7 +258,7 @@ class PageServer:
     def _answer(self, conn: socket.socket) -> None:
         try:
             conn.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, EARLY_BUFFER)
-            s, _ = direct.accept(conn, dead_after=timeouts.SILENCE())
+            s, _ = direct.answer(conn, self.token, dead_after=timeouts.SILENCE())
         except OSError as e:
             log.info("no connection of the pager's: %s", e)
             return

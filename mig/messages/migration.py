@@ -182,6 +182,8 @@ class MemorySource(Mapped):
     port: int
     token: bytes
     """The secret with which the pager authenticates to the page source."""
+    signs: bool = False
+    """Whether the page source signs its TLS handshake with the token (``mig.trust.signed_handshake``)."""
 
 
 @record(frozen=True, kw_only=True)

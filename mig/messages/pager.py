@@ -61,6 +61,8 @@ class Begin(Message, by="the keeper", answered=(Connected, Failed)):
     addr: str
     port: int
     token: bytes
+    signs: bool | None = None
+    """Whether the page source signs its TLS handshake with the token."""
     adopt: Adopt | None = None
 
 

@@ -27,10 +27,6 @@ class Addresses:
         """The address of the node with this id; "" when it is not known."""
         return self._file.read().get(node, "")
 
-    def has(self, addr: str) -> bool:
-        """Whether a node of the pool is at this address."""
-        return addr in self._file.read().values()
-
 
 def _parse(rows: list[tuple[Any, Any]]) -> dict[int, str]:
     return {int(i): str(addr) for i, addr in rows}

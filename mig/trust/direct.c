@@ -1,12 +1,12 @@
-/* direct: in-process TLS 1.3 for bulk transfers. Compared with the relay, it saves two copies and a context switch for each buffer. The
- * peer cannot tell the two apart: certificates, ciphers and the handshake report are the same (relay.c).
+/* direct: in-process TLS 1.3 for bulk transfers. Compared with the relay, it saves two copies and a context switch for each buffer.
+ * Certificates, ciphers and the handshake report are the same (relay.c). The caller is root, so it carries the handshake's messages itself
+ * and passes on only those that are signed (signed_handshake.py).
  *
  * One thread may read while another writes. The TCP socket is non-blocking; each call waits up to its timeout.
  */
 #include "../memory/pages.h"
 #include "tls.h"
 #include <errno.h>
-#include <fcntl.h>
 #include <openssl/err.h>
 #include <openssl/ssl.h>
 #include <openssl/x509.h>
@@ -19,7 +19,7 @@
 #include <time.h>
 
 enum { DIGEST = 32, TEXT = 127 };
-enum { FAILED, PROVED, SILENT = 3, HUNG_UP }; /* as in relay.h */
+enum { FAILED, PROVED }; /* as in relay.h */
 enum { OUT = 8 * (SSL3_RT_MAX_PLAIN_LENGTH + 256), RECORDS_IN = 1 };
 
 struct direct {
@@ -110,7 +110,7 @@ struct direct *direct_begin(SSL_CTX *context, int tcp, int server)
 {
 	struct direct *d = calloc(1, sizeof *d);
 	SSL *ssl = d ? SSL_new(context) : NULL;
-	BIO *in = ssl ? BIO_new_socket(tcp, BIO_NOCLOSE) : NULL, *out = in ? BIO_new(queue_method) : NULL;
+	BIO *in = ssl ? BIO_new(BIO_s_mem()) : NULL, *out = in ? BIO_new(queue_method) : NULL;
 	if (!out) {
 		BIO_free(in);
 		SSL_free(ssl);
@@ -121,42 +121,42 @@ struct direct *direct_begin(SSL_CTX *context, int tcp, int server)
 	BIO_set_init(out, 1);
 	SSL_set_bio(ssl, in, out);
 	(server ? SSL_set_accept_state : SSL_set_connect_state)(ssl);
-	fcntl(tcp, F_SETFL, fcntl(tcp, F_GETFL) | O_NONBLOCK);
 	pthread_mutex_init(&d->turn, NULL);
 	d->ssl = ssl, d->tcp = tcp;
 	return d;
 }
 
-/* Do the handshake, and fill told with a handshake report in the relay's format. Returns 0 on timeout. */
-int direct_shake(struct direct *d, double seconds, unsigned char told[1 + DIGEST + TEXT])
+/* Continue the handshake with the peer's next flight. Returns 0 if it needs another. Otherwise it is over, and told has a handshake report
+ * in the relay's format. */
+int direct_shake(struct direct *d, const unsigned char *flight, int size, unsigned char told[1 + DIGEST + TEXT])
 {
-	double until = now() + seconds;
-	int r, saved;
 	memset(told, 0, 1 + DIGEST + TEXT);
-	for (;;) {
-		ERR_clear_error();
-		errno = 0;
-		r = SSL_do_handshake(d->ssl);
-		saved = errno;
-		flush(d);
-		if (r == 1 || SSL_get_error(d->ssl, r) != SSL_ERROR_WANT_READ)
-			break;
-		double left = until - now();
-		if (left <= 0 || !wait_for(d, POLLIN, left * 1000 + 1))
+	ERR_clear_error();
+	if (!size || BIO_write(SSL_get_rbio(d->ssl), flight, size) == size) {
+		int r = SSL_do_handshake(d->ssl);
+		if (r != 1 && SSL_get_error(d->ssl, r) == SSL_ERROR_WANT_READ)
 			return 0;
+		BIO *in = r == 1 ? BIO_new_socket(d->tcp, BIO_NOCLOSE) : NULL;
+		if (in) {
+			unsigned int n = DIGEST;
+			SSL_set0_rbio(d->ssl, in);
+			told[0] = PROVED;
+			X509_digest(SSL_get0_peer_certificate(d->ssl), EVP_sha256(), told + 1, &n);
+			return 1;
+		}
 	}
-	if (r == 1) {
-		unsigned int n = DIGEST;
-		told[0] = PROVED;
-		X509_digest(SSL_get0_peer_certificate(d->ssl), EVP_sha256(), told + 1, &n);
-		return 1;
-	}
-	unsigned long e = ERR_get_error();
-	const char *reason = e ? ERR_reason_error_string(e) : NULL;
-	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
-	told[0] = !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(d->ssl)) ? HUNG_UP : SILENT;
-	snprintf((char *)told + 1 + DIGEST, TEXT, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
+	const char *reason = ERR_reason_error_string(ERR_get_error());
+	snprintf((char *)told + 1 + DIGEST, TEXT, "%s", reason ? reason : "the handshake failed");
 	return 1;
+}
+
+/* Move up to size bytes of our next flight of the handshake into to, and return their number. */
+size_t direct_flight(struct direct *d, unsigned char *to, size_t size)
+{
+	size_t n = d->queued < size ? d->queued : size;
+	memcpy(to, d->out, n);
+	memmove(d->out, d->out + n, d->queued -= n);
+	return n;
 }
 
 /* Send all of data; with more set, the last records may stay queued for the next call. Returns 0 or an errno. */

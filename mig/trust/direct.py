@@ -1,6 +1,9 @@
 """In-process TLS connections (``direct.c``), without the relay, for processes that send or receive gigabytes.
 
-Such a connection implements the needed part of the socket interface, but cannot be passed to another process. The peer may be a relay.
+Such a connection implements the needed part of the socket interface, but cannot be passed to another process.
+
+These processes are root, so OpenSSL gets only a signed handshake there (:mod:`mig.trust.signed_handshake`). Any other peer, such as an
+older version, is left to the unprivileged relay.
 """
 
 from __future__ import annotations
@@ -13,8 +16,11 @@ from collections.abc import Sequence
 from functools import cache
 
 from mig import native, timeouts, wire
-from mig.trust import links, listening, store
+from mig.trust import links, store
+from mig.trust.signed_handshake import MARK, SignedHandshake
 from mig.trust.store import Peer
+
+_FLIGHT = 1 << 14
 
 
 @cache
@@ -53,12 +59,18 @@ class Direct:
             self._lib.direct_free(self.handle)
             self._tcp.close()
 
-    def shake(self, seconds: float) -> bytes:
-        """Do the TLS handshake, and return a handshake report in the relay's format. Raises ``TimeoutError``."""
-        told = ctypes.create_string_buffer(links.HEADER)
-        if not self._lib.direct_shake(self.handle, seconds, told):
-            raise TimeoutError("no encrypted connection: the other end says nothing")
-        return told.raw
+    def shake(self, token: bytes, seconds: float) -> bytes:
+        """Do the TLS handshake, signed with ``token``, and return a handshake report in the relay's format. Raises ``OSError``."""
+        peer, theirs = SignedHandshake(self._tcp, token, seconds), b""
+        told, ours = ctypes.create_string_buffer(links.HEADER), ctypes.create_string_buffer(_FLIGHT)
+        while True:
+            is_over = self._lib.direct_shake(self.handle, theirs, len(theirs), told)
+            while size := self._lib.direct_flight(self.handle, ours, _FLIGHT):
+                peer.send(ours.raw[:size])
+            if is_over:
+                self._tcp.setblocking(False)
+                return told.raw
+            theirs = peer.receive()
 
     def fileno(self) -> int:
         """Return the TCP socket's descriptor for polling, or -1 if it is closed."""
@@ -139,40 +151,38 @@ class Direct:
 Connection = socket.socket | Direct
 
 
-def dial(node: int | None, addr: str, port: int, *, timeout: float, dead_after: float = 300) -> Direct:
-    """Connect to a node like :func:`mig.trust.links.dial`, but with in-process TLS."""
+def dial(node: int | None, addr: str, port: int, token: bytes | None, *, timeout: float, dead_after: float = 300) -> Connection:
+    """Connect to a node like :func:`mig.trust.links.dial`, but with in-process TLS.
+
+    ``token`` is the secret that signs the handshake. It is None if the peer cannot sign, and then the relay is used.
+    """
+    if token is None:
+        return links.dial(node, addr, port, timeout=timeout, dead_after=dead_after)
     s = links.tcp(addr)
     try:
         s.settimeout(timeout)
         s.connect((addr, port))
         wire.tune(s, dead_after)
         d = Direct(s, server=False)
-        links.identify_peer(d.shake(timeout), node)
+        links.identify_peer(d.shake(token, timeout), node)
         return d
     except BaseException:
         s.close()
         raise
 
 
-def accept(conn: socket.socket, *, dead_after: float = 300) -> tuple[Connection, Peer]:
-    """Authenticate an accepted connection: with in-process TLS if it comes from a node's address, otherwise through the relay.
+def answer(conn: socket.socket, token: bytes, *, dead_after: float = 300) -> tuple[Connection, Peer]:
+    """Authenticate an accepted connection like :func:`mig.trust.links.answer`. Closes ``conn`` on failure.
 
-    The caller is root, so data from unknown addresses is left to the unprivileged relay. A node behind NAT is served that way too.
+    A handshake that is signed with ``token`` gets in-process TLS, and an unsigned one the relay.
     """
     try:
-        member = links.addresses().has(listening.plain(conn.getpeername()[0]))
-    except BaseException:
-        conn.close()
-        raise
-    return answer(conn, dead_after=dead_after) if member else links.answer(conn, dead_after=dead_after)
-
-
-def answer(conn: socket.socket, *, dead_after: float = 300) -> tuple[Direct, Peer]:
-    """Authenticate an accepted connection like :func:`mig.trust.links.answer`, but with in-process TLS. Closes ``conn`` on failure."""
-    try:
+        conn.settimeout(timeouts.PROOF())
+        if conn.recv(1, socket.MSG_PEEK) != MARK:
+            return links.answer(conn, dead_after=dead_after)
         wire.tune(conn, dead_after)
         d = Direct(conn, server=True)
-        return d, links.identify_peer(d.shake(timeouts.PROOF()), None)
+        return d, links.identify_peer(d.shake(token, timeouts.PROOF()), None)
     except BaseException:
         conn.close()
         raise

@@ -382,14 +382,16 @@ async def _handshake(conn: socket.socket, role: bytes, node: int | None, *, stra
 # -- blocking ---------------------------------------------------------------------------------------------------------------------
 
 
-def dial(node: int | None, addr: str, port: int, *, timeout: float | None = None, lasting: bool = False) -> socket.socket:
+def dial(
+    node: int | None, addr: str, port: int, *, timeout: float | None = None, dead_after: float = 300, lasting: bool = False
+) -> socket.socket:
     """Open an encrypted connection like :func:`connect`, but blocking, for helpers and threads. Returns a blocking socket."""
     addr = _near(node, addr) if lasting else addr
     s = tcp(addr)
     try:
         s.settimeout(timeout or timeouts.PROOF())
         s.connect((addr, port))
-        wire.tune(s, timeouts.grace()) if lasting else wire.tune(s)
+        wire.tune(s, timeouts.grace() if lasting else dead_after)
     except BaseException:
         s.close()
         raise

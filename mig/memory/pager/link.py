@@ -66,7 +66,7 @@ class PagerLink:
         """
         first = pager.Begin(
             socket=str(images / SOCKET), cell=str(cell), keeper=os.getpid(),
-            node=source.node, addr=source.addr, port=source.port, token=source.token,
+            node=source.node, addr=source.addr, port=source.port, token=source.token, signs=source.signs,
         )  # fmt: skip
         link = cls(first)
         try:

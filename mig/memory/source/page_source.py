@@ -76,7 +76,7 @@ class PageSource:
 
     def told(self, name: str, mode: str) -> MemorySource:
         """Describe this page source for the destination's pager. ``name`` is this node's name."""
-        return MemorySource(mode=mode, node=self.node, name=name, addr=self.addr, port=self.port, token=self.token)
+        return MemorySource(mode=mode, node=self.node, name=name, addr=self.addr, port=self.port, token=self.token, signs=True)
 
     @property
     def pid(self) -> int:

@@ -7,15 +7,19 @@ import mmap
 import os
 import random
 import socket
+import ssl
 import struct
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from mig import native, paths, timeouts, wire
+from mig import binaries, native, paths, timeouts, wire
 from mig.memory import frames
 from mig.memory.frames import PAGE, Kind
 from mig.memory.pager.store import PageStore
@@ -25,8 +29,10 @@ from mig.memory.source.sender import Sender
 from mig.memory.source.store import Store
 from mig.trust import direct, links, store
 from mig.trust.direct import Connection, Direct
+from mig.trust.signed_handshake import SignedHandshake
 
 Pair = tuple[Connection, Connection]
+TOKEN = b"t" * 32
 
 
 @pytest.fixture(autouse=True)
@@ -43,17 +49,18 @@ def me(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def connect(*, client: bool = True, server: bool = True) -> Pair:
-    """Both ends of a connection, each direct or by a relay."""
+    """Both ends of a connection, each of this version or of one that cannot sign."""
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
-        accepted = other.submit(lambda: (direct if server else links).answer(listener.accept()[0]))
+        accepted = other.submit(lambda: (partial(direct.answer, token=TOKEN) if server else links.answer)(listener.accept()[0]))
         where = listener.getsockname()
-        ours: Connection = direct.dial(1, *where, timeout=10) if client else links.dial(1, *where)
+        ours: Connection = direct.dial(1, *where, TOKEN if server else None, timeout=10) if client else links.dial(1, *where)
         return ours, accepted.result()[0]
 
 
 @pytest.mark.parametrize(("client", "server"), [(True, True), (True, False), (False, True)])
 def test_messages_floods_and_ends_pass_in_both_directions(client: bool, server: bool) -> None:
     a, b = connect(client=client, server=server)
+    assert isinstance(a, Direct) == isinstance(b, Direct) == (client and server)
     flood = random.Random(1).randbytes(3 << 20)
 
     def take(s: Connection) -> bool:
@@ -81,14 +88,14 @@ def test_messages_floods_and_ends_pass_in_both_directions(client: bool, server: 
 
 def test_who_is_not_the_node_that_was_meant_is_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
-        accepted = other.submit(lambda: direct.answer(listener.accept()[0]))
+        accepted = other.submit(lambda: direct.answer(listener.accept()[0], TOKEN))
         with pytest.raises(links.Stranger, match="that of n1"):
-            direct.dial(2, *listener.getsockname(), timeout=10)
+            direct.dial(2, *listener.getsockname(), TOKEN, timeout=10)
         accepted.result()[0].close()
         links.known().write([])
-        accepted = other.submit(lambda: direct.answer(listener.accept()[0]))
+        accepted = other.submit(lambda: direct.answer(listener.accept()[0], TOKEN))
         with pytest.raises(links.Stranger, match="not known"):
-            direct.dial(1, *listener.getsockname(), timeout=10)
+            direct.dial(1, *listener.getsockname(), TOKEN, timeout=10)
         with pytest.raises(links.Stranger):
             accepted.result()
 
@@ -97,9 +104,9 @@ def test_who_speaks_no_tls_or_says_nothing() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as s, pytest.raises(wire.WireError, match="no encrypted connection"):
             s.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            direct.answer(listener.accept()[0])
+            direct.answer(listener.accept()[0], TOKEN)
         with pytest.raises(TimeoutError):
-            direct.dial(1, *listener.getsockname(), timeout=0.2)
+            direct.dial(1, *listener.getsockname(), TOKEN, timeout=0.2)
 
 
 def test_nothing_there_is_no_end_and_a_look_takes_nothing() -> None:
@@ -203,16 +210,58 @@ def test_a_stream_that_lies_or_breaks_is_refused(lie: bytes) -> None:
     kept.close()
 
 
-@pytest.mark.parametrize("member", [True, False])
-def test_root_speaks_tls_only_with_addresses_of_the_pool(member: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "_addresses", None)
-    links.addresses().write([(1, "127.0.0.1" if member else "127.0.0.2")])
+def client_hello() -> bytes:
+    out = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), out, server_hostname="n1").do_handshake()
+    return out.read()
+
+
+def test_root_does_not_answer_a_hello_without_the_token() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as s:
+        SignedHandshake(s, b"another token", 60).send(client_hello())
+        with pytest.raises(wire.WireError, match="not signed"):
+            direct.answer(listener.accept()[0], TOKEN)
+        assert not s.recv(1)
+
+
+@pytest.mark.parametrize("reply", ["plain", "reflected", "another token"])
+def test_root_does_not_parse_a_reply_without_the_token(reply: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as other:
-        accepted = other.submit(lambda: direct.accept(listener.accept()[0]))
-        ours = direct.dial(1, *listener.getsockname(), timeout=10)
-        theirs, _ = accepted.result()
-    assert isinstance(theirs, Direct) == member
-    theirs.sendall(b"pages")
-    assert wire.recv_exact(ours, 5) == b"pages"
-    theirs.close()
-    ours.close()
+        dialed = other.submit(lambda: direct.dial(1, *listener.getsockname(), TOKEN, timeout=60))
+        with listener.accept()[0] as s:
+            hello = SignedHandshake(s, TOKEN, 60).receive()
+            if reply == "plain":
+                s.sendall(hello)
+            else:
+                SignedHandshake(s, TOKEN if reply == "reflected" else b"another", 60).send(hello)
+            with pytest.raises(wire.WireError, match="not signed"):
+                dialed.result()
+
+
+def test_a_damaged_hello_from_a_holder_of_the_token_is_refused() -> None:
+    chance, hello = random.Random(1), client_hello()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for _ in range(50):
+            damaged = bytearray(hello[: chance.randrange(len(hello) // 2, 2 * len(hello))])
+            damaged[chance.randrange(len(damaged))] ^= 0xFF
+            with socket.create_connection(listener.getsockname()) as s:
+                SignedHandshake(s, TOKEN, 60).send(bytes(damaged))
+                s.shutdown(socket.SHUT_WR)
+                with pytest.raises(wire.WireError, match="no encrypted connection"):
+                    direct.answer(listener.accept()[0], TOKEN)
+
+
+@pytest.mark.thorough
+def test_all_of_this_under_the_sanitizers(tmp_path: Path) -> None:
+    sources = [f for f in binaries.sources("pages.so") if f.suffix == ".c"]
+    options = ["-shared", "-fPIC", "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    subprocess.run(["gcc", *options, "-o", tmp_path / "pages.so", *sources, "-lssl", "-lcrypto"], check=True)
+    (tmp_path / "relay").symlink_to(paths.libexec() / "relay")
+    runtime = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
+    env = os.environ | {"MIG_LIBEXEC": str(tmp_path), "LD_PRELOAD": runtime, "ASAN_OPTIONS": "detect_leaks=0"}
+    # ASan refuses RTLD_DEEPBIND, and its runtime for gcc 12 crashes at random where vm.mmap_rnd_bits is 32
+    run = "import os, sys, pytest; os.RTLD_DEEPBIND = 0; del os.environ['LD_PRELOAD']; sys.exit(pytest.main())"
+    tests = [__file__, "-s", "--noconftest", "-p", "no:cacheprovider", f"--basetemp={tmp_path}/tests", "-k", "not sanitizers"]
+    r = subprocess.run(["setarch", "-R", sys.executable, "-c", run, *tests], env=env, capture_output=True, text=True, check=False)
+    assert r.returncode == 0 and "Sanitizer" not in r.stderr and "runtime error" not in r.stderr, r.stdout + r.stderr

@@ -35,6 +35,7 @@ from mig.memory.source.tracker import WriteTracker
 from mig.trust import direct, links, store
 from omdev.bench import table
 
+_TOKEN = bytes(32)
 READ, LOOK, SEND = "read from the process", "compare with what was sent", "encrypt and send"
 RECEIVE, PLACE = "receive and decrypt", "put into the guest"
 SOURCE, DESTINATION = "the source, all together", "the destination, until the freeze"
@@ -72,7 +73,7 @@ def _listen() -> socket.socket:
 
 def _hear() -> None:
     """Receive one plain encrypted stream, as the baseline."""
-    connection, _ = direct.answer(_listen())
+    connection, _ = direct.answer(_listen(), _TOKEN)
     buffer, began = bytearray(BATCH), time.process_time()
     while connection.recv_into(buffer):
         pass
@@ -81,7 +82,7 @@ def _hear() -> None:
 
 def _keep() -> None:
     """Be the destination: store the arriving pages, then copy them into our own memory as if it were a guest's."""
-    connection, _ = direct.answer(_listen())
+    connection, _ = direct.answer(_listen(), _TOKEN)
     connection.setblocking(False)
     stream, kept, poll = Stream(connection), PageStore(), select.poll()
     poll.register(connection, select.POLLIN)
@@ -141,7 +142,7 @@ class _Other:
 
 def _stream(mib: int) -> Seen:
     with _Other("hear") as other:
-        line = direct.dial(1, "127.0.0.1", other.tells(), timeout=10)
+        line = direct.dial(1, "127.0.0.1", other.tells(), _TOKEN, timeout=10)
         piece, began, used = os.urandom(BATCH), time.monotonic(), time.process_time()
         for _ in range((mib << 20) // BATCH):
             line.sendall(piece)
@@ -163,7 +164,7 @@ def _way(mib: int) -> Seen:
                     if look:
                         known.split(0, addr, contents, keep=True)
             used.append(time.process_time())
-        line = direct.dial(1, "127.0.0.1", other.tells(), timeout=10)
+        line = direct.dial(1, "127.0.0.1", other.tells(), _TOKEN, timeout=10)
         tracker = WriteTracker([Process(0, pid, ranges)], Store(Sender(line)), Policy(max_rounds=1))
         began, before = time.monotonic(), time.process_time()
         tracker.rounds()
