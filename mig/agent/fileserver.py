@@ -180,6 +180,7 @@ def main() -> None:
     parser.add_argument("--token-fd", required=True, type=int, metavar="N")
     parser.add_argument("--control-fd", required=True, type=int, metavar="N")
     parser.add_argument("--ask-fd", type=int, metavar="N")
+    parser.add_argument("--barrier-fd", type=int, metavar="N", help="the socket to the agent's relay (mig.homefs.coherence.barrier)")
     parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the guest's deputy")
     parser.add_argument("--root", default="/", help="the tree that is served")
     parser.add_argument("--partial", action="store_true", help="only a part of that tree is there (mig.guard.files.partial)")
@@ -208,6 +209,8 @@ def main() -> None:
         token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, deputy_pid=args.stand_in, parts=parts,
         ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
+    if args.barrier_fd is not None:
+        server.start_barrier(socket.socket(fileno=args.barrier_fd))
     if not args.bare:
         links.start()
     control = socket.socket(fileno=args.control_fd)

@@ -11,8 +11,13 @@ from typing import Any
 from mig import timeouts, wire
 from mig.control_socket import Reply
 from mig.messages import home
+from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
+from mig.trust import links
+
+INPUT = (home.Signal, ChildSignal, home.Datagram)
+"""The messages that reach the guest itself. Only they pass the input barrier, because an invalidation may be waiting for the others."""
 
 
 class KeeperLink:
@@ -50,6 +55,8 @@ class KeeperLink:
     async def send(self, m: Message) -> None:
         """Send one message; raises ``OSError`` when the keeper is gone."""
         async with self._lock:
+            if isinstance(m, INPUT):
+                links.hold_next(self.sock)
             await wire.asend(self.sock, **m.to_map())
 
     async def receive(self) -> wire.Map:

@@ -97,6 +97,7 @@ class KeeperListener:
         async with self._arrived:
             if hello.kind == "keeper":
                 self._keepers.add(epoch)
+                links.hold_next(s)  # exempts it from the input barrier: see keeper_link.INPUT
                 self.on_keeper(KeeperLink(s, epoch, hello.boot or ""))
             elif hello.kind == "service":
                 self.on_service(s, hello)

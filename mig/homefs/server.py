@@ -24,7 +24,8 @@ from mig.homefs import protocol as p
 from mig.homefs.access_log import AccessLog
 from mig.homefs.callers import AskCaller, default_answer
 from mig.homefs.channel import Channel
-from mig.homefs.coherence import invalidate
+from mig.homefs.coherence import barrier, invalidate
+from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.mappings import Ask, Listener, NullListener, never_mapped
@@ -123,6 +124,15 @@ class HomeServer:
     def extra_layer(self, mount: Mount) -> Layer | None:
         """Return the layer that ``parts`` adds to a new mount's dispatch table, if any."""
         return self.parts(self, mount) if self.parts else None
+
+    def start_barrier(self, relay: socket.socket) -> None:
+        """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
+        relay.set_inheritable(False)
+        threading.Thread(target=barrier.serve, args=(relay, self.changes, self._wait_for_hosts), name="barrier", daemon=True).start()
+
+    def _wait_for_hosts(self) -> None:
+        for m in self.mounts():
+            m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s) + ARRIVED_S)
 
     # -- connections -----------------------------------------------------------------------------------------------------------------
 
@@ -226,6 +236,7 @@ class HomeServer:
 
     def expire(self, *, heard: bool = True) -> bool:
         """Expire the cached entries and attributes of all mounts (:meth:`Mount.expire`), and return whether all confirmed."""
+        self.changes.catch_up()
         return all([m.expire(heard=heard) for m in self.mounts()])
 
     def misnamed(self, *, tell: bool = False) -> list[str]:

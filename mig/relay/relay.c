@@ -13,6 +13,8 @@
  *   'T', 'N'  Likewise for IP packets, from a TUN device (one descriptor) or from a netfilter queue. A queue comes with raw sockets for
  *             outgoing IPv4 and IPv6 (three descriptors) and optionally a packet socket (a fourth). See tunnel.c.
  *   'P', 'R'  Pause or resume a packet tunnel. The descriptor is an eventfd that is signaled on completion.
+ *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
+ *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
@@ -52,6 +54,7 @@ struct order {
 };
 
 enum { DESCRIPTORS = 4 };
+enum { BARRIER_EVENT = 1 }; /* the epoll data of the barrier's socket; 0 is the control socket's, and all others point to a connection */
 
 SSL_CTX *context;
 struct conn *all;
@@ -204,6 +207,7 @@ static int read_plain(struct conn *c)
 		c->plain_end = 1;
 	else
 		return 0;
+	barrier_input(c);
 	return 1;
 }
 
@@ -215,7 +219,7 @@ static int upwards(struct conn *c)
 		moved |= lasting_send(c);
 	else if (!c->broken && tls_flush(c) < 0)
 		c->broken = moved = 1;
-	while (!c->lasting && b->from < b->to && !c->broken) {
+	while (!c->lasting && b->from < b->to && !c->broken && !c->ticket) {
 		int n = tls_write(c, b->data + b->from, b->to - b->from);
 		if (!n)
 			break;
@@ -228,7 +232,7 @@ static int upwards(struct conn *c)
 	tunnel_report(c, REPORT_EVERY);
 	if (c->broken)
 		b->from = b->to;
-	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || tls_close(c))) {
+	if (c->plain_end && b->from == b->to && !c->tls_eof_sent && (!c->lasting || c->broken) && (c->broken || (!c->ticket && tls_close(c)))) {
 		shutdown(c->tcp, SHUT_WR);
 		c->tls_eof_sent = moved = 1;
 	}
@@ -504,6 +508,14 @@ static int handle_command(void)
 			c->dead = 1;
 		return 1;
 	}
+	if (order.what == 'H') {
+		struct conn *c = find_conn(order.number);
+		if (c) {
+			c->holds_on_demand = 1;
+			barrier_hold(c);
+		}
+		return 1;
+	}
 	struct cmsghdr *h = CMSG_FIRSTHDR(&m);
 	if (!h || h->cmsg_type != SCM_RIGHTS)
 		return 1;
@@ -515,6 +527,12 @@ static int handle_command(void)
 	}
 	if (order.what == 'P' || order.what == 'R') {
 		pause_packets(find_conn(order.number), order.what == 'P', fds[0]);
+		return 1;
+	}
+	if (order.what == 'B') {
+		barrier_connect(fds[0]);
+		if (epoll_ctl(epoll, EPOLL_CTL_ADD, fds[0], &(struct epoll_event){.events = EPOLLIN, .data.u64 = BARRIER_EVENT}))
+			die("epoll_ctl");
 		return 1;
 	}
 	if (given != 2)
@@ -536,6 +554,7 @@ static int handle_command(void)
 		return 1;
 	}
 	c->number = order.number, c->tcp = fds[0], c->plain = fds[1], c->down = -1, c->plain_in = PERHAPS;
+	c->accepted = order.what == 'S';
 	if (order.what == 'L' && !lasting_begin(c)) {
 		free(c->lasting);
 		c->lasting = NULL;
@@ -590,11 +609,15 @@ static void serve(void)
 	if (epoll < 0 || epoll_ctl(epoll, EPOLL_CTL_ADD, control, &e))
 		die("epoll");
 	while (control >= 0 || all) {
-		int again = 0;
+		int again = 0, overdue = barrier_timeout();
 		for (struct conn *c = all; c; c = c->next)
 			again |= c->again;
-		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : all ? soon : -1);
+		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : overdue >= 0 ? overdue : all ? soon : -1);
 		for (int i = 0; i < n; i++) {
+			if (events[i].data.u64 == BARRIER_EVENT) {
+				barrier_receive();
+				continue;
+			}
 			struct conn *c = (struct conn *)(uintptr_t)(events[i].data.u64 & ~(uint64_t)1);
 			if (c && !c->dead) {
 				int *in = events[i].data.u64 & 1 ? &c->plain_in : &c->tcp_in;

@@ -48,6 +48,9 @@ struct conn {
 	int plain_full;           /* the plaintext side is not writable at the moment */
 	int tls_eof_sent, plain_eof_sent; /* EOF was forwarded to that side */
 	int again, dead;
+	int accepted;             /* the peer has opened it */
+	int holds_on_demand;      /* its data passes the barrier only at the owner's command */
+	uint64_t ticket;          /* nothing new is sent until the barrier has answered this ticket; 0: not held */
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
@@ -68,6 +71,13 @@ void forget(int fd);
 void report_handshake(struct conn *c, int what, const char *text);
 void pump(struct conn *c);
 long now_ms(void);
+
+/* barrier.c */
+void barrier_connect(int fd);       /* take ownership of the socket to the file server */
+void barrier_receive(void);         /* that socket is readable */
+void barrier_input(struct conn *c); /* data or EOF was just read from the owner */
+void barrier_hold(struct conn *c);  /* hold the connection if a change at home may be pending */
+int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
 
 /* confine.c */
 int confine(void); /* 0: some privilege could not be dropped; see errno */

@@ -38,6 +38,7 @@ HEADER = 1 + _DIGEST + _TEXT
 """The size in bytes of the relay's handshake report."""
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
+_BARRIER, _HOLD = b"B", b"H"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -93,6 +94,8 @@ _relay: _Relay | None = None
 _ending: list[subprocess.Popen[bytes]] = []
 """Relays that were released and have not exited yet, to be reaped later."""
 _lasting: dict[int, _Lasting] = {}
+_barrier: socket.socket | None = None
+"""The socket of :func:`set_barrier`, kept for a relay that replaces a killed one."""
 _lock = threading.Lock()
 _store: store.Store | None = None
 _addresses: Addresses | None = None
@@ -139,8 +142,11 @@ def pid() -> int:
 
 def _forget() -> None:
     """Forget the parent's relay in a forked child, without closing its socket: that descriptor number may have been reused."""
-    global _relay, _lock
+    global _relay, _barrier, _lock
     _lock = threading.Lock()
+    if _barrier is not None:
+        _barrier.detach()
+        _barrier = None
     if _relay is not None:
         _relay.control.detach()
         _relay = None
@@ -159,7 +165,35 @@ def _running() -> _Relay:
             argv = [str(paths.libexec() / "relay"), "--serve", str(store.pem()), "--control", str(theirs.fileno())]
             process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], cwd="/")
         _relay = _Relay(process, ours)
+        _send_barrier(_relay)
     return _relay
+
+
+def _send_barrier(relay: _Relay) -> None:
+    if _barrier is not None:
+        socket.send_fds(relay.control, [_ORDER.pack(0, _BARRIER)], [_barrier.fileno()])  # atomic: a packet
+
+
+def set_barrier(server: socket.socket | None) -> None:
+    """Make data for accepted connections pass the input barrier of a file server (:mod:`mig.homefs.coherence.barrier`).
+
+    Takes ownership of ``server``. None only closes the previous socket; the relay notices by itself when a server exits.
+    """
+    global _barrier
+    with _lock:
+        if _barrier is not None:
+            _barrier.close()
+        _barrier = server
+        if _relay is not None:
+            with contextlib.suppress(ConnectionError):  # the next relay gets it
+                _send_barrier(_relay)
+
+
+def hold_next(ours: socket.socket) -> None:
+    """Make the next data on the connection ``ours`` pass the input barrier. From the first call on, its other data is exempt."""
+    with _lock, contextlib.suppress(ConnectionError):  # the connection has ended with the relay
+        if _relay is not None:
+            _relay.control.send(_ORDER.pack(_number(ours), _HOLD))
 
 
 def _hand_over(conn: socket.socket, role: bytes) -> socket.socket:

@@ -142,19 +142,15 @@ class Real:
         return os.pread(self.held, 2 * HELD_SIZE, 0)
 
 
-def actions(chance, channel):
-    """Yield the actions of one turn, which was announced by ``channel``."""
-    # stat(2) may be answered from the host's cache, so it is ordered only after something that has reached home.
-    ordered = channel == "flag"
+def actions(chance):
+    """Yield the actions of one turn."""
     for _ in range(chance.randrange(1, 6)):
         (a, b), (d, e), data = chance.sample(FILES, 2), chance.sample(DIRECTORIES, 2), chance.randbytes(chance.choice((5, 5, 5000)))
-        action = chance.choice([
-            *[("read", a)] * 4, *[("size", a)] * 3 * ordered, ("listing", ""), ("listing", d), ("write", a, data), ("write", a, data),
+        yield chance.choice([
+            *[("read", a)] * 4, *[("size", a)] * 3, ("listing", ""), ("listing", d), ("write", a, data), ("write", a, data),
             ("append", a, data), ("overwrite", a, data), ("create", a), ("copy", a, b), ("remove", a), ("rename", a, b),
             ("make_directory", d), ("rename_directory", d, e), ("write_held", chance.randrange(5000), data), ("read_held",),
         ])  # fmt: skip
-        ordered = ordered or action[0] in ("read", "listing")
-        yield action
 
 
 def outcome(world, name, *arguments):
@@ -224,7 +220,7 @@ def act(me, pipes, seed, turns):
             channels.tell(actor, channel, turn)
         elif me == actor:
             channels.hear(last, channel, turn)
-        for action in actions(chance, channel):
+        for action in actions(chance):
             expected = outcome(model, *action)
             if me == actor and (got := outcome(real, *action)) != expected:
                 os.write(1, f"turn {turn} of {me}, {channel} from {last}: {action!r:.60} gave {got!r:.60}, not {expected!r:.60}\n".encode())

@@ -14,6 +14,7 @@ from mig.errors import MigError
 from mig.homefs.guest import Guest
 from mig.messages.file_server import Failed, GivenUp, Groups, GroupsKnown, GuestKnown, Identity, Listen, Listening, LocksBack, Moved, Serve
 from mig.messages.message import M, Message, read
+from mig.trust import links
 
 log = logging.getLogger(__name__)
 
@@ -39,13 +40,15 @@ class FileServerLink:
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        barrier, tickets = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        links.set_barrier(barrier)
         token_r, token_w = os.pipe()
         os.write(token_w, token)
         os.close(token_w)
         ours.setblocking(False)
         questions.setblocking(False)
         try:
-            fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno()}
+            fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno(), "--barrier-fd": tickets.fileno()}
             args = [str(x) for option in [*fds.items(), ("--stand-in", deputy_pid)] for x in option]
             args += ["--root", root, "--partial"] if root else []
             proc = spawn.start("mig.agent.fileserver", "--listen", addr, *args, fds=fds.values())
@@ -53,6 +56,7 @@ class FileServerLink:
             os.close(token_r)
             theirs.close()
             its.close()
+            tickets.close()
         try:
             hello = Listening.from_map(await progress.of(wire.arecv(ours), lambda: progress.used(proc.pid), timeouts.FILES()))
         except (EOFError, TimeoutError) as e:
@@ -110,6 +114,7 @@ class FileServerLink:
             await asyncio.wait({self._exchange}, timeout=1)  # let a pending order fail first
         self.control.close()
         self.questions.close()
+        links.set_barrier(None)
         self.proc.terminate()
         if self.proc.returncode is None:  # it has not yet exited on the EOF of its control socket
             try:

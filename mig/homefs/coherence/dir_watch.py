@@ -40,6 +40,11 @@ class DirectoryWatcher:
         self._reliable: set[Key] = set()
         self._lock = threading.Lock()
         self._watcher: inotify.Watcher | None = None
+        self.dirty = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        """An eventfd that is readable from before events are read until :meth:`mark_clean`."""
+        self._is_dirty = False
+        self.batches = 0
+        """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
         self._mounted.register(self._mount_table, select.POLLPRI)
         try:
@@ -91,6 +96,9 @@ class DirectoryWatcher:
                 for mount in self._mounts():
                     mount.send_invalidations(mount.all_stale())
             while self._watcher.pending():
+                if not self._is_dirty:
+                    self._is_dirty = True
+                    os.eventfd_write(self.dirty, 1)
                 messages: dict[WatchedMount, list[bytes]] = {m: [] for m in self._mounts()}
                 for event in self._watcher.read():
                     if event.mask & inotify.IN_Q_OVERFLOW:
@@ -104,6 +112,14 @@ class DirectoryWatcher:
                 for mount, stale in messages.items():
                     if stale:
                         mount.send_invalidations(dict.fromkeys(stale))
+                self.batches += 1
+
+    def mark_clean(self, batches: int) -> None:
+        """Record that hosts have applied the invalidations of the first ``batches`` batches, and reset ``dirty`` if those are all."""
+        with self._lock:
+            if self._is_dirty and batches == self.batches and self._watcher is not None:
+                self._is_dirty = False
+                os.eventfd_read(self.dirty)
 
     def close(self) -> None:
         """Stop watching all directories."""
@@ -114,4 +130,5 @@ class DirectoryWatcher:
             if self._mount_table >= 0:
                 self._mounted.unregister(self._mount_table)
                 os.close(self._mount_table)
+                os.close(self.dirty)
                 self._mount_table = -1

@@ -46,6 +46,7 @@ class _Sent:
     then: Callable[[bool], None] | None
     in_order: bool
     answers: list[Callable[[], None]] = field(default_factory=list)
+    waiters: list[threading.Event] = field(default_factory=list)
     at: float = field(default_factory=time.monotonic)
 
 
@@ -124,6 +125,15 @@ class Invalidator:
                     return
         answer()
 
+    def wait(self, timeout_s: float) -> None:
+        """Block until the host has acknowledged the invalidations sent so far, or until the last of them is ``timeout_s`` old."""
+        done = threading.Event()
+        with self._lock:
+            if not self._sent or (left := self._sent[-1].at + timeout_s - time.monotonic()) <= 0:
+                return
+            self._sent[-1].waiters.append(done)
+        done.wait(left)
+
     def _release_overdue(self) -> None:
         """Send the replies that have been held back too long, because the host may need them to finish an invalidation."""
         with self._lock:
@@ -142,3 +152,5 @@ def _finish(sent: _Sent, done: bool) -> None:
         sent.then(done)
     for answer in sent.answers:
         answer()
+    for waiter in sent.waiters:
+        waiter.set()

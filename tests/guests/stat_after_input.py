@@ -1,0 +1,129 @@
+"""``stat_after_input.py DIRECTORY``: a parent changes a name that its child has just looked at, and tells the child to look again.
+
+The parent prints the child's PID, so that it can be moved, and begins when ``DIRECTORY/go`` exists.  It prints how often the child saw the
+old state, by channel and change.  A write just before each change makes the file server delay its next read of inotify.
+"""
+
+import collections
+import fcntl
+import itertools
+import os
+import signal
+import socket
+import sys
+import termios
+import time
+import tty
+
+ROUNDS = 4
+CHANNELS = ("pipe", "terminal", "signal", "tcp", "udp", "service", "eof")
+
+
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
+
+
+def put(path, size):
+    with open(path, "wb") as f:
+        f.write(bytes(size))
+
+
+CHANGES = {
+    "create": lambda name: put(name, 2),
+    "remove": os.unlink,
+    "replace": lambda name: (put(name + "~", 2), os.rename(name + "~", name)),
+    "grow": lambda name: put(name, 2),
+    "chmod": lambda name: os.chmod(name, 0o400),
+}
+CASES = list(enumerate(itertools.product(range(ROUNDS), CHANNELS, CHANGES)))
+
+
+def look(name):
+    try:
+        st = os.stat(name)
+    except FileNotFoundError:
+        return b"missing".ljust(32)
+    return (b"%d %o" % (st.st_size, st.st_mode)).ljust(32)
+
+
+def connect_service():
+    s = socket.socket(socket.AF_UNIX)
+    s.connect(os.path.abspath("service"))
+    return s
+
+
+def child(orders, answers, port):
+    assert os.read(orders, 1)
+    tcp, udp, service = socket.create_connection(("127.0.0.1", port)), socket.socket(type=socket.SOCK_DGRAM), connect_service()
+    udp.sendto(b"!", ("127.0.0.1", int(tcp.recv(5))))
+    hear = {
+        "pipe": lambda: os.read(orders, 1), "terminal": lambda: os.read(0, 1), "signal": lambda: signal.sigwait([signal.SIGUSR1]),
+        "tcp": lambda: tcp.recv(1), "udp": lambda: udp.recv(1), "service": lambda: service.recv(1), "eof": lambda: closing.recv(1),
+    }  # fmt: skip
+    for number, (_, channel, _) in CASES:
+        closing = connect_service() if channel == "eof" else None
+        os.write(answers, look(f"{number}/file"))
+        hear[channel]()
+        os.write(answers, look(f"{number}/file"))
+    wait_for("end")
+
+
+def parent(pid, orders, answers, terminal, listener):
+    services, udp = socket.socket(socket.AF_UNIX), socket.socket(type=socket.SOCK_DGRAM)
+    services.bind("service")
+    services.listen()
+    udp.bind(("127.0.0.1", 0))
+    print(pid, flush=True)
+    wait_for("go")
+    os.write(orders, b"!")
+    tcp, service = listener.accept()[0], services.accept()[0]
+    tcp.sendall(b"%5d" % udp.getsockname()[1])
+    peer = udp.recvfrom(1)[1]
+    tell = {
+        "pipe": lambda: os.write(orders, b"!"), "terminal": lambda: os.write(terminal, b"!"),
+        "signal": lambda: os.kill(pid, signal.SIGUSR1), "tcp": lambda: tcp.send(b"!"), "udp": lambda: udp.sendto(b"!", peer),
+        "service": lambda: service.send(b"!"), "eof": lambda: closing.close(),
+    }  # fmt: skip
+    wrong = collections.Counter()
+    for number, (_, channel, change) in CASES:
+        closing = services.accept()[0] if channel == "eof" else None
+        os.read(answers, 32)
+        put("noise", 1)
+        time.sleep(0.001)
+        CHANGES[change](name := f"{number}/file")
+        tell[channel]()
+        wrong[channel, change] += os.read(answers, 32) != look(name)
+    print("wrong:", dict(+wrong), flush=True)
+    os.mkdir("done")
+    print("status", os.waitpid(pid, 0)[1])
+
+
+def main(top):
+    os.mkdir(top)
+    os.chdir(top)
+    for number, (_, _, change) in CASES:
+        os.mkdir(str(number))
+        if change != "create":
+            put(f"{number}/file", 1)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    orders, answers, (master, slave), listener = os.pipe(), os.pipe(), os.openpty(), socket.create_server(("127.0.0.1", 0))
+    tty.setraw(slave)
+    fcntl.ioctl(slave, termios.TIOCSCTTY)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    if pid := os.fork():
+        os.close(answers[1])
+        os.close(orders[0])
+        os.close(slave)
+        os.read(answers[0], 1)
+        return parent(pid, orders[1], answers[0], master, listener)
+    os.dup2(slave, 0)
+    port = listener.getsockname()[1]
+    listener.close()
+    for fd in (orders[1], answers[0], master, slave):
+        os.close(fd)
+    os.write(answers[1], b"!")
+    child(orders[0], answers[1], port)
+
+
+main(sys.argv[1])
