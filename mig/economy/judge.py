@@ -60,6 +60,7 @@ class Candidate:
     home: str = ""  # name of its home node
     drag: float = 0.0  # share of its time that it loses, or would lose, to I/O that goes home while it is elsewhere
     dirty: float = 1.0  # bytes that a move sends, for each byte of its memory
+    remaining_s: float | None = None  # CPU seconds left, if recent processes of its name predict that
 
     @property
     def k(self) -> float:
@@ -95,8 +96,11 @@ class Verdict:
 
 
 def expected_rest(c: Candidate) -> float:
-    """Return the CPU seconds that each thread of ``c`` is expected to need still: its share of the time used so far plus :data:`NEW_S`."""
-    return (c.cpu_s + NEW_S) / c.k
+    """Return the CPU seconds that each thread of ``c`` is expected to need still: its share of the time used so far plus :data:`NEW_S`.
+
+    A forecast from other processes can only lower that.
+    """
+    return min(c.cpu_s + NEW_S, math.inf if c.remaining_s is None else c.remaining_s) / c.k
 
 
 def drag_at(c: Candidate, node: str) -> float:
@@ -111,7 +115,8 @@ def judge(me: NodeView, target: NodeView, c: Candidate, knobs: Knobs, nodes: int
     which the target has been cheaper (infinity assumes a permanent gap).
 
     The price sums the time that each process on a node needs for a unit of work. A guest that waits for I/O from home gets less done
-    with its CPU share, so it costs more away from home, which pulls it back.
+    with its CPU share, so it costs more away from home, which pulls it back. Half of that wait is CPU time at home, so
+    leaving home frees less of it.
     """
     k, mem = c.k, c.rss
     k_here = max(me.k, k)  # our smoothed load lags behind what we know: the process itself runs here
@@ -120,13 +125,17 @@ def judge(me: NodeView, target: NodeView, c: Candidate, knobs: Knobs, nodes: int
     a = price_at(target, target.k + k, target.used + mem, nodes) - price_at(target, target.k, target.used, nodes)
     if c.drag:
         slow_here, slow_there = 1 - drag_at(c, me.name), 1 - drag_at(c, target.name)
+        if me.name == c.home:
+            s *= max(0.0, 1 - (1 / slow_there - 1) / 2)
         s += k * (1 / slow_here - 1) / r_here
         a += k * (1 / slow_there - 1) / r_there
         r_here, r_there = r_here * slow_here, r_there * slow_there
     send_s = mem * c.dirty / (knobs.bandwidth / (active + 1))
     cost = knobs.freeze_s + knobs.setup_s + (2 * knobs.transfer_cpu + LINE) * send_s
     most, sent = r_there * lasts(lasted), r_here * send_s  # work possible on the target during the gap; work done here during the transfer
-    rest, shown = (max(0.0, min(x - sent, most)) for x in (expected_rest(c), c.cpu_s / k))
+    if c.remaining_s is not None:
+        sent += r_here * knobs.setup_s
+    rest, shown = (max(0.0, min(x - sent, most)) for x in (expected_rest(c), min(expected_rest(c), c.cpu_s / k)))
     gain = rest * (s - a) - cost
     held_up = hold_up(me, k_here, target, target.k + k, knobs)
     epsilon = knobs.epsilon_placed if c.placed else knobs.epsilon_home

@@ -12,6 +12,7 @@ from mig.errors import BadInput, MigError
 from mig.inspect.facts import gather
 from mig.kernel import procfs
 from mig.records import record
+from omdiscd.balance.forecasts import Forecasts
 from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.load.procscan import TICK, Process
@@ -27,6 +28,8 @@ _MIN_DRAG = 0.1
 """Fraction of its time that a guest must lose to I/O with home to be a candidate although it is not CPU-bound."""
 _SETTLED = 5.0
 """Seconds after a guest's arrival during which its helpers' CPU time is attributed to the move, not to I/O."""
+_PROBE_S = 180.0
+"""Seconds at home after which a process's I/O forecast is ignored, so that a trial on a host measures the real cost."""
 
 
 @record()
@@ -45,11 +48,13 @@ class Candidates:
         self.reasons: dict[int, list[str]] = {}
         """The last known reasons why processes cannot move, by PID."""
         self._inspected_at: dict[int, float] = {}
+        self._forecasts = Forecasts(sampler.table)
         self._cooldowns: dict[tuple[int, int], Cooldown] = {}
 
     def forget(self) -> None:
         """Drop the entries of exited processes, and cached reasons that have expired."""
         now, alive = time.monotonic(), self.sampler.table.processes
+        self._forecasts.update()
         self._cooldowns = {k: r for k, r in self._cooldowns.items() if k[0] in alive and alive[k[0]].start == k[1]}
         self._inspected_at = {p: t for p, t in self._inspected_at.items() if p in alive and now - t < _CACHE_S}
         self.reasons = {p: r for p, r in self.reasons.items() if p in self._inspected_at}
@@ -79,7 +84,7 @@ class Candidates:
             if root is None or root.pid in out or (p.runnable < CPU_BOUND and root.pid not in inside and not idle):
                 continue
             c = self.one(root.pid, root.comm)
-            if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or c.drag >= _MIN_DRAG):
+            if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or self._is_drawn_home(c)):
                 continue
             if root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
                 out[root.pid] = c
@@ -91,7 +96,16 @@ class Candidates:
         c = self.mover.candidate(pid, comm, placed=bool(job and job.placed), only=self._only(pid, job))
         keeper = self.guests.keeper(pid)
         home = keeper.state.home if keeper and keeper.state else self.sampler.info.name
-        return replace(c, home=home, drag=self._drag(keeper, c.threads), dirty=self.mover.targets.measured.dirty)
+        c = replace(c, home=home, drag=self._drag(keeper, c.threads), dirty=self.mover.targets.measured.dirty)
+        p = self.sampler.table.processes.get(pid)
+        if p is None or home != self.sampler.info.name:
+            return c
+        at_home_s = time.time() - keeper.state.since if keeper and keeper.state else age(p)
+        drag = self._forecasts.drag(p) if at_home_s < _PROBE_S else 0.0
+        return replace(c, drag=max(c.drag, drag), remaining_s=self._forecasts.remaining(p))
+
+    def _is_drawn_home(self, c: Candidate) -> bool:
+        return c.drag >= _MIN_DRAG and c.home != self.sampler.info.name
 
     def _only(self, pid: int, job: Job | None) -> frozenset[str]:
         """Return the names of the nodes to which process ``pid`` may move; empty means any node."""
@@ -204,7 +218,7 @@ class Candidates:
             return ["it is not in the process table yet"]
         out = [r] if (r := self.excluded(p, self.guests.keeper(pid) is not None)) else []
         c = self.one(pid, p.comm)
-        if c.threads < CPU_BOUND and c.drag < _MIN_DRAG:
+        if c.threads < CPU_BOUND and not self._is_drawn_home(c):
             out.append(f"it is not limited by the CPU: {c.threads:.2f} runnable threads on average")
         # inspect the process only if no rule has excluded it
         if not out and await self.cannot(pid):
