@@ -2,6 +2,7 @@
 
 The jobs of :mod:`tests.guests.surviving` run at most once each, keep their lock, and end as if nothing had happened.  Those without
 checkpoints may be lost, but only with their host or home, or with a helper on which docs/internals/states.md says that they depend.
+A third of the jobs have a child and an orphan, and moves are ordered for each of their processes.
 """
 
 from __future__ import annotations
@@ -29,10 +30,13 @@ from mig.errors import MigError
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME
 from tests.support.faults.checkpointed_job import ROUNDS, Expected, Surviving, running
+from tests.support.faults.family_job import Family
 from tests.support.faults.helpers import FATAL, Helper, helpers, kill_one
 from tests.support.waiting import PATIENCE
 
 WORK = "/run/mig/work"
+ROOT_EXIT, SUCCESSOR = "the root has exited", r"continuing as guest (\d+)"
+"""Lines of an agent's log."""
 
 
 class Chaos:
@@ -58,13 +62,14 @@ class Chaos:
             self._small_disk(host)
         # less often with many jobs, or checkpoints take all the CPU of a small machine
         self._options = {"safe": ("-q", "-A", f"{max(5, 2 * jobs // 3)}s"), "plain": ()}
-        kinds = itertools.cycle(itertools.product(self._options, (False, True)))
-        self.jobs = {self._start(kind, terminal): (kind, terminal) for kind, terminal in itertools.islice(kinds, jobs)}
+        kinds = itertools.cycle((kind, shape) for shape in ("family", "terminal", "pipes") for kind in self._options)
+        self.jobs = {self._start(kind, shape): (kind, shape) for kind, shape in itertools.islice(kinds, jobs)}
 
-    def _start(self, kind: str, terminal: bool) -> Surviving:
+    def _start(self, kind: str, shape: str) -> Surviving:
         n = next(self._numbers)
         mib = 0 if n % 3 else 5  # enough to travel beside the images
-        job = Surviving(self.lab, f"chaos-{self.seed}-{n}", *self._options[kind], terminal=terminal, patience=1800, mib=mib)
+        make = Family if shape == "family" else Surviving
+        job = make(self.lab, f"chaos-{self.seed}-{n}", *self._options[kind], terminal=shape == "terminal", patience=1800, mib=mib)
         job.let_end()
         return job
 
@@ -96,7 +101,7 @@ class Chaos:
         """No job runs twice or has lost its lock; those that have ended did it as they should, and others begin in their place."""
         self._run_once()
         assert not self._unanswered, self.tell(f"orders had no answer: {self._unanswered}")
-        for job, (kind, terminal) in list(self.jobs.items()):
+        for job, (kind, shape) in list(self.jobs.items()):
             if not job.over:
                 self._gets_on(job)
                 assert not self._lock_is_free(job), self.tell(f"the lock of {job.directory} is free")
@@ -105,17 +110,17 @@ class Chaos:
             self._got.pop(job, None)
             self._judge(job, kind)
             if again:
-                self.jobs[self._start(kind, terminal)] = kind, terminal
+                self.jobs[self._start(kind, shape)] = kind, shape
 
     def _gets_on(self, job: Surviving) -> None:
-        rounds, now = self._rounds(job), time.monotonic()
+        rounds, now = sum(map(self._rounds, job.directories)), time.monotonic()
         if job not in self._got or self._got[job][0] != rounds:
             self._got[job] = rounds, now
         assert now < self._got[job][1] + PATIENCE, self.tell(f"{job.directory} ({job.first_pid}) hangs after {rounds} rounds")
 
     def _run_once(self) -> None:
         """A frozen original does some steps, too, while a deputy is made of it; but not for long."""
-        twice = {job.directory for job in list(self.jobs)}
+        twice = {directory for job in list(self.jobs) for directory in job.directories}
         for _ in range(10):
             now = running(self.lab)
             if not (twice := {d for d in twice if len(now.get(d, ())) > 1}):
@@ -124,7 +129,7 @@ class Chaos:
 
     def _lock_is_free(self, job: Surviving) -> bool:
         """Whether somebody else at home gets it, though the job runs, or will be started again."""
-        if not self._rounds(job) or job.first_pid in self._no_locks:
+        if not self._rounds(job.directory) or job.first_pid in self._no_locks:
             return False
         with self.lab.path(HOME, f"{job.directory}/table").open() as f:
             try:
@@ -132,15 +137,15 @@ class Chaos:
             except BlockingIOError:
                 return False
             fcntl.flock(f, fcntl.LOCK_UN)
-        if self._rounds(job) in (0, ROUNDS):  # it had not taken it yet, perhaps once more, or had ended
+        if self._rounds(job.directory) in (0, ROUNDS):  # it had not taken it yet, perhaps once more, or had ended
             return False
         end = time.monotonic() + PATIENCE
         while not job.over and self.jobs[job][0] == "plain" and time.monotonic() < end:  # it may just be lost
             time.sleep(0.1)
         return not job.over
 
-    def _rounds(self, job: Surviving) -> int:
-        log = self.lab.path(HOME, f"{job.directory}/log")
+    def _rounds(self, directory: str) -> int:
+        log = self.lab.path(HOME, f"{directory}/log")
         try:
             return log.read_text().count("\n")
         except FileNotFoundError:  # not yet, or it is just being undone
@@ -150,34 +155,43 @@ class Chaos:
         r = job.result
         assert r is not None, self.tell(f"{job.directory} ({kind}) has not ended")
         self._keep(job, r.stdout)
-        if r.returncode == 0:
-            wrong = next((x for x in itertools.zip_longest(r.stdout.splitlines(), self.expected[0].splitlines()) if x[0] != x[1]), "")
-            assert r.stdout == self.expected[0], self.tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
-            assert job.files() == self.expected[1], self.tell(f"{job.directory} ({kind}) has left other files")
-            self.seen[f"{kind}: ended well"] += 1
+        outputs, files = job.outcome(r, self.expected)
+        for output, expected in outputs:
+            wrong = next((x for x in zip(output.splitlines(), expected.splitlines(), strict=False) if x[0] != x[1]), "")
+            is_prefix = expected.startswith(output.removesuffix("Killed\n"))
+            assert is_prefix, self.tell(f"{job.directory} ({kind}) said something else, first {wrong!r}")
+        label = f"{kind} family" if isinstance(job, Family) else kind
+        logs = {pid: self._agent_log(pid) for pid in job.pids}
+        pids = {*logs, *(int(pid) for log in logs.values() for pid in re.findall(SUCCESSOR, log))}
+        if r.returncode == 0 and all(output == expected for output, expected in outputs):
+            assert job.files() == files, self.tell(f"{job.directory} ({kind}) has left other files")
+            self.seen[f"{label}: ended well"] += 1
         else:
-            self._judge_loss(job, kind, r)
-        pid = job.first_pid  # which another job may get
-        self._hit.discard(pid)
-        self._no_locks.discard(pid)
-        self._harmed.discard(pid)
-        with contextlib.suppress(FileNotFoundError):
-            shutil.copy(self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log"), self.logs)
-        self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* /run/mig/log/*-{pid}.log")
+            assert r.returncode or outputs[0][0] == outputs[0][1], self.tell(f"{job.directory} ({kind}) has lost output")
+            self._judge_loss(job, kind, r, logs, pids)
+            self.seen[f"{label}: lost" if kind == "plain" else f"{label}: lost before its first checkpoint"] += 1
+        for marked in (self._hit, self._no_locks, self._harmed):
+            marked -= pids  # another job may get them
+        for pid in logs:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copy(self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log"), self.logs)
+        self.lab.run(HOME, f"rm -rf {job.directory} {job.directory}.* " + " ".join(f"/run/mig/log/*-{pid}.log" for pid in pids))
 
-    def _judge_loss(self, job: Surviving, kind: str, r: subprocess.CompletedProcess[str]) -> None:
-        """By its agent's log: events are forgotten with each omdiscd, and after a thousand others."""
-        pid = job.first_pid
+    def _agent_log(self, pid: int) -> str:
         file = self.lab.path(HOME, f"/run/mig/log/agent-{pid}.log")
-        log = file.read_text() if file.exists() else ""
-        lost = re.findall("the guest is lost: .*", log)
-        what = f"{job.directory} ({kind}, {pid}) ended with {r.returncode} {r.stderr} {lost}"
-        crashed = pid in self._harmed and r.returncode - 128 in (signal.SIGTRAP, signal.SIGSEGV)  # before it had ever left
-        assert crashed or (lost and r.returncode == 128 + signal.SIGKILL), self.tell(f"{what}, not as one that is lost")
-        assert pid in self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
-        assert not re.search(r"checkpoint \d+ is whole", log), self.tell(f"{what}, though it had a checkpoint")
-        assert self.expected[0].startswith(r.stdout.removesuffix("Killed\n")), self.tell(f"{what}, and said something else before")
-        self.seen["plain: lost" if kind == "plain" else "safe: lost before its first checkpoint"] += 1
+        return file.read_text() if file.exists() else ""
+
+    def _judge_loss(self, job: Surviving, kind: str, r: subprocess.CompletedProcess[str], logs: dict[int, str], pids: set[int]) -> None:
+        """By its agents' logs: events are forgotten with each omdiscd, and after a thousand others."""
+        lost = {pid: log for pid, log in logs.items() if "the guest is lost: " in log}
+        whys = [why for log in lost.values() for why in re.findall("the guest is lost: .*", log)]
+        what = f"{job.directory} ({kind}, {sorted(pids)}) ended with {r.returncode} {r.stderr[-500:]} {whys}"
+        crashed = pids & self._harmed and (r.returncode - 128 in (signal.SIGTRAP, signal.SIGSEGV) or isinstance(job, Family))  # at home
+        assert crashed or (lost and r.returncode in (0, 128 + signal.SIGKILL)), self.tell(f"{what}, not as one that is lost")
+        assert pids & self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
+        for log in lost.values():
+            usable = re.split(SUCCESSOR, log)[-1].partition(ROOT_EXIT)  # the root's checkpoints end with it
+            assert usable[1] or not re.search(r"checkpoint \d+ is whole", usable[0]), self.tell(f"{what}, though it had a checkpoint")
 
     def _keep(self, job: Surviving, said: str) -> None:
         """What it leaves, for a failing test."""
@@ -201,10 +215,10 @@ class Chaos:
 
     def _move_about(self, chance: random.Random) -> None:
         while not self._over.wait(chance.uniform(0, 1)):
-            jobs = [j for j in list(self.jobs) if not j.over and self._rounds(j)]
-            if not jobs or not (pid := (job := chance.choice(jobs)).first_pid):
+            jobs = [j for j in list(self.jobs) if not j.over and self._rounds(j.directory)]
+            if not jobs or not (pids := (job := chance.choice(jobs)).pids):
                 continue
-            to = chance.choice([*self.hosts, "home"])
+            pid, to = chance.choice([pids[0], *pids]), chance.choice([*self.hosts, "home"])
             asked = time.monotonic()
             try:
                 self.lab.ask(HOME, "migrate", wait=PATIENCE, pid=pid, to=to)

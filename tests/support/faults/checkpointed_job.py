@@ -27,6 +27,8 @@ class Surviving:
     """``surviving.py`` as a job of n1, in a directory of its own, with pipes for input and output, or a ``terminal``."""
 
     script = "surviving.py"
+    wrapper: tuple[str, ...] = ()
+    """A command that runs the job's."""
 
     def __init__(
         self, lab: LabUnderTest, name: str, *options: str, terminal: bool = False, patience: float = PATIENCE, mib: int = 0
@@ -38,7 +40,7 @@ class Surviving:
         command = ["mosrun", *options, *program] if options else program
         command = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', f"{self.directory}.pid", *command]
         command = ["python3", "-S", f"{GUESTS}/on_terminal.py", *command] if terminal else command
-        self._command = ["sh", "-c", 'cd "$0"; exec "$@"', self.directory, *command]
+        self._command = ["sh", "-c", 'cd "$0"; exec "$@"', self.directory, *self.wrapper, *command]
         self.result: subprocess.CompletedProcess[str] | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -63,6 +65,20 @@ class Surviving:
         """With which it was started, also when it has ended; 0 in its first moment."""
         file = self.lab.path(HOME, f"{self.directory}.pid")
         return int(file.read_text() or 0) if file.exists() else 0
+
+    @property
+    def pids(self) -> list[int]:
+        """The PIDs of its processes, as far as they are known yet."""
+        return [pid] if (pid := self.first_pid) else []
+
+    @property
+    def directories(self) -> list[str]:
+        """The working directory of each process."""
+        return [self.directory]
+
+    def outcome(self, r: subprocess.CompletedProcess[str], one: Expected) -> tuple[list[tuple[str, str]], dict[str, bytes]]:
+        """Return the actual and the expected text of each output, and the expected files. ``one`` is what a single process leaves."""
+        return [(r.stdout, one[0])], one[1]
 
     def host(self) -> str:
         """The node on which it runs; "" while nobody knows."""
