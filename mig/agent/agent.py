@@ -306,4 +306,4 @@ class Agent:
     def _on_deputy_death(self) -> None:
         self.exit_report.interrupt(signal.SIGKILL)
         self.supervisor.detect_shutdown(signal.SIGKILL)
-        self.guest.post(lc.DeputyDied())
+        self.root_exit.on_deputy_death()

@@ -179,11 +179,20 @@ class DeputyHandle:
                 if p == self.pid:
                     self._deputy.close_descriptor(fd)
 
+    def substitute(self, deputy: Deputy) -> None:
+        """Continue with ``deputy`` in place of one that was killed. Raises ``OSError``."""
+        killed, self._deputy = self._deputy, DeputyLink(deputy, self.on_signal, self.on_death)
+        self.pid = deputy.pid
+        if killed is not None:
+            killed.close()
+
     async def hand_over(self, status: int) -> ProcessId:
         """Make the deputy exit with this wait status, and return its successor, which holds none of its files.  Raises ``OSError``."""
         if (deputy := self.link) is None:
             raise ProcessLookupError("it has no deputy")
         held = list(procfs.descriptors(self.pid))
+        if self.is_stopped():  # the root was killed while it was stopped
+            deputy.kill(signal.SIGCONT)
         successor = await deputy.hand_over(status)
         self.pid = successor.pid
         for fd in held:

@@ -81,7 +81,7 @@ class Keeper(DestinationKeeper):
     async def _supervise(self) -> None:
         self.row.state, self.row.host_pid, self.row.since = "running", self.guest.pid, time.time()
         if self.request.root_group is not None:
-            self._survivors = Survivors(self.guest, self.proxies, self.request.root_group)
+            self._survivors = Survivors(self.guest, self.proxies, self.request.root_group, self.facts.uid)
         self.row.hold_until = self.row.since + self.request.hold_s
         if self.positions is not None:
             self._tasks.spawn(asyncio.to_thread(self.positions.park))
@@ -176,7 +176,7 @@ class Keeper(DestinationKeeper):
                 t=time.time(), kind="lost", pid=self.row.pid, comm=self.facts.comm, home=self.home.name, outcome="lost", reason=why
             )
             return
-        self._survivors = Survivors(self.guest, self.proxies, None)
+        self._survivors = Survivors(self.guest, self.proxies, None, self.facts.uid)
         self._survivors.elect()
         if self._moving is not None:
             self._moving.cancel("its first process has exited")
@@ -206,12 +206,15 @@ class Keeper(DestinationKeeper):
         if self._survivors is None:
             self.children.signal_root(self.guest, sig, sender, group=group)
         else:
-            self._tasks.spawn(self._survivors.signal(sig, sender, group=group, uid=self.facts.uid))
+            self._survivors.signal(sig, sender, group=group, may_wait=self._moving is None)
 
-    def _check_request(self, order: home.Move | home.Save) -> None:
-        """Raise :class:`MoveFailed` if home has sent its order before it learnt of the root's exit."""
-        if self._survivors is not None and HomesPart.from_map(order.request).root_group is None:
-            raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
+    def _prepare_dump(self, order: home.Move | home.Save) -> None:
+        """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
+        self._home_cgroups.sentinel.flush()
+        if self._survivors is not None:
+            self._survivors.flush()
+            if HomesPart.from_map(order.request).root_group is None:
+                raise MoveFailed("its first process has just exited", hint="mosps shows the PID under which the others continue")
 
     async def _report(self) -> None:
         while True:
@@ -324,9 +327,8 @@ class Keeper(DestinationKeeper):
             case home.Successor() as successor:
                 self._take_successor(successor)
             case children.ChildSignal(pid=pid, sig=sig, sender=sender):
-                if self._survivors is not None:
-                    self._survivors.note_signal(pid, sig, sender)
-                self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender))
+                if self._survivors is None or self._survivors.accept_direct(pid, sig, sender):
+                    self._forward(pid, sig, sender, lambda: self.children.signal_child(pid, sig, sender))
             case children.Covered(pids=pids):
                 self.children.covered = set(pids)
             case children.Pids() as pid_range:
@@ -426,7 +428,7 @@ class Keeper(DestinationKeeper):
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
-            self._check_request(order)
+            self._prepare_dump(order)
             await self.tell_agent(await checkpoint.take(self, order))
         else:
             why = f"no checkpoint of {self.facts.comm} ({self.facts.pid}) was taken: its memory has not all arrived on {self.node.name} yet"
@@ -449,8 +451,7 @@ class Keeper(DestinationKeeper):
         await self._ping()  # the next cell's clocks must not be behind these
         self.row.state = "moving"
         await self.watchers.changed()  # omdiscd gives it the CPU that the move takes, also where the host is busy
-        self._home_cgroups.sentinel.flush()
-        self._check_request(order)
+        self._prepare_dump(order)
         source = self._source = HostSource(self, Destination(to), order.request, order.memory)
         runner = self._moving = Runner(source, list(Step), progress=self._progress, doubt=self._doubt)
         try:

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
 
+from mig import timeouts
 from mig.cell.guest import Guest
 from mig.cell.resources.proxies import Proxies
+from mig.deputy.duplicates import WINDOW_S, DuplicateFilter
 from mig.kernel import procfs
 from mig.messages import home
 
@@ -22,8 +25,8 @@ _GRACE_S = 0.05
 """Seconds in which processes that die together with the root, of one Ctrl-C for example, may exit without counting as survivors."""
 _CHECK_S = 0.2
 """Seconds between two checks of the survivors."""
-_TWIN_S = 0.1
-"""Seconds within which a signal that reaches both the successor and a survivor's own deputy counts as one."""
+_HOLD_S = 0.25
+"""Seconds for which a signal to the successor waits for the same one from the survivors' own deputies."""
 
 
 async def any_left(guest: Guest) -> bool:
@@ -39,10 +42,14 @@ async def any_left(guest: Guest) -> bool:
 class Survivors:
     """Follows the survivors in one cell. ``root_group``: the root's process group at home, or None until home has sent it."""
 
-    def __init__(self, guest: Guest, proxies: Proxies, root_group: int | None) -> None:
-        self._guest, self._proxies, self._root_group = guest, proxies, root_group
+    def __init__(self, guest: Guest, proxies: Proxies, root_group: int | None, uid: int) -> None:
+        self._guest, self._proxies, self._root_group, self._uid = guest, proxies, root_group, uid
         guest.lose_root()
-        self._signalled: dict[tuple[int, int, int], float] = {}
+        self._for_group: dict[tuple[int, int], float] = {}
+        """When the deputy of a member of the root's group last reported a signal, by signal and sender."""
+        self._duplicates = DuplicateFilter()
+        self._held: list[tuple[int, int]] = []
+        self._timer: asyncio.TimerHandle | None = None
 
     async def follow(self, report: Callable[[home.Survivors], Awaitable[None]]) -> None:
         """Keep a root elected, and ``report`` each change, until no process is left.
@@ -97,28 +104,46 @@ class Survivors:
     def set_root_group(self, group: int) -> None:
         self._root_group = group
 
-    def note_signal(self, pid: int, sig: int, sender: int) -> None:
-        """Record a signal that the deputy of survivor ``pid`` has received."""
+    def accept_direct(self, pid: int, sig: int, sender: int) -> bool:
+        """Record a signal that the deputy of survivor ``pid`` has received, and return False if the successor has delivered it already."""
         now = time.monotonic()
-        self._signalled = {key: at for key, at in self._signalled.items() if now - at < 1} | {(pid, sig, sender): now}
+        is_known = now - self._for_group.get((sig, sender), -math.inf) < _HOLD_S  # spares a scan for each member of a large group
+        if not is_known and pid in map(self._guest.numbers().get, self._in_root_group()):
+            self._for_group = {key: at for key, at in self._for_group.items() if now - at < WINDOW_S} | {(sig, sender): now}
+        return self._duplicates.is_new((pid, sig, sender), now, is_direct=True)
 
-    async def signal(self, sig: int, sender: int, *, group: bool, uid: int) -> None:
+    def signal(self, sig: int, sender: int, *, group: bool, may_wait: bool) -> None:
         """Deliver a signal that the successor has received: a terminal's to the root's group, any other to the top of each tree.
 
-        A signal for a whole group or unit also reaches the survivors' own deputies, and must not arrive twice. Like kill(2), this skips
-        processes that user ``uid`` may not signal.
+        With ``may_wait`` it is held back briefly, because the reports of other deputies show whether it was meant for the root's group.
         """
         if self._root_group is None:
             return  # it was meant for the root
-        is_terminals = group and sig != signal.SIGCONT
-        if not is_terminals:
-            await asyncio.sleep(_TWIN_S)
-        for pid in self._in_root_group() if is_terminals else {self._guest.pid, *self._guest.orphans()}.intersection(self._guest.pids()):
-            with contextlib.suppress(ProcessLookupError):
-                status = procfs.status(pid)
-                is_twin = self._signalled.pop((status.nspid[-1], sig, sender), None) is not None
-                if is_terminals or (not is_twin and uid in (0, status.uids[0], status.uids[2])):
+        if group and sig != signal.SIGCONT:
+            for pid in self._in_root_group():
+                with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, sig)
+            return
+        self._held.append((sig, sender))
+        if not may_wait:
+            self.flush()
+        elif len(self._held) == 1:
+            self._timer = asyncio.get_running_loop().call_later(_HOLD_S * timeouts.factor(), self.flush)
+
+    def flush(self) -> None:
+        """Deliver the signals that are held back. Like kill(2), this skips processes that the guest's user may not signal."""
+        if self._timer is not None:
+            self._timer.cancel()
+        held, self._held, now = self._held, [], time.monotonic()
+        for sig, sender in held:
+            is_for_group = now - self._for_group.get((sig, sender), -math.inf) < _HOLD_S * timeouts.factor() + WINDOW_S
+            eligible = self._in_root_group() if is_for_group else self._guest.pids()
+            for pid in {self._guest.pid, *self._guest.orphans()}.intersection(eligible):
+                with contextlib.suppress(ProcessLookupError):
+                    status = procfs.status(pid)
+                    is_allowed = self._uid in (0, status.uids[0], status.uids[2])
+                    if is_allowed and self._duplicates.is_new((status.nspid[-1], sig, sender), now, is_direct=False):
+                        os.kill(pid, sig)
 
     def _in_root_group(self) -> list[int]:
         members = []

@@ -234,9 +234,10 @@ __attribute__((used)) void deputy(L *sp)
 				exec_child_deputy(link_fd, AT_FDCWD, "/proc/self/exe");
 			else if (order.op == 'G')
 				join_group(order.a);
-			else if (order.op == 'F')
+			else if (order.op == 'F') {
+				is_child = 0; /* like any guest's deputy, a successor outlives a killed agent until omdiscd reports the loss */
 				hand_over(order.a, (char **)(sp + 1), *(char **)(sp + 2 + *sp));
-			else if (order.op == 'X')
+			} else if (order.op == 'X')
 				finish(order.a);
 		}
 	}

@@ -261,6 +261,33 @@ class LabUnderTest:
 
     # -- between tests
 
+    def kill_survivors(self, node: str) -> None:
+        """Kill the guests of the node whose root has exited. Where a root's deputy was just killed, wait for its successor."""
+
+        def comm(pid: str) -> str:
+            try:
+                return self.path(node, f"/proc/{pid}/comm").read_text(errors="replace").strip()
+            except (FileNotFoundError, ProcessLookupError):
+                return ""
+
+        def has_child_deputies() -> bool:
+            for pid in filter(str.isdigit, os.listdir(self.path(node, "/proc"))):
+                with contextlib.suppress(OSError):  # it exits
+                    is_deputy = self.path(node, f"/proc/{pid}/exe").readlink().name == "deputy"  # a guest's environ could block
+                    if is_deputy and b"\0CHILD=1\0" in self.path(node, f"/proc/{pid}/environ").read_bytes():
+                        return True
+            return False
+
+        def are_gone() -> bool:
+            pids = [socket.stem for socket in self.path(node, "/run/mig/agents").glob("*.sock")]
+            for pid in (successors := [pid for pid in pids if comm(pid) == "mig-deputy"]):
+                self.signal(node, int(pid), signal.SIGKILL)
+            is_undecided = any(not self.alive(node, int(pid)) for pid in pids)
+            return not ((successors or is_undecided) and has_child_deputies())
+
+        with contextlib.suppress(AssertionError):  # the socket of a killed agent stays while omdiscd is down
+            until(are_gone, timeout=30)
+
     def make_whole(self) -> None:
         """Undo what a test did: its processes, faults, dead or cut nodes, dead daemons."""
         for session in self.sessions:
@@ -284,6 +311,7 @@ class LabUnderTest:
             if not self.daemon_pid(n.name):
                 self.restart_daemon(n.name)
                 broken = True
+            self.kill_survivors(n.name)
         ready.wait(self.lab, self.lab.nodes)
         if broken:
             # what a short failure left may be noticed only now: a probe that was under way makes a living node suspect for a moment

@@ -143,18 +143,36 @@ def test_the_terminal_signals_each_process_once(lab: Any) -> None:
     lab.wait_for(lambda: not lab.run("n1", f"pgrep -g {root}").stdout, "nothing is left")
 
 
+NO_NEW_PRIVS = "assert ctypes.CDLL(None).prctl(38, 1, 0, 0, 0) == 0"
+SECCOMP = f"""
+{NO_NEW_PRIVS}
+import struct
+allow_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0x7FFF0000))
+assert ctypes.CDLL(None).prctl(22, 2, struct.pack("HP", 1, ctypes.addressof(allow_all)), 0, 0) == 0
+"""
+
+
 @pytest.mark.thorough
-def test_children_of_a_sandboxed_guest_keep_their_pids(lab: Any) -> None:
+@pytest.mark.parametrize("sandbox", [NO_NEW_PRIVS, SECCOMP], ids=["no_new_privs", "seccomp"])
+def test_children_of_a_sandboxed_guest_keep_their_pids_and_get_signals_to_their_group(lab: Any, sandbox: str) -> None:
     with servant(lab) as s:
         s.do(COUNTER)
-        assert s.ask("ctypes.CDLL(None).prctl(38, 1, 0, 0, 0)") == 0  # PR_SET_NO_NEW_PRIVS
+        s.do(sandbox)
         s.move("n2")
-        child = s.ask("counter()")
+        child, leader = s.ask("counter(), counter('os.setpgid(0, 0)')")
+        shown(lab, leader, "pgid", str(leader))
+        member = s.ask(f"counter('os.setpgid(0, {leader})')")
+        shown(lab, member, "pgid", str(leader))
         shown(lab, child, "uid comm", "1000 python3")
         assert ps(lab, child, "cgroup") == ps(lab, s.pid, "cgroup")
         assert lab.run("n1", f"cat /proc/{child}/environ", 1000).returncode, "the user cannot trace it"
         kill(lab, f"-RTMIN {child}")
         assert count(lab, s, child) == 1
+        kill(lab, f"-RTMIN -- -{leader}")
+        assert [count(lab, s, pid) for pid in (child, leader, member)] == [1, 1, 1]
+        kill(lab, f"-RTMIN -- -{s.ask('os.getpgid(0)')}")
+        lab.wait_for(lambda: count(lab, s, child) == 2, "the signal to the root's group arrives")
+        assert [count(lab, s, pid) for pid in (child, leader, member)] == [2, 1, 1]
 
 
 @pytest.mark.thorough

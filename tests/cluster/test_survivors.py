@@ -113,6 +113,74 @@ def test_a_daemon_frees_its_callers_pipe_and_is_stopped_from_home(lab: Any, by: 
     assert file_text(lab, log) == "TERM\n"
 
 
+TWO_WORKERS = """
+worker='trap "echo $1 >> $0.term; exit" TERM; echo $$ > $0.$1; until [ -e $0.go ]; do sleep 0.01; done; echo $1 done'
+sh -c "$worker" $0 member &
+setsid sh -c "$worker" $0 daemon &
+until [ -e $0.exit ]; do sleep 0.01; done
+"""
+
+
+def child_deputies(lab: Any, root: int) -> set[int]:
+    return {pid for g in lab.ask("n1", "guests", all=True)["guests"] if g["pid"] == root for pid, _ in g["children"]}
+
+
+def start_workers(lab: Any, base: str) -> tuple[int, int, int, int]:
+    """Start a root that leads its group on n2; return the PIDs of its shell, itself, a member of its group, and a daemon."""
+    lab.admit_as_real(True)
+    script = f'set -m; mosrun -q -N n2 sh -c "$0" {base} & echo $! > {base}.root; wait $!; echo "status $?"'
+    shell = lab.spawn("n1", ["bash", "-c", f"{{ {script}; }} 2>/dev/null | cat; echo closed", TWO_WORKERS], uid=1000)
+    root, member, daemon = (int(lab.wait_for(lambda n=n: file_text(lab, f"{base}.{n}"))) for n in ("root", "member", "daemon"))
+    lab.wait_for(lambda: {member, daemon} <= child_deputies(lab, root), "both have deputies")
+    return shell, root, member, daemon
+
+
+@pytest.mark.parametrize("target", ["root", pytest.param("group", marks=pytest.mark.thorough)])
+def test_sigkill_spares_the_processes_that_it_was_not_sent_to(lab: Any, target: str) -> None:
+    base = f"/tmp/killed-{target}"
+    shell, root, member, _ = start_workers(lab, base)
+    lab.run("n1", f"kill -KILL -- {root if target == 'root' else -root}", 1000, check=True)
+    lab.wait_for(lambda: "status 137" in lab.output("n1", shell) and (target == "root" or not lab.alive("n1", member)))
+    (end,) = lab.wait_for(lambda: lab.events("n1", kind="end", pid=root), "the root's end is an event")
+    assert "continue as guest" in end["reason"]
+    migrate(lab, rootless_guest(lab)["pid"], "n3")
+    lab.path("n1", f"{base}.go").touch()
+    lab.wait_for(lambda: "closed" in lab.output("n1", shell), "the others have ended")
+    assert sorted(lab.output("n1", shell).splitlines()) == ["closed", "daemon done", *["member done"] * (target == "root"), "status 137"]
+    lab.wait_for(lambda: not lab.guests("n1"), "the guest ends")
+
+
+@pytest.mark.thorough
+def test_a_signal_to_the_exited_roots_group_spares_a_daemon(lab: Any) -> None:
+    base = "/tmp/group-term"
+    shell, root, member, daemon = start_workers(lab, base)
+    lab.path("n1", f"{base}.exit").touch()
+    guest = rootless_guest(lab)
+    lab.run("n1", f"kill -TERM -- -{root}", 1000, check=True)
+    lab.wait_for(lambda: not lab.alive("n1", member), "the member has exited")
+    migrate(lab, guest["pid"], "n3")  # a signal that is held back is delivered before a move
+    assert lab.alive("n1", daemon)
+    lab.path("n1", f"{base}.go").touch()
+    lab.wait_for(lambda: "closed" in lab.output("n1", shell) and not lab.guests("n1"), "the daemon has ended")
+    assert file_text(lab, f"{base}.term") == "member\n"
+
+
+@pytest.mark.thorough
+def test_a_root_that_its_child_kills_while_it_is_stopped_reports_its_status(lab: Any) -> None:
+    lab.admit_as_real(True)
+    job = "(until [ -e $0.kill ]; do sleep 0.1; done; kill -KILL $$; until [ -e $0.go ]; do sleep 0.1; done) & kill -STOP $$"
+    script = 'mosrun -q -N n2 sh -c "$0" /tmp/stopped & echo $! > /tmp/stopped.root; wait $!; echo "status $?"'
+    shell = lab.spawn("n1", ["bash", "-c", script, f"until [ -e $0.stop ]; do sleep 0.1; done; {job}"], uid=1000)
+    root = int(lab.wait_for(lambda: file_text(lab, "/tmp/stopped.root")))
+    lab.wait_for(lambda: child_deputies(lab, root), "it runs")
+    lab.path("n1", "/tmp/stopped.stop").touch()
+    lab.wait_for(lambda: "State:\tT" in file_text(lab, f"/proc/{root}/status"), "its deputy is stopped")
+    lab.path("n1", "/tmp/stopped.kill").touch()
+    lab.wait_for(lambda: "status 137" in lab.output("n1", shell), "its parent has the status")
+    lab.path("n1", "/tmp/stopped.go").touch()
+    lab.wait_for(lambda: not lab.guests("n1"), "the guest ends")
+
+
 @pytest.mark.thorough
 def test_at_home_a_pipe_ends_when_the_survivors_have_closed_it(lab: Any) -> None:
     lab.admit_as_real(True)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import Callable, Collection
 
 from mig import timeouts, wire
+from mig.agent.children import spawn
 from mig.agent.children.deputies import ChildDeputies
 from mig.agent.children.reservations import Reservations
 from mig.agent.deputy_handle import DeputyHandle
@@ -15,6 +17,8 @@ from mig.agent.deputy_link import DeputyLink
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
+from mig.deputy.convert import Deputy
+from mig.kernel import procfs
 from mig.messages import children
 from mig.messages.children import AskPids, ChildSignal, Covered, Process, Processes
 from mig.messages.message import read
@@ -42,7 +46,7 @@ class Children:
         self._warn = warn
         self._guest, self._keepers, self._deputy, self._is_shutdown = guest, keepers, deputy, is_shutdown
         self._deputies = ChildDeputies(self)
-        self._reservations = Reservations(self.report_duplicate)
+        self._reservations = Reservations(self.report_and_warn)
         self._epoch = 0
         """The epoch of the latest scan."""
         self._scanning_epochs: set[int] = set()
@@ -138,7 +142,7 @@ class Children:
         deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
         self._reservations.advance(epoch, scan.first, scan.highest)
         if scan.overrun:
-            self.report_duplicate(
+            self.report_and_warn(
                 "it has started processes faster than its PID range was renewed, so some may have had the PID of another process; "
                 "on all nodes, run: sysctl kernel.pid_max=4194304"
             )
@@ -149,6 +153,10 @@ class Children:
         if epoch not in self._scanning_epochs:
             self._epoch, self._deputies.processes = epoch, {}
             self._reservations.release(lambda e: e < epoch)
+            self.report_and_warn(
+                f"{self._guest.row.where} runs an older version, which kills the processes that outlive the first one, and gives children "
+                "PIDs that may be in use; update it"
+            )
             if self._queued:
                 self._queued.clear()
                 self.report(f"signals for its children were lost, because {self._guest.row.where} runs an older version")
@@ -160,6 +168,26 @@ class Children:
         if self._deputies.root is None:  # it exited before the first scan
             self._deputies.set_root(Process(pid=f.pid, ppid=f.ppid, pgid=f.pgid, sid=f.sid, uid=f.uid, comm=b"", args=b"", stopped=False))
         await self.update()
+
+    @property
+    def have_living_deputies(self) -> bool:
+        return bool(self._deputies.living())
+
+    @property
+    def is_root_group_alive(self) -> bool:
+        """Whether a deputy in the root's process group is alive. kill(2) has signalled a whole group before any member has exited."""
+        with contextlib.suppress(ProcessLookupError, IndexError):
+            return os.getpgid(self._deputies.living()[0].deputy.pid) == self._deputies.root_group
+        return False
+
+    async def spawn_substitute(self) -> Deputy:
+        """Have a child's deputy fork one that replaces the root's, which was killed. Raises ``OSError``."""
+        async with self._updating:
+            for creator in self._deputies.living():
+                with contextlib.suppress(ProcessLookupError, ChildProcessError, ConnectionError):  # it was killed too
+                    if procfs.status(creator.deputy.pid).gids[0] == self._guest.facts.gid:  # the agent's creations have another group
+                        return await spawn.unnamed(creator, self._deputies.root_group)
+        raise ProcessLookupError("no deputy is left that has its credentials")
 
     def on_keeper_closed(self, epoch: int) -> None:
         """Release the range of a cell whose move was aborted. That of a cell that has run is released by the next cell's first scan."""
@@ -209,8 +237,8 @@ class Children:
                 self._keepers.send(m)
             self._queued.clear()
 
-    def report_duplicate(self, problem: str) -> None:
-        """Report that a PID may be in use twice. Files that are named after it may be mixed up, so the job's user is warned too."""
+    def report_and_warn(self, problem: str) -> None:
+        """Make a problem that may affect the job's results both an event and a warning at its exit."""
         if problem not in self._reported:
             self._warn(problem)
         self.report(problem)

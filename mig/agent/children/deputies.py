@@ -13,9 +13,12 @@ from typing import Protocol
 
 from mig import timeouts
 from mig.agent.children import spawn
+from mig.agent.children.group_monitor import GroupMonitor
+from mig.agent.children.originals import is_dying
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
+from mig.deputy.duplicates import DuplicateFilter
 from mig.kernel import procfs
 from mig.messages.children import ChildSignal, Process
 
@@ -67,6 +70,8 @@ class ChildDeputies:
         self._retry_at: dict[int, float] = {}
         self._root_ids = (0, 0)
         """The process group and session of the root's deputy. After a restart of home they differ from the root's."""
+        self._monitor = GroupMonitor(self._on_group_signal)
+        self._duplicates = DuplicateFilter()
 
     def set_root(self, root: Process) -> None:
         self.root = root
@@ -93,6 +98,21 @@ class ChildDeputies:
                     found.append(pid)
         return sorted(found)
 
+    def living(self) -> list[DeputyLink]:
+        """Return the deputies that have not been killed and are not stopped, those in the root's process group first."""
+        everyone = [self._monitor.deputy, *(child.deputy for child in self._children.values())]
+        ranked = []
+        for deputy in filter(None, everyone):
+            with contextlib.suppress(ProcessLookupError):
+                if not is_dying(pid := deputy.deputy.pid) and procfs.state(pid) != "T":
+                    ranked.append((os.getpgid(pid) != self.root_group, pid, deputy))
+        return [deputy for _, _, deputy in sorted(ranked)]
+
+    @property
+    def root_group(self) -> int:
+        """The process group of the root's deputy."""
+        return self._root_ids[0]
+
     def forget_kills(self) -> None:
         """The guest was restarted or has moved: a process that is listed again is alive."""
         self._killed.clear()
@@ -102,6 +122,7 @@ class ChildDeputies:
     async def update(self) -> None:
         """Make one pass. What cannot be done now, because a parent is stopped for example, is left to a later one."""
         self._killed &= self.processes.keys()
+        self._monitor.poll()
         for waiting in (self._blocked_since, self._retry_at):
             for pid in waiting.keys() - self.processes.keys():
                 del waiting[pid]
@@ -200,9 +221,13 @@ class ChildDeputies:
         owner = procfs.status(sessions[0][0].deputy.pid).uids[0]
         pgid = spawn.NEW_SESSION if p.sid == p.pid else 0 if p.pgid == p.pid else self._group_at_home(p)
         request = spawn.Request(pid, pgid, owner or p.uid, link.name_packet(p.comm, p.args))
+        if not spawn.can_fork(creator.deputy.pid):
+            if not await self._monitor_group(p):
+                return None
+            if (detached := next((d for d in suitable if spawn.can_fork(d.deputy.pid)), None)) is None:
+                return await spawn.by_agent(creator.deputy.pid, request)
+            creator = detached  # so they share a session, and can join each other's groups
         beside = creator.deputy.pid
-        if not spawn.can_fork(beside):
-            return await spawn.by_agent(beside, request)
         if procfs.state(beside) == "T":
             return None
         try:
@@ -216,9 +241,26 @@ class ChildDeputies:
             raise
         except OSError as e:
             log.warning("the deputy %d cannot create one for process %d: %s", beside, p.pid, e)
+            await self._monitor_group(p)
             made = await spawn.by_agent(beside, request)
             self._owner.report(f"some of its processes are shown at home without their parent and process group: {e}")
             return made
+
+    async def _monitor_group(self, p: Process) -> bool:
+        """Start the group monitor if ``p`` needs it, its deputy being outside of the session. False: the root's deputy is stopped."""
+        if (root := self._owner.root()) is not None and self._monitor.deputy is None and self._is_in_root_group(p):
+            if procfs.state(root.deputy.pid) == "T":
+                return False
+            try:
+                await self._monitor.start(root, self.root_group)
+            except (TimeoutError, ProcessLookupError):
+                raise
+            except OSError as e:
+                self._owner.report(f"signals to its process group do not reach its children: {e}; signal each by its PID")
+        return True
+
+    def _is_in_root_group(self, p: Process) -> bool:
+        return self.root is not None and p.pgid == self.root.pgid
 
     async def _exited_leader(self, stack: contextlib.AsyncExitStack, creator: DeputyLink, request: spawn.Request) -> DeputyLink | None:
         """Recreate the leader of a session or group until ``stack`` closes: only the process with its ID can found one."""
@@ -251,8 +293,8 @@ class ChildDeputies:
         return deputy
 
     def _group_at_home(self, p: Process) -> int:
-        if self.root is not None and p.pgid == self.root.pgid:
-            return self._root_ids[0]
+        if self._is_in_root_group(p):
+            return self.root_group
         return self._children[p.pgid].pid if p.pgid in self._children else p.pgid
 
     # -- signals and exits -----------------------------------------------------------------------------------------------------
@@ -264,7 +306,16 @@ class ChildDeputies:
             child.is_stopped = False
         # A terminal's signal reaches all deputies of the group, and the root's forwards it to all processes, the youngest included.
         if s.code != link.SI_KERNEL or s.sig == signal.SIGCONT:
-            self._owner.forward(ChildSignal(pid=pid, sig=s.sig, sender=s.pid))
+            self._forward(pid, s.sig, s.pid, is_direct=True)
+
+    def _on_group_signal(self, sig: int, sender: int) -> None:
+        for pid in self.processes.keys() - self.covered():
+            if self._is_in_root_group(self.processes[pid]):
+                self._forward(pid, sig, sender, is_direct=False)
+
+    def _forward(self, pid: int, sig: int, sender: int, *, is_direct: bool) -> None:
+        if self._monitor.deputy is None or self._duplicates.is_new((pid, sig, sender), time.monotonic(), is_direct=is_direct):
+            self._owner.forward(ChildSignal(pid=pid, sig=sig, sender=sender))
 
     def _on_exit(self, pid: int, deputy: DeputyLink) -> None:
         self._ending.discard(deputy)
@@ -283,6 +334,7 @@ class ChildDeputies:
     async def end_all(self) -> None:
         """End all deputies, and wait until they have exited."""
         self.processes = {}
+        self._monitor.close()
         while self._children:
             self._end(self._children.popitem()[1].deputy)
         with contextlib.suppress(TimeoutError):

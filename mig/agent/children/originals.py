@@ -50,7 +50,7 @@ class Originals:
         for pid in self._dumped:
             with contextlib.suppress(ProcessLookupError):
                 for tid in procfs.threads(pid):
-                    with contextlib.suppress(OSError, TraceeDied), _stopped(tid) as thread:  # a zombie cannot be traced
+                    with contextlib.suppress(OSError, TraceeDied), stopped(tid) as thread:  # a zombie cannot be traced
                         thread.setsigmask(ALL_SIGNALS)
 
     def collect(self) -> list[ChildSignal]:
@@ -72,7 +72,7 @@ class Originals:
 
     def forget_dead(self) -> None:
         """Ignore those that are dead now: the conversion of the root may have killed them by their parent-death signal."""
-        self._pending = {pid: mask for pid, mask in self._pending.items() if not _is_dying(pid)}
+        self._pending = {pid: mask for pid, mask in self._pending.items() if not is_dying(pid)}
 
     def _collect(self, pid: int) -> list[ChildSignal]:
         if procfs.state(pid) == "Z":  # the freezer lets fatal signals through
@@ -83,14 +83,15 @@ class Originals:
         if pending == self._pending[pid]:
             return []
         self._pending[pid] = pending
-        with _stopped(pid):
+        with stopped(pid):
             queued = Counter((sig, sender) for sig, code, sender in _peek(pid) if code <= 0 and not self._dumped[pid] >> (sig - 1) & 1)
         new, self._seen[pid] = queued - self._seen.get(pid, Counter()), queued
         return [ChildSignal(pid=pid, sig=sig, sender=sender) for sig, sender in new.elements()]
 
 
 @contextlib.contextmanager
-def _stopped(tid: int) -> Iterator[Tracee]:
+def stopped(tid: int) -> Iterator[Tracee]:
+    """Keep the thread in a ptrace stop during the block."""
     thread = Tracee(tid, suspend_seccomp=False)
     thread.stop()
     try:
@@ -102,7 +103,8 @@ def _stopped(tid: int) -> Iterator[Tracee]:
             os.waitpid(tid, WALL)
 
 
-def _is_dying(pid: int) -> bool:
+def is_dying(pid: int) -> bool:
+    """Return whether the process is gone, is exiting, or has a pending SIGKILL."""
     try:
         status = procfs.status(pid)
         return procfs.stat(pid).is_exiting or bool((status.sig_pending | status.shd_pending) >> (signal.SIGKILL - 1) & 1)

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -21,10 +22,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from mig import paths, timeouts
+from mig.agent.children.originals import stopped
 from mig.agent.deputy_link import DeputyLink
 from mig.deputy import link
 from mig.deputy.convert import Deputy
-from mig.kernel import hierarchies, oom, procfs
+from mig.kernel import hierarchies, oom, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
 
@@ -33,6 +35,8 @@ _GRANT_MARK = b"mig-spawn-grant:"
 _CAPABILITY = "security.capability"
 _CAP_CHECKPOINT_RESTORE = 40
 _ONLY_THAT_CAPABILITY = struct.pack("<5I", 0x02000001, 0, 0, 1 << (_CAP_CHECKPOINT_RESTORE - 32), 0)  # struct vfs_cap_data, effective
+_SPAWNER_CALLS = ((47,), (56, signal.SIGCHLD), (72,), (33,), (322,), (436,), (102,), (109,))
+"""recvmsg, clone, fcntl, dup2, execveat, close_range, getuid and setpgid: what :func:`unnamed` needs beyond a deputy's usual calls."""
 
 
 class Request(NamedTuple):
@@ -52,6 +56,21 @@ def can_fork(deputy: int) -> bool:
     """Return whether a deputy may be asked to run the spawner: a seccomp filter might kill it for that. Raises ``ProcessLookupError``."""
     status = procfs.status(deputy)
     return not status.no_new_privs and status.fields.get("Seccomp_filters") == procfs.status(os.getpid()).fields.get("Seccomp_filters")
+
+
+def filters_allow_spawner(deputy: int) -> bool:
+    """Return whether the deputy's seccomp filters allow :func:`unnamed`. Blocks, and raises ``OSError``."""
+    if not procfs.status(deputy).seccomp:
+        return True
+    with stopped(deputy):
+        filters = seccomp.filters(deputy)
+    return all(seccomp.allows(filters, *call) for call in _SPAWNER_CALLS)
+
+
+async def unnamed(creator: DeputyLink, pgid: int) -> Deputy:
+    """Have ``creator`` make a deputy that stands for no process, in group ``pgid`` if possible. Raises as :func:`by_deputy` does."""
+    uid = procfs.status(creator.deputy.pid).uids[0]
+    return await by_deputy(creator, Request(0, pgid, uid, link.name_packet(b"mig-deputy", b"")), as_child=False)
 
 
 async def by_deputy(creator: DeputyLink, request: Request, *, as_child: bool) -> Deputy:

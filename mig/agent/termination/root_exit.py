@@ -2,18 +2,23 @@
 
 The root's parent gets the exit status at once: the deputy forks a *successor* and exits. From then on the guest has the successor's PID,
 and keeps its agent, pipes, files and network until its last process has exited.
+
+A deputy that gets SIGKILL cannot fork. A child's deputy then forks a substitute, which takes the same steps.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import signal
 from collections.abc import Awaitable, Callable
 
+from mig import timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
 from mig.agent.keepers import Keepers
-from mig.agent.lifecycle import Root, RootReported, State
+from mig.agent.lifecycle import DeputyDied, Root, RootReported, State
 from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources.resources import Resources
 from mig.agent.termination.exit_report import ExitReport
@@ -34,10 +39,36 @@ class RootExit:
         self._guest, self._keepers, self._deputy, self._children = guest, keepers, deputy, children
         self._resources, self._supervisor, self._report, self._memory_served = resources, supervisor, report, memory_served
         self._in_root_group = True
+        self._substitution: asyncio.Future[None] | None = None
+
+    def on_deputy_death(self) -> None:
+        """Pass a SIGKILL on to the root alone if the other processes can continue without its deputy, and else to the whole guest."""
+        life = self._guest.life
+        is_resting = life.can_signal and life.root is Root.ALIVE and not life.is_busy and not life.is_host_dead
+        is_needed = self._deputy.holder or self._deputy.has_originals or self._resources.root
+        if is_resting and not is_needed and self._substitution is None and self._children.have_living_deputies:
+            self._keepers.send(home.Signal(sig=int(signal.SIGKILL), group=not self._children.is_root_group_alive))
+            self._substitution = self._guest.tasks.spawn(self._substitute())
+        else:
+            self._guest.post(DeputyDied())
+
+    async def _substitute(self) -> None:
+        g = self._guest
+        try:
+            async with asyncio.timeout(timeouts.OUTPUT()):
+                self._deputy.substitute(await self._children.spawn_substitute())
+                await g.until(lambda life: life.root is not Root.ALIVE or life.state is not State.ACTIVE)
+        except OSError as e:
+            log.warning("the processes of the killed root cannot continue: %r", e)
+        else:
+            if g.life.root is not Root.ALIVE or g.life.is_over:
+                return
+        g.post(DeputyDied())  # also instead of a restart, which would revive the root
 
     async def report(self, status: int) -> None:
         """Deliver the root's output and exit status. Where that cannot be done now, the status waits for the last process."""
         g, outcome = self._guest, RootReported(Root.DEFERRED)
+        log.info("the root has exited before its other processes")
         with g.reporting_errors():
             await g.until(lambda life: not life.is_moving)
             if not self._resources.root:  # on a guard, the status sends the results home, which must include the survivors'
@@ -51,15 +82,18 @@ class RootExit:
     async def _hand_over(self, status: int) -> RootReported:
         g = self._guest
         await self._memory_served()
+        if self._substitution is not None:
+            await self._substitution
         await self._children.on_root_exit()  # the parent may signal a survivor as soon as it has the status
-        reported = await self._report.flush(self._resources.externals.synced()) or status
+        reported = status if self._substitution else await self._report.flush(self._resources.externals.synced()) or status
         may_restart = await self._supervisor.on_root_exit(status)
         if g.life.state is not State.ACTIVE:  # the survivors are gone too, so the guest ends in the ordinary way
             return RootReported(Root.DEFERRED, may_restart)
         if unwritten := self._resources.conflicts.unwritten:
             self._report.warn(unwritten, unreliable=True)
         reported = self._report.status(reported)
-        self._report.print_warnings(f"{g.facts.comm} ({g.pid})", into_files=may_restart)
+        if self._substitution is None:  # else its PID may be another process's by now
+            self._report.print_warnings(f"{g.facts.comm} ({g.pid})", into_files=may_restart)
         await g.watchers.changed()
         root, comm = g.pid, g.facts.comm
         try:
@@ -68,8 +102,10 @@ class RootExit:
             g.emit("error", "failed", error=f"{comm} ({root}) has exited, but its parent learns that only when its last process has: {e}")
             return RootReported(Root.DEFERRED, may_restart)
         g.rename(successor)
+        log.info("continuing as guest %d", g.pid)
         self._resources.set_deputy(successor.pid)
-        self._report.reset()
+        if self._substitution is None:
+            self._report.reset()
         if may_restart:
             self._supervisor.on_renamed()
         await g.watchers.changed()

@@ -12,7 +12,7 @@ import signal
 import textwrap
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -123,10 +123,12 @@ class Servant:
         return enter.exit_status(self.running.wait())
 
     def close(self) -> None:
-        """End it if it runs, wait until no agent serves it any more."""
+        """Kill it if it runs, and also its other processes if it is a guest."""
         if self.running.status is None:
             self.running.kill(signal.SIGKILL)
             self.running.wait()
+            with suppress(MigError, OSError):  # its node is off
+                self.lab.kill_survivors("n1")
         self.running.close()
         for fd in (self._to, self._from):
             if fd >= 0:
