@@ -17,7 +17,10 @@ SOURCES = {
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),
-    "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
+    "pages.so": (
+        *("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "semaphores/atomic.c", "trust/direct.c"),
+        *("trust/tls.h", "memory/pages.h"),
+    ),
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "confine", "fuse", "resume", "stream", "tunnel")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),

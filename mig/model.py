@@ -123,6 +123,13 @@ class External(Mapped):
     ended: bool = False  # pipe, in a checkpoint: its writers are gone and all their data is saved
     x11: bool = False  # socket: to an X server, made at home (mig.cell.namespaces.mounts)
     capacity: int = 0  # pipe: its size in bytes (F_GETPIPE_SZ); 0 if unknown
+    mirrored: bool = False  # input pipe of a guest with semaphores at home (mig.channels.mirror)
+    two_way: bool = False  # pipe: the write end of one that the tree reads too; where both are one pipe, its key is the twin_key
+
+
+def twin_key(key: str) -> str:
+    """Convert between the key of a pipe and the key of its write end, which is a pipe of its own in a cell on a host."""
+    return f"pipe:[{int(key[len('pipe:[') : -1]) ^ 1 << 31}]"
 
 
 FIRST_REMOTE_ID = 1 << 16
@@ -244,6 +251,7 @@ class ProcessFacts(Mapped):
     privileges: list[str] = field(default_factory=list)  # what a host refuses unless it takes root's processes
     uses: str = ""  # the CPU features that it may use (mig.cpu.features); "": an older version
     terminals: int = -1  # pseudo-terminals that the tree has open or serves, hung up ones too; -1: an older version does not count them
+    semaphores: list[str] = field(default_factory=list)  # keys of those that it shares with processes at home (mig.semaphores)
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> Self:

@@ -46,7 +46,11 @@ class Keepers:
     def send(self, m: Message) -> None:
         """Send a message to the present keeper in the background, if there is one."""
         if (k := self.current) is not None:
-            self._guest.tasks.spawn(_send(k, m))
+            self.send_to(k, m)
+
+    def send_to(self, k: KeeperLink, m: Message) -> None:
+        """Send a message to this keeper in the background."""
+        self._guest.tasks.spawn(_send(k, m))
 
     def is_local(self, k: KeeperLink) -> bool:
         """Return whether the keeper runs on this node.  What another node says about this node's processes must be ignored."""

@@ -88,7 +88,8 @@ class CellOutput(CellPipe):
     def __init__(self, fd: int, sock: socket.socket, ends: Callable[[], bool], on_lost: Callable[[Exception], None]) -> None:
         super().__init__(sock, ends, on_lost)
         os.set_blocking(fd, False)
-        self._source = Source(fd, self._link.stream, self._end, self._link.is_batching)
+        self._source = Source(fd, self._stream, self._end, self._link.is_batching)
+        self._is_synced = True
         self._source.pause()
         self._capacity = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
 
@@ -100,6 +101,7 @@ class CellOutput(CellPipe):
     async def drain(self) -> None:
         """Forward all output in the pipe, and wait for the home agent's acknowledgment."""
         self._take_all()
+        self._is_synced = True
         await self._link.request(Kind.STOP)
 
     def resume(self) -> None:
@@ -111,6 +113,11 @@ class CellOutput(CellPipe):
         """Forward all output in the pipe, wait for the home agent's acknowledgment, and continue."""
         await self.drain()
         self.resume()
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether the guest has written nothing since the last :meth:`drain` or :meth:`sync` began."""
+        return self._is_synced and not (self._source.open and unread(self._source.fd))
 
     async def finish(self) -> None:
         """Forward the exited guest's remaining output, and wait for the home agent's acknowledgment."""
@@ -127,6 +134,10 @@ class CellOutput(CellPipe):
             self._source.pause()
             self._capacity = fcntl.fcntl(self._source.fd, fcntl.F_GETPIPE_SZ)  # the guest may have changed it
             self._source.take_all(self._capacity)
+
+    def _stream(self, data: bytes) -> None:
+        self._is_synced = False
+        self._link.stream(data)
 
     def _end(self) -> None:
         self._on_close(Kind.EOF)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mig.criu import images, layout
+from mig.criu.semaphores import IN_IMAGES
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
 
 _LISTEN = 10
@@ -34,6 +35,8 @@ def opened(img_dir: str | os.PathLike[str]) -> list[tuple[str, int]]:
     out: dict[str, int] = {}
     for e in every("files.img", "fdinfo", "file_entry"):
         if e.HasField("reg"):
+            if images.name_of(e.reg.name).startswith(IN_IMAGES):
+                continue  # replaced by a descriptor of the agent's
             name, needs = images.name_of(e.reg.name), _BY_MODE.get(e.reg.flags & os.O_ACCMODE, READS | WRITES)
             if e.id in ghosts:
                 needs = CHANGES

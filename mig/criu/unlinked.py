@@ -36,12 +36,12 @@ def from_cell(img_dir: str | os.PathLike[str]) -> None:
 
 def open_originals(img_dir: str | os.PathLike[str], originals: Iterable[Original]) -> dict[str, int]:
     """Open those ``originals`` that the images contain as ghost files. The caller closes the descriptors. Raises ``OSError``."""
-    img, by_ino, found = Path(img_dir), {_hashed(o.ino): o for o in originals}, dict[str, int]()
+    img, by_ino, found = Path(img_dir), {hashed(o.ino): o for o in originals}, dict[str, int]()
     if by_ino and (ghosts := _ghosts(img)):
         for e in images.read_entries(img / "files.img", layout.image("fdinfo").file_entry)[1]:
             if e.id not in ghosts or (key := f"{ORIGINAL}{ghosts[e.id]}") in found:
                 continue
-            o = by_ino.get(_hashed(_inode(img / layout.DELETED.format(ghosts[e.id]))))
+            o = by_ino.get(hashed(_inode(img / layout.DELETED.format(ghosts[e.id]))))
             # a file of the cell's tmpfs may have the same number, and a semaphore has had two names
             if o is not None and len({_stem(o.path), _stem(images.name_of(e.reg.name))}) == 1:
                 found[key] = os.open(o.link, (os.O_RDWR if o.writes else os.O_RDONLY) | os.O_CLOEXEC)
@@ -68,7 +68,7 @@ def lead_to_original(img_dir: str | os.PathLike[str], key: str, fd: int) -> list
     return opened
 
 
-def _hashed(ino: int) -> int:
+def hashed(ino: int) -> int:
     """Return the 32-bit hash of an inode number that the shim shows to CRIU."""
     return (ino + (ino >> 32) * 0x9E3779B1) & 0xFFFFFFFF
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 import stat
 import struct
@@ -16,6 +17,7 @@ from mig.inspect.against.terminals import is_terminal
 from mig.inspect.snapshot import Mapping, Member, OpenFile
 from mig.kernel import libc, openers, procfs, uring
 from mig.kernel.tty_devices import device_of
+from mig.messages import semaphores
 
 _FUSE = 0x65735546
 _AT_RANDOM = 25
@@ -52,7 +54,7 @@ def member(pid: int, status: procfs.Status, *, guest: bool, diag: sockets.UnixDi
         state=st.state,
         tty_nr=st.tty_nr,
         threads=status.threads,
-        tracer=status.tracer,
+        tracer=0 if guest and status.tracer == os.getpid() else status.tracer,  # a keeper detaches before a dump
         kernel_thread=st.is_kernel_thread,
     )
     if st.is_kernel_thread or st.state in "ZX" or pid == 1:
@@ -263,5 +265,14 @@ def _mappings(pid: int) -> list[Mapping]:
         key = v.path, v.ino
         writable = "w" in v.perms or (key in out and out[key].writable)
         sealed = shared and v.path.startswith("/memfd:") and _is_sealed(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}")
-        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed, set_id)
+        out[key] = Mapping(v.path, shared, writable, (int(major, 16), int(minor, 16)), v.ino, disk, sealed, set_id, _is_semaphore(pid, v))
     return list(out.values())
+
+
+def _is_semaphore(pid: int, v: procfs.Mapping) -> bool:
+    if not v.path.startswith(paths.SHM + "sem.") or (v.perms, v.offset, v.size) != ("rw-s", 0, mmap.PAGESIZE):
+        return False
+    try:
+        return os.stat(f"/proc/{pid}/map_files/{v.start:x}-{v.end:x}").st_size == semaphores.SIZE
+    except OSError:
+        return False  # unmapped meanwhile

@@ -78,6 +78,7 @@ class Mapping:
     disk: int = 0  # deleted files: bytes on disk, else 0
     sealed: bool = False  # memory with a descriptor: nobody may write into it any more
     set_id: bool = False  # deleted files: set-user-ID or set-group-ID
+    semaphore: bool = False  # a POSIX semaphore that sem_open(3) has mapped
 
 
 @record(frozen=True)
@@ -144,6 +145,7 @@ class TreeSnapshot:
     known_pipes: dict[str, int] = field(default_factory=dict)  # guests: target of a proxied pipe -> external id
     sysv: dict[int, list[str]] = field(default_factory=dict)  # by member: System V objects that it has made or used
     orphan_sessions: frozenset[int] = frozenset()  # guests: the sessions of orphans, whose leaders CRIU recreates for a moment
+    semaphores: frozenset[FileKey] = frozenset()  # those that stay at home, because outside processes use them too
 
     @property
     def root(self) -> Member:

@@ -529,6 +529,8 @@ class Ends(Message, op="ends", by="the agent"):
     cgroups: Cgroups = field(default_factory=Cgroups)
     files: dict[int, int] | None = None
     """The agent's descriptor for each open file whose offset the guest shares with processes at home."""
+    semaphores: list[int] | None = None
+    """The agent's descriptor for each semaphore in the guest's facts."""
 
 
 @record(frozen=True, kw_only=True)

@@ -19,11 +19,13 @@ from mig.agent.listener import KeeperListener
 from mig.channels.desktop import RemoteClientFilter
 from mig.channels.home_pipe import HomePipe, home_pipe
 from mig.channels.home_terminal import HomeTerminal
+from mig.channels.mirror import HomeMirror
 from mig.channels.sockets import SocketEnd
 from mig.errors import MoveFailed
 from mig.inspect.outer_terminals import CONTROLLING
 from mig.kernel import libc, procfs
-from mig.model import FIRST_REMOTE_ID, External, ProcessFacts
+from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, twin_key
+from mig.semaphores.home import HomeSemaphores
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +61,7 @@ class Externals:
         self._files: dict[int, int] = {}  # index of a shared file -> our copy of its descriptor
         self._left_at: dict[int, int] = {}
         self._passed: dict[int, dict[int, int]] = {}  # bytes transferred, by mark and service connection
+        self.semaphores = HomeSemaphores(self)
 
     def open(self, facts: ProcessFacts) -> None:
         """Duplicate the descriptors, and close those of an earlier attempt.  Raises :class:`DescriptorClosed`, :class:`MoveFailed`."""
@@ -68,6 +71,7 @@ class Externals:
                 self._ends[e.id] = self._open(e)
             for i, f in enumerate(facts.shared_files):
                 self._files[i] = libc.pidfd_getfd(f.pid, f.fd)
+            self.semaphores.open(facts.tree, facts.semaphores)
         except OSError as e:
             self.close()
             kind = DescriptorClosed if e.errno in _CLOSED else MoveFailed
@@ -88,8 +92,10 @@ class Externals:
                 return self.terminal
             finally:
                 os.close(fd)
+        if e.mirrored:
+            return HomeMirror(_copy(e.holders, e.key), lambda: self._on_closed(e.holders), _lost)
         return home_pipe(
-            _copy(e.holders, e.key),
+            _copy(e.holders, twin_key(e.key) if e.two_way else e.key),
             e.dir,
             shared=e.shared,
             on_closed=lambda: self._on_closed(e.holders),
@@ -138,6 +144,10 @@ class Externals:
             elif isinstance(end, HomeTerminal):
                 with contextlib.suppress(ConnectionError):  # the keeper has exited, and has flushed the terminal before
                     await end.sync()
+
+    def mirrors(self) -> dict[int, HomeMirror]:
+        """Return the mirrored input pipes by external id."""
+        return {i: end for i, end in self._ends.items() if isinstance(end, HomeMirror)}
 
     def numbers(self) -> dict[int, int]:
         """Return our descriptor of each pipe by external id, for a cell at home to duplicate."""
@@ -230,6 +240,10 @@ class Externals:
         """Wait until all output of the guest, which has exited, is written to the descriptors at home."""
         await asyncio.gather(*(end.finished() for end in list(self._ends.values())))
 
+    async def received(self) -> None:
+        """Wait like :meth:`finished`, but not for pipes that are full. The keeper has delivered their data before it reported the exit."""
+        await asyncio.gather(*(end.finished() for end in list(self._ends.values()) if not isinstance(end, HomePipe)))
+
     def record_offsets(self) -> None:
         """Record the offsets of the shared open files, while the guest is frozen for its first move."""
         self._left_at = {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._files.items()}
@@ -251,6 +265,7 @@ class Externals:
             end.close()
         for fd in self._files.values():
             os.close(fd)
+        self.semaphores.close()
         self._ends.clear()
         self.terminal = None
         self._files.clear()

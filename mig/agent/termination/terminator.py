@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import signal
 
 from mig import timeouts
@@ -42,7 +43,9 @@ class Terminator:
             await self._deputy.kill_members()  # they hold the write ends of pipes whose readers wait for EOF
         await g.until(lambda life: not life.is_busy)  # a move that has just ended, and the root's exit, are reported first
         try:
-            status = await self._report.flush(externals.finished()) or status
+            # At home a pool's worker would have been killed in its write to a full queue, which nobody reads any more.
+            is_abandoned = bool(g.facts.semaphores) and os.WIFSIGNALED(status)
+            status = await self._report.flush(externals.received() if is_abandoned else externals.finished()) or status
             externals.set_positions(positions)
         except Exception as e:
             log.exception("the guest's last output was not delivered")

@@ -8,6 +8,7 @@ when the guest closes its own.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import logging
 import os
@@ -20,8 +21,9 @@ from mig.channels import demand
 from mig.channels.cell_pipe import CellInput, CellOutput, CellPipe, cell_pipe
 from mig.channels.cell_socket import CellSocket
 from mig.channels.cell_terminal import CellTerminal
+from mig.channels.mirror import CellMirror
 from mig.kernel import libc, procfs
-from mig.model import External
+from mig.model import External, twin_key
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +69,8 @@ class Proxies:
             for e in self.externals:
                 if e.kind == "pipe":
                     fd = self._real[e.id] = libc.pidfd_getfd(agent_pid, fds[e.id])
-                    self._home_keys[e.id] = f"pipe:[{os.fstat(fd).st_ino}]"
+                    key = f"pipe:[{os.fstat(fd).st_ino}]"
+                    self._home_keys[e.id] = twin_key(key) if e.two_way else key
 
     def given(self) -> list[GuestEnd]:
         """Create and return the guest's end of each external. The caller owns the descriptors."""
@@ -120,7 +123,9 @@ class Proxies:
             if e.id not in self.proxied:
                 continue
             sock = self._socks.pop(e.id)
-            if e.kind == "pipe":
+            if e.mirrored:
+                self._live[e.id] = CellMirror(self._ours.pop(e.id), sock, guest.ends, _lost)
+            elif e.kind == "pipe":
                 end = self._ours.pop(e.id)
                 prefix = self.prefixes.pop(e.id, b"")
                 self._live[e.id] = cell_pipe(
@@ -193,6 +198,14 @@ class Proxies:
             if isinstance(p, CellPipe):
                 await p.sync()
 
+    def mirrors(self) -> dict[int, CellMirror]:
+        """Return the mirrored input pipes by external ID."""
+        return {i: p for i, p in self._live.items() if isinstance(p, CellMirror)}
+
+    async def flush_outputs(self) -> None:
+        """Wait until the agent has all that the running guest has written to its pipes. Raises ``ConnectionError``."""
+        await asyncio.gather(*(p.sync() for p in self._live.values() if isinstance(p, CellOutput) and not p.is_synced))
+
     def report_closes(self) -> None:
         """Report the pipes that were closed while the guest's root exited."""
         for p in list(self._live.values()):
@@ -207,6 +220,7 @@ class Proxies:
         if direct := {i: key for i, key in self._keys.items() if i not in self.proxied}:
             scanned = pids()
             held = {target for its in procfs.targets(scanned).values() for target in its.values()}
+            held |= {twin_key(target) for target in held if target.startswith("pipe:")}
             missing = {i for i, key in direct.items() if key not in held} if pids() == scanned else set()
             for i in missing & self._missing:
                 del self._keys[i]

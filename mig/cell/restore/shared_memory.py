@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterable, Mapping
 
 from mig import paths, wire
-from mig.criu import unlinked
+from mig.criu import semaphores, unlinked
 from mig.kernel import syscalls
 from mig.kernel.fullio import pwrite_all
 from mig.messages.file_server import Original
@@ -96,7 +96,10 @@ def lead(img_dir: str, files: Mapping[str, int]) -> list[int]:
     Return additional descriptors that must stay open until the restore is complete.
     """
     opened = []
+    semaphores.substitute(img_dir, files)
     for image, fd in files.items():
+        if image.startswith(semaphores.IN_IMAGES):
+            continue
         if image.startswith(unlinked.ORIGINAL):
             opened += unlinked.lead_to_original(img_dir, image, fd)
             continue

@@ -57,7 +57,7 @@ def mapped(scene: TreeSnapshot, m: Member, v: Mapping) -> Iterator[Obstacle]:
             if kind in ("io_uring", "sealed-memory") or not any(f.target == v.path for f in m.files):
                 yield Obstacle(kind, m, path.removeprefix("anon_inode:"), str(v.disk >> 20))
             return
-    if v.shared and (holders := scene.mapped.get((v.dev, v.ino))):
+    if v.shared and (v.dev, v.ino) not in scene.semaphores and (holders := scene.mapped.get((v.dev, v.ino))):
         what = "anonymous" if path == "/dev/zero" else path
         yield Obstacle("shared-memory", m, what, named(holders))
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from mig.inspect.against.obstacle import Kind, Obstacle, named
 from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
+from mig.model import twin_key
 
 KINDS = {
     "fifo": Kind(
@@ -31,7 +32,7 @@ def pipe(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
     """Yield an obstacle for an anonymous pipe that is in packet mode, or is used in both directions and shared outside the tree."""
     yield from _in_packets(m, f)
     others = scene.held.get(f.target)
-    if others and f.target not in scene.known_pipes and pipe_direction(scene, f.target) == "rw":
+    if others and f.target not in scene.known_pipes and pipe_direction(scene, f.target) == "rw" and not is_two_way(scene, f.target):
         yield Obstacle("two-way-pipe", m, f.target, named(others), f.fd)
 
 
@@ -46,6 +47,13 @@ def fifo(scene: TreeSnapshot, m: Member, f: OpenFile) -> Iterator[Obstacle]:
 def _in_packets(m: Member, f: OpenFile) -> Iterator[Obstacle]:
     if f.flags & os.O_DIRECT:
         yield Obstacle("packet-pipe", m, f.target, fd=f.fd)
+
+
+def is_two_way(scene: TreeSnapshot, target: str) -> bool:
+    """Return whether the two ends of a pipe are separate externals, as those of a pool's queue are."""
+    if scene.guest:
+        return twin_key(target) in scene.known_pipes
+    return bool(scene.semaphores) and target in scene.held and scene.access[target] == {os.O_RDONLY, os.O_WRONLY}
 
 
 def pipe_direction(scene: TreeSnapshot, target: str) -> str:
