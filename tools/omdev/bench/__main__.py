@@ -213,7 +213,8 @@ def measure_saving(quick: bool, failures: list[str]) -> Saved:
 def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     """Measure ordinary work and the compile farm against ssh; a part that fails is empty."""
     found = []
-    for what, measure in (("ordinary work at home, as a guest and by ssh", away.kinds), ("the compile farm", away.farm)):
+    parts = {"ordinary work at home, as a guest and by ssh": away.kinds, "the compile farm": away.farm, "several jobs at once": away.crowd}
+    for what, measure in parts.items():
         _say(what)
         try:
             found.append(measure(quick))
@@ -315,7 +316,7 @@ def run(quick: bool, out: Path) -> int:
     connections = measure_network(quick, failures)
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
-    work, builds = measure_away(quick, failures)
+    work, builds, crowds = measure_away(quick, failures)
     speedups = measure_parallel(quick, failures)
     result |= {"load_after": machine.load(), "seconds": round(time.monotonic() - began, 1), "failures": failures, "starts": times}
     result["rows"] = [dataclasses.asdict(r) for r in rows(samples)]
@@ -329,13 +330,14 @@ def run(quick: bool, out: Path) -> int:
         "checkpoints": saved,
         "away": work,
         "farm": builds,
+        "crowd": crowds,
         "parallel": speedups._asdict() if speedups else None,
     }
     result["samples"] = [dataclasses.asdict(s) for s in samples]
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(result, indent=1) + "\n")
     print(_report(result, samples, times, links, tracked, spreads, home, connections, saved, shaped))
-    print(f"\n{away.report(work, builds)}")
+    print(f"\n{away.report(work, builds, crowds)}")
     if speedups:
         print(f"\n{parallel.report(speedups)}")
     print(f"\n{result['seconds']:.0f} s; all samples: {out}")

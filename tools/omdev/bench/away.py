@@ -14,7 +14,7 @@ from pathlib import Path
 from omtools.moslab import lab as labs
 
 from omdev.bench import lab, table
-from omdev.bench.away_work import DATA, GUEST, HOME, ONE_NODE, PLACES, SSH, Times
+from omdev.bench.away_work import CROWD, CROWDS, DATA, GUEST, HOME, ONE_NODE, PLACES, SSH, Times
 
 UID = 1500
 _OPENSSH = Path(sys.prefix) / "logins"  # see omdev.setup.unpacked; empty if the machine has OpenSSH installed
@@ -81,8 +81,13 @@ def farm(quick: bool) -> Times:
     return _measure("farm", quick, "--set", "auto=mosrun")
 
 
-def report(work: Times, builds: Times) -> str:
-    """Return the results of :func:`kinds` and :func:`farm` as Markdown tables of medians."""
+def crowd(quick: bool) -> Times:
+    """Time several jobs of each workload at once, with and without the balancer, on the farm's nodes. Raises :class:`MigError`."""
+    return _measure("crowd", quick, "--set", "auto=mosrun")
+
+
+def report(work: Times, builds: Times, crowds: Times) -> str:
+    """Return the results of :func:`kinds`, :func:`farm` and :func:`crowd` as Markdown tables of medians."""
     tables, body = [], []
     for title, times in work.items():
         ms = {place: statistics.median(times[place]) * 1e3 for place in PLACES}
@@ -93,4 +98,10 @@ def report(work: Times, builds: Times) -> str:
         seconds = {way: statistics.median(t) for way, t in times.items()}
         body = [[way, f"{s:.1f}", f"{seconds[ONE_NODE] / s:.2f}"] for way, s in seconds.items()]
         tables.append(table.table([f"{title}, three nodes", "time, s", "speedup"], body))
+    body = []
+    for title, times in crowds.items():
+        plain, pooled = (statistics.median(times[way]) for way in CROWDS)
+        body.append([title, f"{plain:.2f}", f"{pooled:.2f}", f"{pooled / plain:.2f}"])
+    if body:
+        tables.append(table.table([f"{CROWD} jobs at once", *(f"{way}, s" for way in CROWDS), "ratio"], body))
     return "\n\n".join(tables)

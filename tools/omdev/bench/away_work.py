@@ -1,11 +1,12 @@
 """The workloads of :mod:`omdev.bench.away`, and the program that times them inside node n1 as an ordinary user.
 
-``python -m omdev.bench.away_work kinds|farm full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses are those
-of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
+``python -m omdev.bench.away_work kinds|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses
+are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shlex
@@ -18,6 +19,9 @@ from typing import NamedTuple
 DATA = Path("/var/tmp/away")
 PLACES = HOME, GUEST, SSH = "at home", "guest", "ssh + sshfs"
 FARMS = ONE_NODE, BEST, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun make", "parallel --sshlogin"
+CROWDS = PLAIN, POOLED = "without the pool", "under mosrun"
+CROWD = 6
+"""The number of jobs of one kind that run at once."""
 Times = dict[str, dict[str, list[float]]]
 """Seconds by workload and place."""
 JOBS_PER_NODE = 2
@@ -116,6 +120,20 @@ def measure_kinds(size: Size, host: str) -> Times:
     return found
 
 
+def measure_crowd(size: Size) -> Times:
+    """Time :data:`CROWD` simultaneous jobs of each workload, each in its own directory, without and with the balancer."""
+    Path("inputs").mkdir()
+    with contextlib.chdir("inputs"):
+        _prepare_kinds(size)
+    for n in range(CROWD):
+        subprocess.run(["cp", "-al", "inputs", f"job{n}"], check=True)
+    each = f'set -o pipefail; seq 0 {CROWD - 1} | xargs -P{CROWD} -I%% env -C job%% "$@"'
+    return {
+        title: {way: [_time(["bash", "-c", each, way, *(["mosrun"] if way == POOLED else []), "bash", "-ec", script])] for way in CROWDS}
+        for title, script in kinds(size).items()
+    }
+
+
 def _check_started_away() -> None:
     """Exit if a job started at home because its move failed: its time would pass for a guest's."""
     events = subprocess.run(["mosctl", "events", "--json"], stdout=subprocess.PIPE, text=True, check=True).stdout
@@ -154,6 +172,8 @@ def main() -> None:
     os.chdir(DATA)
     if part == "farm":
         found = measure_farm(SIZES[size], hosts)
+    elif part == "crowd":
+        found = measure_crowd(SIZES[size])
     else:
         found = measure_kinds(SIZES[size], hosts[0])
         _check_started_away()
