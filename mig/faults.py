@@ -21,6 +21,7 @@ class Fault(StrEnum):
 
     BEFORE_PREPARE = "before_prepare"  # destination, the request accepted
     BEFORE_HELD = "before_held"  # home, which a host has asked to hold the guest's input
+    MID_INJECTION = "mid_injection"  # the injector, with a thread's registers modified
     BEFORE_FREEZE = "before_freeze"  # source
     AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
     AFTER_FREEZE = "after_freeze"  # source, frozen, with its packets queued at home

@@ -190,7 +190,7 @@ BETWEEN = WhileFrozen(3.0)
 EXITING = WhileFrozen(0.5)
 """Timeout for an exiting process to finish."""
 WRITTEN = WhileFrozen(3.0)
-"""Timeout for a reader to drain the rest of a blocked pipe write. After it, the write remains short."""
+"""Timeout for a reader to drain the rest of a blocked write. After it, the write remains short and the move fails."""
 LOCK_HOLDER = WhileFrozen(1.0)
 """Timeout for a killed process that held a lock for the guest's copy to exit."""
 LOCKS_TAKEN = WhileFrozen(10.0)

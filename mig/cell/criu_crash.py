@@ -3,8 +3,8 @@
 CRIU injects parasite code into the guest's processes. If CRIU dies they usually return to their program, but sometimes they crash. Such
 a crash is reported as a lost guest, not as its exit. A guest that has a checkpoint is killed and restarted to avoid the risk.
 
-The injector that starts pre-copy (:mod:`mig.memory.inject`) changes a thread's registers too, and its death is noticed only after the
-crash. So a guest with a checkpoint is also restarted if it crashes between the start of pre-copy and the dump.
+The injector that starts pre-copy (:mod:`mig.memory.inject`) takes a process with it if it dies at the wrong moment. That may be a child
+whose parent does not notice, so the guest is treated in the same way, whatever its exit status.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from mig.criu.log import CriuKilled
+from mig.memory import injection_notes
 
 _CRASHES = (signal.SIGTRAP, signal.SIGSEGV)
 
@@ -29,20 +30,31 @@ class CriuCrash:
         self._known.set()
         self.possible = False
         """Whether CRIU died during the last dump."""
-        self._is_injected = False
+        self._notes = injection_notes.Reader()
 
-    def begin_precopy(self) -> None:
-        """Record that the injector is about to trace the guest."""
-        self._is_injected = True
+    def injector_killed(self) -> str:
+        """Return a message if a process of the guest was killed with the injector, else ""."""
+        return self._notes.killed()
 
-    def injector_explains(self, status: int) -> bool:
-        """Return whether the injector's death may have caused this wait status, and a checkpoint can undo that."""
-        return self._is_injected and self._saved() and _is_crash(status)
+    @contextlib.contextmanager
+    def injecting(self, pids: Iterable[int]) -> Iterator[None]:
+        """Wrap the pre-copy of ``pids``. If the injector's death has killed one, kill the guest too if it has a checkpoint.
+
+        Raises ``MoveFailed`` then, and from then on: a guest that has lost a process is neither moved nor checkpointed.
+        """
+        if not self.injector_killed():
+            self._notes = injection_notes.Reader(pids)
+        try:
+            with self._notes.checked():
+                yield
+        finally:
+            if self.injector_killed() and self._saved():
+                self._end()
 
     @contextlib.contextmanager
     def risked(self) -> Iterator[None]:
         """Wrap a dump: record CRIU's death, and then kill the guest if it has a checkpoint."""
-        self.possible = self._is_injected = False
+        self.possible = False
         self._known.clear()
         try:
             yield
@@ -55,12 +67,12 @@ class CriuCrash:
             self._known.set()
 
     async def explains(self, status: int) -> bool:
-        """Return whether this wait status of the guest is to be blamed on CRIU's death.
+        """Return whether this wait status of the guest is to be blamed on the death of CRIU or the injector.
 
         Waits for a dump in progress, because the guest can crash before CRIU's death is noticed.
         """
         await self._known.wait()
-        return self.possible and (self._saved() or _is_crash(status))
+        return bool(self.injector_killed()) or (self.possible and (self._saved() or _is_crash(status)))
 
 
 def _is_crash(status: int) -> bool:

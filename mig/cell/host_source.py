@@ -331,10 +331,9 @@ class HostSource(SourceBase):
             return filelocks.has_records(self.group.procs())
         return any(lock["kind"] != "flock" for lock in await self._held())
 
-    async def precopy(self) -> None:
-        """As :meth:`SourceBase.precopy`; a crash from now on may be the injector's doing."""
-        self.keeper.criu_crash.begin_precopy()
-        await super().precopy()
+    def injecting(self) -> contextlib.AbstractContextManager[None]:
+        """As :meth:`SourceBase.injecting`; the keeper also checks when the guest exits."""
+        return self.keeper.criu_crash.injecting(self.group.procs())
 
     def _refuse_split_databases(self, paths: list[str]) -> None:
         """Refuse to dump SQLite connections that only home's file server keeps apart. See :mod:`mig.homefs.special.databases`."""

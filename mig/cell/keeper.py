@@ -143,7 +143,8 @@ class Keeper(DestinationKeeper):
             self.over.set()
         elif not self._without_files:
             name, crashed = self.node.name, self.criu_crash.possible
-            await self._report_lost(f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed")
+            why = f"CRIU died on {name} while dumping it" if crashed else f"its cell on {name} was killed"
+            await self._report_lost(self.criu_crash.injector_killed() or why)
 
     async def _follow_root(self) -> int | None:
         """Report the root's stops until it exits, and return its wait status; None if it was lost or has moved on."""
@@ -151,9 +152,6 @@ class Keeper(DestinationKeeper):
             match e:
                 case Exited(status=status):
                     if self.over.is_set() or self.holding or await self.criu_crash.explains(status):
-                        break
-                    if self.criu_crash.injector_explains(status):
-                        await self._report_lost(f"it crashed on {self.node.name} while its dirty pages were tracked")
                         break
                     if await survivors.any_left(self.guest):
                         if self.prepared.cell.is_dying():
@@ -396,6 +394,13 @@ class Keeper(DestinationKeeper):
             self.prepared.cell.guest_cgroup.begin_to_freeze()
         self._lease.enforce()
 
+    async def _freeze(self) -> None:
+        try:
+            await short_writes.freeze(self.prepared.cell.guest_cgroup)
+        except short_writes.CutShort as e:
+            who = {"pid": self.row.pid, "comm": self.facts.comm, "home": self.home.name}
+            await self.watchers.event(t=time.time(), kind="freeze", outcome="failed", reason=e.message, **who)
+
     async def _set_frozen(self, on: bool) -> None:
         """Freeze the guest in place, or resume it. Waits for a checkpoint to finish, and does nothing during a move."""
         while self.held and self._moving is None and not (self.holding or self.over.is_set()):
@@ -404,7 +409,7 @@ class Keeper(DestinationKeeper):
             return
         group = self.prepared.cell.guest_cgroup
         if on:
-            await short_writes.freeze(group)
+            await self._freeze()
             self._before = self.row.state
         else:
             group.thaw()
@@ -464,7 +469,7 @@ class Keeper(DestinationKeeper):
             await source.close()
             self.row.state = "running"
             if self._frozen:  # the roll-back may have thawed it
-                await short_writes.freeze(source.group)
+                await self._freeze()
                 await self._report_frozen()
             await self.watchers.changed()
             await self._not_moved(as_error(result, what, self.node.name))

@@ -185,6 +185,11 @@ class Tracee:
         self.options |= options
         ptrace(PTRACE_SETOPTIONS, self.tid, 0, self.options)
 
+    def remove_options(self, options: int) -> None:
+        """Clear ptrace options. The thread must be stopped."""
+        self.options &= ~options
+        self.add_options(0)
+
     # -- registers --------------------------------------------------------------------------------------------------------------
 
     def getregs(self) -> user_regs_struct:

@@ -3,7 +3,8 @@
 
 The injector stops a process for a millisecond or two and makes it create a userfaultfd. It copies that descriptor out, closes it in the
 process, and registers the process's mappings. Meanwhile one thread's registers are modified, so the injector is a dedicated process: its
-client may be killed at any time.
+client may be killed at any time. If the injector itself is killed then, so is the process, rather than run on with wrong registers
+(:mod:`mig.memory.injection_notes`).
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from mig import process_names, spawn, timeouts, wire
+from mig import faults, process_names, spawn, timeouts, wire
 from mig.deputy import short_writes
 from mig.kernel import libc, procfs
-from mig.kernel.ptrace import Tracee, TraceeDied
+from mig.kernel.ptrace import PTRACE_O_EXITKILL, Tracee, TraceeDied
+from mig.memory import injection_notes
 from mig.memory.ranges import PageMap, join
 from mig.memory.source.dirty_pages import FLAGS, enable, register
 from mig.messages.injector import Process, Track, Tracked
@@ -130,19 +132,24 @@ def begin(pid: int, wanted: Ranges) -> tuple[int, Ranges]:
             os.close(fd)
             raise
     finally:
-        short_writes.detach_all(threads.values())
+        if short := short_writes.detach_all(threads.values()):
+            injection_notes.leave(pid, "; ".join(short))
 
 
 def _make(pid: int, t: Tracee) -> int:
-    t.begin()
-    inner = -1
-    try:
-        inner = t.syscall("userfaultfd", FLAGS)
-        return libc.pidfd_getfd(pid, inner)
-    finally:
-        if inner >= 0:
-            t.syscall("close", inner)
-        t.undo()
+    with injection_notes.modifying(pid):
+        t.add_options(PTRACE_O_EXITKILL)
+        t.begin()
+        inner = -1
+        try:
+            inner = t.syscall("userfaultfd", FLAGS)
+            faults.reach_blocking(faults.Fault.MID_INJECTION)
+            return libc.pidfd_getfd(pid, inner)
+        finally:
+            if inner >= 0:
+                t.syscall("close", inner)
+            t.undo()
+            t.remove_options(PTRACE_O_EXITKILL)
 
 
 def _areas(pid: int, wanted: Ranges) -> Ranges:
@@ -191,6 +198,7 @@ def _answer(control: socket.socket, pid: int, ranges: Ranges) -> None:
         child = os.fork()
         if not child:
             code = 1
+            faults.enabled = os.environ.get("MIG_FAULTS") == "1"
             try:
                 code = _try(control, pid, ranges)
             finally:

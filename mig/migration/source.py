@@ -32,6 +32,7 @@ from mig.homefs.client.prefetch import Pieces
 from mig.inspect import backlog, device_users, faulted, shm, sockets
 from mig.kernel import eventfd, priority, procfs, uring
 from mig.kernel.cgroup import POLL, Cgroup
+from mig.memory import injection_notes
 from mig.memory.modes import LEAVING, Situation, choose
 from mig.memory.source.carrier import Carrier, FullDump
 from mig.memory.source.lazy_memory import LazyMemory, Members
@@ -226,8 +227,9 @@ class SourceBase:
     async def precopy(self) -> None:
         """Do everything that can precede the freeze: send memory, read what is slow to read, and warm up caches."""
         assert self.dumper is not None
-        await short_writes.wait_for_large(self.group.procs())  # write tracking begins with a stop
-        moved = await self.carrier.precopy()
+        await self._wait_for_writes()  # write tracking begins with a stop
+        with self.injecting():
+            moved = await self.carrier.precopy()
         self.bytes, self.rounds = self.bytes + moved.bytes, moved.rounds
         self._shim = not layout.shim_problem()
         if self.dest.shares and self.dest.sock is not None and self._shim and not native.problem():
@@ -240,9 +242,17 @@ class SourceBase:
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
         looked = await self.dumper.look(self.carrier.dump_options().pids, self.facts.pid)
         self._mapped = {name: private for name, private in looked.mapped.items() if prefetch.is_homes(name)}
-        await short_writes.wait_for_large(self.group.procs())
+        await self._wait_for_writes()
         # last, because names are trusted for a second
         await all_of(self._look_up_at_destination(), self._warm_up())
+
+    async def _wait_for_writes(self) -> None:
+        """Refuse to cut a blocked write short. An evacuated guest risks it for a socket or terminal, which may never drain."""
+        await short_writes.wait_for_large(self.group.procs(), only_pipes=self.wanted[0] == LEAVING)
+
+    def injecting(self) -> contextlib.AbstractContextManager[None]:
+        """Wrap the pre-copy, and raise ``MoveFailed`` if its injector has harmed a process."""
+        return injection_notes.Reader(self.group.procs()).checked()
 
     async def _look_up_at_destination(self) -> None:
         if self.dest.looks_up:

@@ -20,6 +20,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job, events
 from tests.guests.build import Guests
 from tests.support.faults.helpers import helpers, kill
+from tests.support.faults.script_job import Script
 from tests.support.lab.helpers import where
 
 
@@ -131,19 +132,40 @@ def test_when_the_copy_is_complete(lab: LabUnderTest, job: Job, faults: Faults, 
     job.end()
 
 
+LARGE = """
+import os, time
+memory = os.urandom(8 << 20)
+open("at-a", "w").close()
+while not os.path.exists("go-a"):
+    time.sleep(0.1)
+print("child")
+"""
+
+
 @pytest.mark.thorough
-def test_a_checkpointed_job_that_crashes_in_pre_copy_is_restarted(lab: LabUnderTest, programs: Guests) -> None:
-    """That is what a killed injector leaves behind, if it had changed a thread's registers."""
-    job, faults = Job(lab, programs.verify, by=("mosrun", "-q", "-A", "1h", "-N", "n2")), Faults(lab)
-    job.until(lambda: lab.run(HOME, ["migrate", str(job.pid), "--checkpoint"]).returncode == 0, "it is checkpointed")
-    faults.set("n2", "before_freeze", "hang")
-    move = Background(job, "n3")
-    faults.wait("n2", "before_freeze")
-    lab.signal("n2", next(g["host_pid"] for g in lab.ask("n2", "guests", all=True)["guests"] if g["pid"] == job.pid), signal.SIGSEGV)
-    job.until(lambda: events(lab, job, "recover") or events(lab, job, "end"), "home has reacted")
-    faults.clear("n2", "before_freeze")
-    move.wait()
-    assert not events(lab, job, "end")
-    job.goes_on()
-    job.check_lines()
-    job.end()
+def test_a_job_is_restarted_if_its_injector_is_killed_in_a_child(lab: LabUnderTest, faults: Faults) -> None:
+    """The parent ignores how its child ends, and exits with status 0."""
+    text = "echo $(/usr/bin/python3 large.py) parent > result; : > done\n"
+    job = Script(lab, "injector", text, "-N", "n2", setup=f"cat > large.py <<'E'{LARGE}E")
+    job.at("a")
+    job.save()
+    faults.set("n2", "mid_injection", "die")
+    assert lab.run(HOME, ["migrate", "--mode", "pre-copy", str(job.pid), "n3"]).returncode
+    faults.clear("n2", "mid_injection")
+    lab.wait_for(lambda: lab.events(HOME, kind="recover", pid=job.pid) or lab.events(HOME, kind="end", pid=job.pid), "home has reacted")
+    job.go("a")
+    assert job.result() == "child parent\n"
+
+
+@pytest.mark.thorough
+def test_a_child_at_home_dies_with_its_injector_and_migrate_says_so(lab: LabUnderTest, faults: Faults) -> None:
+    lab.run(HOME, "mkdir /var/tmp/injected", 1000, check=True)
+    script = '/usr/bin/python3 -c "$0"; echo $? > status; until [ -e go-a ]; do sleep 0.1; done'
+    pid = lab.spawn(HOME, ["sh", "-c", script, LARGE], uid=1000, cwd="/var/tmp/injected")
+    lab.wait_for(lab.path(HOME, "/var/tmp/injected/at-a").exists, "it has its memory")
+    faults.set(HOME, "mid_injection", "die")
+    r = lab.run(HOME, ["migrate", "--mode", "pre-copy", str(pid), "n3"])
+    assert r.returncode and "the helper that starts pre-copy died" in r.stderr, r
+    lab.path(HOME, "/var/tmp/injected/go-a").touch()
+    lab.wait_for(lambda: not lab.alive(HOME, pid), "the parent ends")
+    assert lab.path(HOME, "/var/tmp/injected/status").read_text() == "137\n"
