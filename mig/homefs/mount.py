@@ -96,7 +96,7 @@ class Mount:
         self._copies = CopyLayer(self.operations, self._positions.is_bound)
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
-        self._watches = WatchLayer(self.nodes)
+        self._watches = WatchLayer(self.nodes, self.handles)
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)

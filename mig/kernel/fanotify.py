@@ -11,12 +11,13 @@ from typing import NamedTuple
 from mig.kernel.libc import oserror
 
 FAN_Q_OVERFLOW = 0x4000
-_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DIR_FID = 0x1, 0x2, 0x200, 0x400
+_FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_REPORT_FID, _FAN_REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
 _FAN_MARK_ADD, _FAN_EVENT_ON_CHILD, _FAN_ONDIR = 0x1, 0x08000000, 0x40000000
 _AT_FDCWD = -100
 _EVENT = Struct("=IBBHQii")  # event_len, vers, reserved, metadata_len, mask, fd, pid
 _INFO = Struct("=BBH8xI")  # info_type, pad, len, fsid, handle_bytes; then handle_type and the handle
 _HANDLE_AT = 12
+_INFO_FID = 1
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
@@ -28,15 +29,18 @@ class Change(NamedTuple):
     is_own: bool
     """Whether this process has made the change."""
     mask: int
-    handles: list[bytes]
-    """The handles (:mod:`mig.kernel.handles`) of the changed file and of its directory."""
+    file: bytes
+    """The handle (:mod:`mig.kernel.handles`) of the file or directory; empty if the event is about a directory entry."""
+    directory: bytes
+    name: bytes
+    """The handle of its directory, and its name there. Both are empty for an event on a directory itself."""
 
 
 class ChangeWatcher:
     """A fanotify group, which needs no privilege. Its methods and its constructor raise ``OSError``."""
 
     def __init__(self) -> None:
-        flags = _FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID | _FAN_REPORT_DIR_FID
+        flags = _FAN_CLOEXEC | _FAN_NONBLOCK | _FAN_REPORT_FID | _FAN_REPORT_DFID_NAME
         self._fd = int(_libc.fanotify_init(flags, os.O_RDONLY))
         if self._fd < 0:
             oserror("fanotify_init")
@@ -57,13 +61,18 @@ class ChangeWatcher:
             start = 0
             while start < len(data):
                 length, _, _, header, mask, _, pid = _EVENT.unpack_from(data, start)
-                at, handles = start + header, []
+                at, file, directory, name = start + header, b"", b"", b""
                 start += length
                 while at < start:
-                    _, _, size, handle_bytes = _INFO.unpack_from(data, at)
-                    handles.append(data[at + _HANDLE_AT : at + _HANDLE_AT + 8 + handle_bytes])
+                    kind, _, size, handle_bytes = _INFO.unpack_from(data, at)
+                    end = at + _HANDLE_AT + 8 + handle_bytes
+                    handle, its_name = data[at + _HANDLE_AT : end], data[end : at + size].partition(b"\0")[0]
+                    if kind == _INFO_FID or its_name in (b"", b"."):
+                        file = handle
+                    else:
+                        directory, name = handle, its_name
                     at += size
-                yield Change(pid == os.getpid(), mask, handles)
+                yield Change(pid == os.getpid(), mask, file, directory, name)
 
     def close(self) -> None:
         os.close(self._fd)

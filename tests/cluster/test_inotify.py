@@ -1,4 +1,4 @@
-"""inotify on a host reports the guest's own changes, and fails visibly when it misses one that a program at home has made."""
+"""inotify on a host reports the guest's own changes, and either reports those of programs at home or fails visibly."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import pytest
 
 from tests.support.lab.helpers import servant
 
-IN_MODIFY, IN_CREATE, IN_IGNORED = 0x2, 0x100, 0x8000
+IN_ACCESS, IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE, IN_CREATE, IN_IGNORED = 0x1, 0x2, 0x4, 0x8, 0x100, 0x8000
+IN_ISDIR = 0x40000000
 WATCHER = """
-import ctypes, struct, tempfile
+import ctypes, select, struct, tempfile
 libc, top = ctypes.CDLL(None), tempfile.mkdtemp()
 for name in ("own", "inbox"):
     os.mkdir(f"{top}/{name}")
@@ -24,20 +25,17 @@ def event():
 """
 
 
-@pytest.mark.parametrize(
-    ("name", "mask", "file"), [("inbox", IN_CREATE, "inbox/new"), pytest.param("log", IN_MODIFY, "log", marks=pytest.mark.thorough)]
-)
-def test_a_watch_fails_if_and_only_if_it_misses_a_change(lab: Any, name: str, mask: int, file: str) -> None:
+def test_a_watch_fails_if_and_only_if_it_misses_a_change(lab: Any) -> None:
     with servant(lab) as s:
         s.do(WATCHER)
         top = s.ask("top")
         s.move("n2")
         s.do("instance = libc.inotify_init()")
         own = s.ask(f"watch('own', {IN_CREATE})")
-        wd = s.ask(f"watch({name!r}, {mask})")
+        wd = s.ask(f"watch('inbox', {IN_CREATE})")
         s.do("os.mknod(f'{top}/own/a')")
         assert s.ask("event()") == (own, IN_CREATE, b"a")
-        assert lab.run("n1", f"echo x >> {top}/{file}", 1000).returncode == 0  # probably before the keeper has seen the watch
+        assert lab.run("n1", f"echo x >> {top}/inbox/new", 1000).returncode == 0  # probably before the keeper has seen the watch
         assert s.ask("event()") == (wd, IN_IGNORED, b"")
         s.do("os.mknod(f'{top}/own/b')")  # the keeper has seen the other watch too, and has left it alone
         assert s.ask("event()") == (own, IN_CREATE, b"b")
@@ -45,5 +43,48 @@ def test_a_watch_fails_if_and_only_if_it_misses_a_change(lab: Any, name: str, ma
         assert s.ask("event()") == (own, IN_IGNORED, b"")
         assert s.end() == os.EX_IOERR
         (error,) = (e["error"] for e in lab.events("n1") if e.get("pid") == s.pid and e["kind"] == "error")
-        assert f"inotify could not report a change that a program at home made to {top}/{name}," in error
+        assert f"inotify could not report what a program at home did to {top}/inbox," in error
         lab.run("n1", ["rm", "-r", top], 1000)
+
+
+@pytest.mark.thorough
+def test_the_guests_own_change_does_not_hide_an_early_one_from_home(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(WATCHER)
+        top = s.ask("top")
+        s.move("n2")
+        s.do("instance = libc.inotify_init()")
+        wd = s.ask(f"watch('inbox', {IN_CREATE})")
+        lab.path("n1", f"{top}/inbox/new").touch()  # probably before the keeper has seen the watch
+        s.do("os.mknod(f'{top}/inbox/own')")
+        assert s.ask(f"next(e for e in iter(event, None) if e[1] != {IN_CREATE})") == (wd, IN_IGNORED, b"")
+        assert s.end() == os.EX_IOERR
+        lab.run("n1", ["rm", "-r", top], 1000)
+
+
+@pytest.mark.thorough
+def test_events_on_contents_and_attributes_arrive_from_home(lab: Any) -> None:
+    with servant(lab) as s:
+        s.do(WATCHER)
+        top = s.ask("top")
+        s.move("n2")
+        s.do("os.mkdir(f'{top}/inbox/sub'); instance = libc.inotify_init()")
+        inbox, log = s.ask(f"watch('inbox', {IN_CLOSE_WRITE | IN_ATTRIB}), watch('log', {IN_MODIFY | IN_ACCESS})")
+        for _ in range(2):  # a watch that is added again fails again; by then the keeper has registered the others
+            own = s.ask(f"watch('own', {IN_CREATE})")
+            lab.run("n1", ["mktemp", "-p", f"{top}/own"], 1000, check=True)
+            assert s.ask("event()") == (own, IN_IGNORED, b"")
+        for command, event in (
+            ("echo text > inbox/new", (inbox, IN_CLOSE_WRITE, b"new")),
+            ("chmod 400 inbox/new", (inbox, IN_ATTRIB, b"new")),
+            ("chmod 700 inbox/sub", (inbox, IN_ATTRIB | IN_ISDIR, b"sub")),
+            ("echo line >> log", (log, IN_MODIFY, b"")),
+            ("read line < log", (log, IN_ACCESS, b"")),
+        ):
+            lab.run("n1", f"cd {top}; {command}", 1000, check=True)
+            assert s.ask("event()") == event
+        assert s.ask("open(f'{top}/inbox/new').read()") == "text\n"
+        at_home = lab.path("n1", f"{top}/log").stat()
+        assert at_home.st_mtime_ns == at_home.st_ctime_ns == s.ask("os.stat(f'{top}/log').st_mtime_ns"), "a replay changes nothing"
+        assert not s.ask("select.select([instance], [], [], 0)[0]")
+        lab.run("n1", ["rm", "-rf", top], 1000)

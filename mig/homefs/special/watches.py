@@ -1,69 +1,163 @@
-"""Detect the changes at home that a guest's inotify watches miss, because a host's kernel reports only the guest's own changes.
+"""Detect the events at home that a guest's inotify watches miss, because a host's kernel reports only the guest's own operations.
 
-The keeper (:mod:`mig.cell.resources.watches`) registers each watch and polls for missed changes. Both requests are reads of ``trusted.``
-attributes of the mount's root, which the host's kernel denies to ordinary users.
+The keeper (:mod:`mig.cell.resources.watches`) registers each watch and polls for missed events. Both requests are reads of ``trusted.``
+attributes of the mount's root, which the host's kernel denies to ordinary users. The keeper *replays* an event by an operation that makes
+its kernel raise it, and which this layer recognizes and does not execute.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import stat
 import threading
 import time
-from collections import defaultdict
+from collections import deque
 from functools import partial
+from typing import NamedTuple
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
 from mig.kernel import fanotify, handles, inotify
 
 WATCH, MISSED = b"trusted.mig.watch.", b"trusted.mig.missed"
 """``WATCH`` is followed by ``NODE.MASK.AGE``, where AGE bounds the watch's age in milliseconds, and has an empty value. The value of
-``MISSED`` is ``NODE MASK PATH`` for one missed change, or empty.
+``MISSED`` is one packed :class:`Missed`, or empty.
 """
-_IN_CLOSE_WRITE, _IN_DELETE_SELF, _IN_MOVE_SELF = 0x8, 0x400, 0x800
-_WRITES = inotify.IN_MODIFY | inotify.IN_ATTRIB | _IN_CLOSE_WRITE
-CHANGES = _WRITES | inotify.NAMES | _IN_DELETE_SELF | _IN_MOVE_SELF
-"""The inotify events that report a change, as opposed to a read."""
-_MODIFYING = (p.SETATTR, p.SYMLINK, p.MKNOD, p.MKDIR, p.UNLINK, p.RMDIR, p.OPEN, p.WRITE, p.SETXATTR, p.REMOVEXATTR, p.CREATE, p.FALLOCATE)
+REPLAY_TIME = 0x6D6967, 0x6D6967
+"""The seconds and nanoseconds with which the keeper's utimensat(2) replays an event."""
+REPLAY_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_NOATIME | os.O_DSYNC | os.O_NONBLOCK
+"""The flags with which the keeper's open(2) replays an event."""
+MAX_MISSED = 1024
+"""How many files with missed events are queued; beyond that, the watches fail."""
+_WRITES = inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
+_ON_NODE = (p.SETATTR, p.WRITE, p.SETXATTR, p.REMOVEXATTR, p.FALLOCATE)
+_ON_NAMES = (p.SYMLINK, p.MKNOD, p.MKDIR, p.UNLINK, p.RMDIR, p.CREATE, p.RENAME, p.RENAME2, p.LINK)
 _SECOND_NODE = {p.RENAME: 0, p.RENAME2: 0, p.LINK: 0, p.COPY_FILE_RANGE: 16}
 """The requests that change a second node, and the offset of its ID in their body."""
 _MAX_RECENT = 4096
 
 
+class Missed(NamedTuple):
+    """Events on one file. ``directory`` and ``file`` are the IDs of its directory's node and of its own, or 0 if that is not watched."""
+
+    directory: int
+    file: int
+    name: bytes
+    path: bytes
+    """The path of the watched node, for messages."""
+    mask: int
+    is_exact: bool
+    """False if these events only may have happened, to the node or to any of its entries."""
+
+    def pack(self) -> bytes:
+        return b"%d %d %d %d %s\0%s" % (self.directory, self.file, self.mask, self.is_exact, self.name, self.path)
+
+    @classmethod
+    def unpack(cls, value: bytes) -> Missed:
+        directory, file, mask, is_exact, rest = value.split(b" ", 4)
+        name, _, path = rest.partition(b"\0")
+        return cls(int(directory), int(file), name, path, int(mask), is_exact == b"1")
+
+
 class WatchLayer:
     """The layer of a mount's dispatch table that answers the keeper's requests about inotify watches."""
 
-    def __init__(self, nodes: NodeTable) -> None:
-        self._nodes = nodes
+    def __init__(self, nodes: NodeTable, open_files: HandleTable) -> None:
+        self._nodes, self._open_files = nodes, open_files
         self._lock = threading.Lock()
         self._watcher: fanotify.ChangeWatcher | None = None
         self._watched: dict[bytes, int] = {}  # node IDs by file handle
         self._paths: dict[int, bytes] = {}
-        self._missed: defaultdict[int, int] = defaultdict(int)  # event masks by node ID
-        self._reported: dict[int, int] = {}  # when a node's missed changes were last reported, in nanoseconds since the epoch
-        self._recent: dict[int, int] = {}  # when the guest last changed a node
-        self._older: dict[int, int] = {}
+        self._missed: dict[tuple[int, int, bytes, bool], int] = {}  # event masks by directory, file, name and exactness
+        self._masks: dict[tuple[bytes, int], int] = {}  # the events that are monitored, for good, by file handle and node ID
+        self._recent: dict[int, float] = {}  # when the guest's last change of a node was complete; infinite if that is not known
+        self._older: dict[int, float] = {}
+        self._running: dict[int, int] = {}  # the node that each request in progress changes
+        self._named: deque[tuple[int, bytes]] = deque(maxlen=_MAX_RECENT)  # start and body of the guest's requests that change names
 
     def wrap(self, table: Table) -> Table:
-        """Return ``table`` with a wrapped GETXATTR handler, and with handlers that record the guest's own changes."""
-        one = {op: partial(self._modify, table[op]) for op in _MODIFYING}
-        two = {op: partial(self._modify_two, table[op], offset) for op, offset in _SECOND_NODE.items()}
-        return table | one | two | {p.GETXATTR: partial(self._getxattr, table[p.GETXATTR])}
+        """Return ``table`` with handlers that answer the keeper, and that record the guest's own changes."""
+        table = table | {op: partial(self._modify, table[op]) for op in (*_ON_NODE, *_ON_NAMES, p.COPY_FILE_RANGE)}
+        table |= {op: partial(self._modify_names, table[op]) for op in _ON_NAMES}
+        table |= {op: partial(self._modify_second, table[op], offset) for op, offset in _SECOND_NODE.items()}
+        own = {p.GETXATTR: self._getxattr, p.OPEN: self._open, p.SETATTR: self._setattr}
+        return table | {op: partial(do, table[op]) for op, do in own.items()}
+
+    # -- the guest's own changes ---------------------------------------------------------------------------------------------------
 
     def _modify(self, inner: Do, r: Request) -> bytes | int | Deferred:
         if len(self._recent) > _MAX_RECENT:
             self._older, self._recent = self._recent, {}
-        self._recent[r.node] = time.time_ns()
+        self._running[r.unique], reply = r.node, None
+        try:
+            reply = inner(r)
+            return reply
+        finally:
+            self._recent[r.node] = math.inf if isinstance(reply, Deferred) else time.time_ns()
+            self._running.pop(r.unique, None)  # a copy's writes have its ID
+
+    def _modify_names(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        self._named.append((time.time_ns(), bytes(r.body)))
         return inner(r)
 
-    def _modify_two(self, inner: Do, offset: int, r: Request) -> bytes | int | Deferred:
-        self._recent[p.U64.unpack_from(r.body, offset)[0]] = time.time_ns()
-        return self._modify(inner, r)
+    def _modify_second(self, inner: Do, offset: int, r: Request) -> bytes | int | Deferred:
+        self._recent[p.U64.unpack_from(r.body, offset)[0]] = math.inf
+        return inner(r)
+
+    def _changes_since(self, path: str, since_ns: int) -> int:
+        """Return the events that other programs may have caused between the guest's inotify_add_watch(2) and its registration."""
+        st, entries = os.stat(path), []
+        if is_directory := stat.S_ISDIR(st.st_mode):
+            with os.scandir(path) as listing:
+                for entry in listing:
+                    with contextlib.suppress(FileNotFoundError):
+                        if (its := entry.stat(follow_symlinks=False)).st_ctime_ns >= since_ns:
+                            entries.append((os.fsencode(entry.name), its))
+        # Read after the timestamps, so that the records cover each change that those show.
+        running = dict.fromkeys(list(self._running.values()), math.inf)
+        own = {node.key: at for number, at in (self._older | self._recent | running).items() if (node := self._nodes.by_id.get(number))}
+        named = list(self._named)
+        names = b"".join(body for at, body in named if at >= since_ns - 1_000_000_000)
+
+        def is_foreign(st: os.stat_result) -> bool:
+            return st.st_ctime_ns >= since_ns and st.st_ctime_ns > own.get((st.st_dev, st.st_ino), 0)
+
+        if not is_directory:
+            return _WRITES if is_foreign(st) and os.fsencode(os.path.basename(os.readlink(path))) + b"\0" not in names else 0
+        has_new_names = st.st_mtime_ns >= since_ns and st.st_ctime_ns >= since_ns
+        events = inotify.NAMES if has_new_names and is_foreign(st) else 0
+        if len(named) < _MAX_RECENT or named[0][0] < since_ns:
+            for name, its in entries:
+                if not stat.S_ISDIR(its.st_mode) and is_foreign(its) and name + b"\0" not in names:
+                    return events | _WRITES | (inotify.IN_CREATE | inotify.IN_MOVED_TO if has_new_names else 0)
+        return events
+
+    # -- the keeper's requests -----------------------------------------------------------------------------------------------------
+
+    def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        flags, _ = p.OPEN_IN.unpack_from(r.body)
+        if flags & REPLAY_FLAGS == REPLAY_FLAGS and self._may_replay(r):
+            node = self._nodes.get(r.node)
+            handle = self._open_files.add(OpenFile(os.dup(node.fd), r.node, p.ONLY_FLUSHED, r.pid, node.key))  # O_PATH allows nothing
+            node.handles += 1
+            return p.OPEN_OUT.pack(handle, p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH, 0)
+        return self._modify(inner, r) if flags & os.O_TRUNC else inner(r)
+
+    def _setattr(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        if self._may_replay(r):
+            valid, _, _, _, _, atime, mtime, _, atime_ns, mtime_ns, *_ = p.SETATTR_IN.unpack_from(r.body)
+            if ((atime, atime_ns) if valid & p.FATTR_ATIME else (mtime, mtime_ns)) == REPLAY_TIME:
+                return self._nodes.attributes(r.node)
+        return inner(r)
+
+    def _may_replay(self, r: Request) -> bool:
+        return r.uid == 0 and bool(self._paths)
 
     def _getxattr(self, inner: Do, r: Request) -> bytes | int | Deferred:
         name = p.name_at(r.body, p.XATTR_IN.size)
@@ -76,7 +170,7 @@ class WatchLayer:
                 node, mask, age_ms = map(int, name.removeprefix(WATCH).split(b"."))
             except ValueError:
                 raise OSError(errno.EINVAL, "not a watch") from None
-            self._register(node, mask & CHANGES, time.time_ns() - age_ms * 1_000_000)
+            self._register(node, mask & inotify.IN_ALL_EVENTS, time.time_ns() - age_ms * 1_000_000)
             return b""
 
     def _register(self, node: int, mask: int, since_ns: int) -> None:
@@ -87,44 +181,50 @@ class WatchLayer:
                 return
             self._watcher = self._watcher or fanotify.ChangeWatcher()
             self._watcher.add(path, mask, is_directory=is_directory)
-            self._watched[handles.of(fd, to_compare=True)], self._paths[node] = node, os.fsencode(os.readlink(path))
-            if missed := self._changes_since(path, max(since_ns, self._reported.get(node, 0))) & mask:
-                self._missed[node] |= missed
+            handle = handles.of(fd, to_compare=True)
+            self._watched[handle], self._paths[node] = node, os.fsencode(os.readlink(path))
+            before = self._masks.get((handle, node), 0)
+            self._masks[handle, node] = before | mask
+            if (new := mask & ~before) and (missed := self._changes_since(path, since_ns) & new):
+                self._note(0, node, b"", missed, is_exact=False)
         finally:
             os.close(fd)
 
-    def _changes_since(self, path: str, since_ns: int) -> int:
-        """Return the events that other programs may have caused between the guest's inotify_add_watch(2) and its registration."""
-        changed = (self._nodes.by_id.get(node) for node, at in (self._older | self._recent).items() if at >= since_ns)
-        own = {node.key for node in changed if node is not None}
-        st = os.stat(path)
-        if (st.st_dev, st.st_ino) in own:
-            return 0  # the timestamps cannot tell whether another program has changed it too
-        if not stat.S_ISDIR(st.st_mode):
-            return _WRITES if st.st_ctime_ns >= since_ns else 0
-        events = inotify.NAMES if st.st_mtime_ns >= since_ns and st.st_ctime_ns >= since_ns else 0
-        with os.scandir(path) as entries:
-            for entry in entries:
-                with contextlib.suppress(FileNotFoundError):
-                    st = entry.stat(follow_symlinks=False)
-                    if st.st_ctime_ns >= since_ns and not stat.S_ISDIR(st.st_mode) and (st.st_dev, st.st_ino) not in own:
-                        return events | _WRITES
-        return events
+    def _note(self, directory: int, file: int, name: bytes, mask: int, *, is_exact: bool) -> None:
+        key = directory, file, name, is_exact
+        self._missed[key] = self._missed.get(key, 0) | mask & inotify.IN_ALL_EVENTS
+
+    def _read_events(self) -> None:
+        unwatched: dict[bytes, int] = {}
+        for change in self._watcher.read() if self._watcher is not None else ():
+            directory, file = self._watched.get(change.directory, 0), self._watched.get(change.file, 0)
+            if change.mask & fanotify.FAN_Q_OVERFLOW:
+                for node in self._paths:
+                    self._note(0, node, b"", inotify.IN_ALL_EVENTS, is_exact=False)
+            elif change.is_own:
+                continue
+            elif not directory and not file:  # fanotify does not name the parent of a subdirectory
+                unwatched[change.file] = unwatched.get(change.file, 0) | change.mask
+            elif len(self._missed) < MAX_MISSED:
+                self._note(directory, file, change.name if directory else b"", change.mask, is_exact=True)
+            else:
+                for node in filter(None, (directory, file)):
+                    self._note(0, node, b"", change.mask, is_exact=False)
+        for node in self._paths if unwatched else ():
+            with contextlib.suppress(OSError), os.scandir(self._nodes.path(node)) as listing:  # not a directory, or gone
+                for entry in listing:
+                    if entry.is_dir(follow_symlinks=False) and (mask := unwatched.get(_handle(entry.path))):
+                        self._note(node, 0, os.fsencode(entry.name), mask, is_exact=True)
 
     def _take_missed(self, size: int) -> bytes:
-        for change in self._watcher.read() if self._watcher is not None else ():
-            if change.mask & fanotify.FAN_Q_OVERFLOW:
-                self._missed.update(dict.fromkeys(self._paths, CHANGES))
-            elif not change.is_own:
-                for handle in self._watched.keys() & change.handles:
-                    self._missed[self._watched[handle]] |= change.mask & CHANGES
+        self._read_events()
         if not self._missed:
             return b""
-        node, mask = next(iter(self._missed.items()))
-        if len(value := b"%d %d %s" % (node, mask, self._paths[node])) > size:
+        directory, file, name, is_exact = key = next(iter(self._missed))
+        value = Missed(directory, file, name, self._paths[directory or file], self._missed[key], is_exact).pack()
+        if len(value) > size:
             raise OSError(errno.ERANGE, "the buffer is too small")
-        del self._missed[node]
-        self._reported[node] = time.time_ns()
+        del self._missed[key]
         return value
 
     def close(self) -> None:
@@ -133,3 +233,15 @@ class WatchLayer:
             if self._watcher is not None:
                 self._watcher.close()
                 self._watcher = None
+
+
+def _handle(path: str) -> bytes:
+    """Return the handle that fanotify reports for ``path``; a value that matches none if the file is gone."""
+    try:
+        fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return b"gone"
+    try:
+        return handles.of(fd, to_compare=True)
+    finally:
+        os.close(fd)
