@@ -11,6 +11,7 @@ import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from inspect import unwrap
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Table
@@ -99,8 +100,8 @@ class CopyLayer:
     def _step(self, c: _Copy) -> None:
         """Copy up to :data:`STEP` bytes.  The end of the source ends the copy."""
         size = min(STEP, c.length - c.done)
-        # A layer that wraps WRITE, such as the undo log's, must see the data.
-        n = self._in_kernel(c, size) if c.in_kernel and self._o.table[p.WRITE] == self._o.write else None
+        # A layer that wraps WRITE, such as the undo log's, must see the data, unless it sets ``__wrapped__``.
+        n = self._in_kernel(c, size) if c.in_kernel and unwrap(self._o.table[p.WRITE]) == self._o.write else None
         if n is None:
             n = self._through_write(c, size)
         c.done += n

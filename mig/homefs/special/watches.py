@@ -15,7 +15,7 @@ import stat
 import threading
 import time
 from collections import deque
-from functools import partial
+from functools import partial, update_wrapper
 from typing import NamedTuple
 
 from mig.homefs import protocol as p
@@ -83,7 +83,8 @@ class WatchLayer:
 
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with handlers that answer the keeper, and that record the guest's own changes."""
-        table = table | {op: partial(self._modify, table[op]) for op in (*_ON_NODE, *_ON_NAMES, p.COPY_FILE_RANGE)}
+        changing = (*_ON_NODE, *_ON_NAMES, p.COPY_FILE_RANGE)
+        table = table | {op: update_wrapper(partial(self._modify, table[op]), table[op]) for op in changing}  # a copy may bypass WRITE
         table |= {op: partial(self._modify_names, table[op]) for op in _ON_NAMES}
         table |= {op: partial(self._modify_second, table[op], offset) for op, offset in _SECOND_NODE.items()}
         own = {p.GETXATTR: self._getxattr, p.OPEN: self._open, p.SETATTR: self._setattr}
