@@ -16,7 +16,7 @@ import socket
 import time
 from functools import partial
 
-from mig import wire
+from mig import paths, wire
 from mig.cell import agent_link
 from mig.cell.agent_link import AgentLink
 from mig.cell.cgroups import HomeCgroups, HostCgroups
@@ -61,6 +61,7 @@ from mig.model import NodeInfo
 from mig.network import cell as cells
 from mig.network import plain, socket_state, sockets
 from mig.network.internal import Internal
+from mig.semaphores.cell import CellSemaphores
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -80,6 +81,7 @@ class DestinationKeeper(KeeperBase):
         )  # fmt: skip
         self._prepared: PreparedCell | None = None
         self.proxies = Proxies(self.facts.externals, self.mode)
+        self.semaphores = CellSemaphores(self.proxies, self.tell_agent, self._report_lost)
         self._guest: Guest | None = None
         self.shared = SharedMemory()
         self.ipc = IpcPlaceholders()
@@ -188,6 +190,7 @@ class DestinationKeeper(KeeperBase):
         self.proxies.take_real_ends(ends.pid, ends.fds)
         if self.mode == "home":
             self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}
+            self.semaphores.take_real(ends.pid, ends.semaphores or [])
         self._home_cgroups = HomeCgroups(ends.cgroups)
         self.agreed = dataclasses.replace(
             self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
@@ -201,6 +204,9 @@ class DestinationKeeper(KeeperBase):
     async def _receive_guest(self) -> None:
         """Report the cell as prepared, restore the guest up to the barrier, and resume it when the source sends GO."""
         cell = self.prepared.cell
+        if self.mode == "remote" and self.facts.semaphores:
+            tmpfs = f"/proc/{cell.init_pid}/root{paths.CELL_SHM}"
+            cell.guest_cgroup = self.semaphores.make_placeholders(len(self.facts.semaphores), tmpfs, cell.guest_cgroup)
         self._lease = Lease(cell.guest_cgroup, self._clocks[0], lambda: self.held or self._frozen)
         shim = not layout.shim_problem()
         # The source may name arbitrary connections only if the cell has its own network namespace, whose traffic home filters.
@@ -238,7 +244,8 @@ class DestinationKeeper(KeeperBase):
             self._internal.note((local, remote) for protocol, local, remote in opened_paths.sockets(img) if protocol == "tcp" and remote[1])
             self._internal.pin()
         marks = await self._shared_positions(img) if self.facts.shared_files else {}
-        await cell.restore(alternatives, lazy=lazy, shared=self.shared.whole(head.shared), same_mapped=head.same_mapped)
+        shared = self.shared.whole(head.shared) | self.semaphores.for_restore()
+        await cell.restore(alternatives, lazy=lazy, shared=shared, same_mapped=head.same_mapped)
         self.shared.close()
         if self.prepared.files is not None:
             self.prepared.files.hold()
@@ -274,12 +281,13 @@ class DestinationKeeper(KeeperBase):
         await self.tell_agent(home.Accepted())  # before the guest can have side effects
         await reach(Fault.BEFORE_THAW)
         locks.take(self.guest.pids())
-        inside = self.settings.inner or locks.inner
+        inside = self.settings.inner or locks.inner or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
         await self.memory.push()
         await cell.released()
         if inside:
             locks.take_inside(self.guest.pids())
+            self.semaphores.trace()
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
         locks.close()
         self.lost_locks = locks.lost
@@ -411,6 +419,7 @@ class DestinationKeeper(KeeperBase):
 
     def close(self) -> None:
         """Release everything except the journal."""
+        self.semaphores.close()
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()

@@ -29,6 +29,7 @@ from mig.cpu.features import Abilities
 from mig.criu import images, pipe_data
 from mig.criu.credentials import Withheld
 from mig.criu.process_attrs import Settings
+from mig.criu.semaphores import NOT_SAVED
 from mig.deputy import release_locks, restart_syscalls
 from mig.errors import CannotMove, MoveFailed
 from mig.homefs.client import prefetch
@@ -48,6 +49,7 @@ from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
 from mig.network import internal, transient_states
 from mig.network import sockets as inet
+from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
 
 log = logging.getLogger(__name__)
@@ -68,6 +70,7 @@ class Host(Protocol):
     facts: ProcessFacts
     row: GuestState
     proxies: Proxies
+    semaphores: CellSemaphores
     positions: SharedOffsets | None
     services: Services
     settings: Settings
@@ -108,6 +111,7 @@ async def look(keeper: Host) -> ProcessFacts:
             homes_network=at_home or keeper.network.is_homes,
             other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
             orphans=keeper.guest.orphans,
+            semaphores=then.semaphores,
         )
         if not now.passing:
             break
@@ -116,11 +120,12 @@ async def look(keeper: Host) -> ProcessFacts:
     for e in now.externals:
         if (home := of_home.get(e.id)) is not None:
             e.shared, e.holders, e.x11 = home.shared, home.holders, home.x11
+            e.mirrored, e.two_way = home.mirrored, home.two_way
     pid, ppid = (then.pid, then.ppid) if keeper.guest.has_root else (now.pid, 1)
     return dataclasses.replace(
         now, pid=pid, start=then.start, boot=then.boot, hostname=then.hostname, ppid=ppid,
         device=keeper.prepared.device, shared_files=then.shared_files, cpu_s=keeper.guest.cpu_s(), uses=keeper.used(),
-        **keeper.withheld.whole(now),
+        semaphores=then.semaphores, **keeper.withheld.whole(now),
     )  # fmt: skip
 
 
@@ -156,6 +161,10 @@ class HostSource(SourceBase):
         """Return the guest's processes that the cell's init has adopted."""
         return self.guest.orphans()
 
+    def semaphore_keys(self) -> list[str]:
+        """Return the keys of the placeholders on a host, and of the real semaphores at home."""
+        return self.keeper.semaphores.keys()
+
     def guest_cpu_s(self) -> float:
         """Return the guest's CPU seconds on all nodes."""
         return self.guest.cpu_s()
@@ -174,6 +183,7 @@ class HostSource(SourceBase):
             case Step.PRECOPY:
                 await self.precopy()
             case Step.HOLD:
+                await self.keeper.semaphores.pause()
                 ports = self.listening()
                 hold = home.Hold(ports=ports, quiet=not self.inet)
                 held = await self.keeper.ask_agent(hold, home.Held)
@@ -194,6 +204,7 @@ class HostSource(SourceBase):
                 await all_of(self._dump(), self._let_finish())
             case Step.DRAIN:
                 # After the dump, which would refill the caches, and before the restore, which starts with the last image.
+                await self.keeper.semaphores.drain()
                 expire = self.keeper.ask_agent(self._expire(), home.Expired)
                 expired, self.rest = await all_of(expire, self.proxies.drain())
                 self.keeps, self._knows = expired.keeps, expired.knows and self.keeper.mode == "remote" and not self.store
@@ -235,6 +246,7 @@ class HostSource(SourceBase):
                 if self.kept:
                     await self.keeper.ask_agent(home.NamesBack(), home.NamesAreBack)
             case Step.HOLD:
+                self.keeper.semaphores.resume()
                 await self.keeper.tell_agent(home.Unhold())
             case Step.DUMP:
                 await self.undo_dump()
@@ -283,7 +295,9 @@ class HostSource(SourceBase):
         return why
 
     async def storage_obstacles(self, now: ProcessFacts) -> list[str]:
-        """Return the reasons why the guest's network sockets prevent storing it on disk."""
+        """Return the reasons why the guest's network sockets or semaphores prevent storing it on disk."""
+        if now.semaphores:
+            return [NOT_SAVED]
         if now.connected and (self.at_home or not HomesPart.from_map(self.request).keeps_sockets):
             return ["it has network sockets, which " + ("are home's own" if self.at_home else "the older version at its home cannot keep")]
         found = self._external_sockets() if now.connected else set()

@@ -38,7 +38,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import mount
 from mig.kernel import clocks, oom, priority
 from mig.kernel.cgroup import leave_unit
-from mig.messages import children, home, keeper_orders
+from mig.messages import children, home, keeper_orders, semaphores
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.migration import Failed, HomesPart, KeepersRequest
@@ -99,6 +99,7 @@ class Keeper(DestinationKeeper):
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
         self._tasks.spawn(lasting(self.children.run, 1.0))
         self._tasks.spawn(self._read_agent())
+        self._tasks.spawn(self.semaphores.run())
         self.memory.news()  # what was fetched before it ran
         self.watchers.start()
         self._tasks.spawn(self._guest_events())
@@ -113,6 +114,7 @@ class Keeper(DestinationKeeper):
             self._tasks.spawn(lasting(partial(WatchMonitor().run, self.guest, self.prepared.root, self.prepared.device, self.tell_agent)))
         await self.over.wait()
         self.services.close()
+        self.semaphores.close()
         self.prepared.end()
 
     async def _guest_events(self) -> None:
@@ -134,6 +136,8 @@ class Keeper(DestinationKeeper):
         if self.over.is_set() or self.holding:
             return  # the guest has moved on; only the frozen original has exited
         if status is not None:
+            if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
+                await self.semaphores.drain()
             await self.proxies.finish()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if left := self.ipc.created():
@@ -319,7 +323,9 @@ class Keeper(DestinationKeeper):
         self._home_cgroups.sentinel.forward(pid, sig, sender, deliver)
 
     async def _handle_agent_message(self, m: wire.Map) -> None:
-        match read(m, *home.FROM_AGENT, *children.FROM_AGENT):
+        match read(m, *home.FROM_AGENT, *children.FROM_AGENT, *semaphores.FROM_AGENT):
+            case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
+                self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender):
                 self._forward(self.facts.pid, sig, sender, lambda: self._signal(sig, sender, group=group))
             case home.Successor() as successor:

@@ -30,7 +30,7 @@ def external_names(pids: Iterable[int], keys: Sequence[str]) -> dict[str, int]:
     return names
 
 
-def mark(img_dir: str, names: Mapping[str, int], externals: Iterable[External]) -> None:
+def mark_shared(img_dir: str, names: Mapping[str, int], externals: Iterable[External]) -> None:
     """Patch a dump: number the semaphores with these external ``names``, and make two pipes of each that is used in both directions."""
     path = Path(img_dir) / "files.img"
     magic, entries = images.read_entries(path, layout.image("fdinfo").file_entry)

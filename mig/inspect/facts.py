@@ -16,14 +16,14 @@ from pathlib import Path
 from mig.channels.desktop import X11
 from mig.cpu import features, programs
 from mig.inspect import device_users, own_sockets, process, rights, sockets, sysv
-from mig.inspect.against.pipes import pipe_direction
+from mig.inspect.against.pipes import is_two_way, pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
 from mig.inspect.outside_holders import OutsideHolders, offset_matters
 from mig.inspect.reasons import cannot_move
-from mig.inspect.snapshot import Socket, TreeSnapshot
-from mig.kernel import libc, mounts, pidfd, procfs
-from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile
+from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
+from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
+from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile, twin_key
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -37,7 +37,7 @@ _PAUSE_S = 0.001
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
     asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
-    orphans: Callable[[], list[int]] = list,
+    orphans: Callable[[], list[int]] = list, semaphores: Collection[str] = (),
 ) -> ProcessFacts:  # fmt: skip
     """Return the facts of ``pid`` (in our PID namespace) and its descendants, including every reason against moving them.
 
@@ -52,12 +52,13 @@ def gather(
     * ``by_hand``: the user requested the move.
     * ``other_mounts``: IDs of mounts outside the tree's namespace on which it may have files open.
     * ``orphans`` returns the processes of a guest whose parents have exited. They and their descendants count as members of the tree.
+    * ``semaphores``: the keys of those that a guest has shared with processes at home since its first move.
 
     Raises ``ProcessLookupError`` if there is no such process.
     """
     for n in range(1 if frozen else _MAX_INSPECTIONS):
         time.sleep(n * _PAUSE_S)
-        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans)
+        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans, semaphores)
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -66,11 +67,12 @@ def gather(
 
 def _inspect(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
-    other_mounts: Collection[int], orphans: Callable[[], list[int]],
+    other_mounts: Collection[int], orphans: Callable[[], list[int]], semaphores: Collection[str],
 ) -> ProcessFacts:  # fmt: skip
     before = procfs.tree(pid, adopted := orphans())
     scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network)
     scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
+    scene = dataclasses.replace(scene, semaphores=_semaphores(scene, semaphores))
     outer, status = list(seen), list(seen.values())
     externals = _pipes(scene, known, {m.pid: p for p, m in zip(outer, scene.members, strict=True)})
     externals += _services(scene, known, len(externals))
@@ -106,6 +108,7 @@ def _inspect(
         shared_files=_shared_files(scene),
         privileges=[f"{m.comm} ({m.pid}): {what}" for m, r in zip(scene.members, each, strict=True) for what in rights.words(r)],
         terminals=count(scene),
+        semaphores=sorted(semaphore_files.key(*place) for place in scene.semaphores),
         uses="" if guest or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
@@ -157,6 +160,13 @@ def _scene(
     return TreeSnapshot(
         tree, around.held, around.same, around.mapped, ids, huge, own_sockets=own_sockets.declared(pid), asker=asker, sysv=objects
     ), outer  # fmt: skip
+
+
+def _semaphores(scene: TreeSnapshot, known: Collection[str]) -> frozenset[FileKey]:
+    """Return the semaphores that stay at home: those that the tree only maps and others use too, or for a guest the ``known`` ones."""
+    mapped = {(v.dev, v.ino) for m in scene.members for v in m.mappings if v.semaphore}
+    mapped -= {f.place for m in scene.members for f in m.files}
+    return frozenset(p for p in mapped if (semaphore_files.key(*p) in known if scene.guest else False))
 
 
 def _has_unowned_peer(scene: TreeSnapshot) -> bool:
@@ -218,22 +228,27 @@ def _pipes(scene: TreeSnapshot, known: dict[str, int], outer: dict[int, int]) ->
     A pipe whose other end is not found counts too: its holder may be in an outer PID namespace, and if there is none, the proxy passes
     on EOF or EPIPE.
     """
-    holders: dict[str, list[list[int]]] = {}
+    holders: dict[tuple[str, str], list[list[int]]] = {}
     for m in scene.members:
         for f in m.files:
             if f.target.startswith("pipe:"):
-                holders.setdefault(f.target, []).append([m.pid, f.fd])
+                own = "w" if f.flags & os.O_ACCMODE else "r"
+                direction = own if is_two_way(scene, f.target) else pipe_direction(scene, f.target)
+                holders.setdefault((f.target, direction), []).append([m.pid, f.fd])
     out: list[External] = []
-    for target, inside in holders.items():
-        if scene.guest and target not in known:
+    for (target, direction), inside in holders.items():
+        two_way = direction == "w" and is_two_way(scene, target)
+        key = twin_key(target) if two_way else target
+        if scene.guest and key not in known:
             continue
         others = scene.held.get(target, [])
-        direction = pipe_direction(scene, target)
         if direction == "rw":
             continue  # both ends are inside; those that others hold too are among the reasons
         shared = direction == "r" and any("r" in h.access for h in others)
         capacity = _capacity(outer[inside[0][0]], inside[0][1])
-        out.append(External(known.get(target, len(out)), "pipe", target, direction, inside, shared, alone=not others, capacity=capacity))
+        e = External(known.get(key, len(out)), "pipe", key, direction, inside, shared, alone=not others, capacity=capacity)
+        e.mirrored, e.two_way = direction == "r" and bool(scene.semaphores), two_way
+        out.append(e)
     return out
 
 

@@ -24,6 +24,7 @@ from mig.cpu.features import Abilities
 from mig.criu import build_ids, features, hide_memory, images, io_uring, layout, links, process_attrs, unix_ends, unlinked, vdso, warmup
 from mig.criu.dumper import Dumper
 from mig.criu.process_attrs import Setting, Settings
+from mig.criu.semaphores import NOT_SAVED, external_names, mark_shared
 from mig.deputy import restart_syscalls, short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
 from mig.faults import Fault, reach
@@ -42,7 +43,7 @@ from mig.migration import home_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import NEARBY, ORPHANS, SERVICES, Destination
+from mig.migration.peer import NEARBY, ORPHANS, SEMAPHORES, SERVICES, Destination
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.network import plain, socket_state, transient_states
@@ -88,6 +89,7 @@ class SourceBase:
         self._takes_calls = False
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
+        self._semaphore_names: dict[str, int] = {}
         self._renumbered = False
         self.minds_device = True
         """Whether a change of the device number of its files can matter to the guest. False for a guest that is only being stored."""
@@ -172,6 +174,11 @@ class SourceBase:
             if self.dest.restores < ORPHANS and self.orphans():
                 why = f"{self.dest.node.name} runs an older version, which cannot take a process whose parent has exited"
                 raise CannotMove(why, hint="update it, or take another node")
+            if self.facts.semaphores and request.get("store"):
+                raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be stored", reasons=[NOT_SAVED])
+            if self.dest.restores < SEMAPHORES and self.facts.semaphores:
+                why = f"{self.dest.node.name} runs an older version, which cannot share semaphores with processes at home"
+                raise CannotMove(why, hint="update it, or take another node")
             if self.dest.restores < NEARBY and (self.facts.loopback6 or any(e.x11 for e in self.facts.externals)):
                 why = f"{self.dest.node.name} runs an older version, which cannot carry connections by ::1 or to an X server"
                 raise CannotMove(why, hint="update it, or take another node")
@@ -195,6 +202,10 @@ class SourceBase:
     def orphans(self) -> list[int]:
         """Return the processes that move with the tree although their parents have exited. Only a guest has any."""
         return []
+
+    def semaphore_keys(self) -> list[str]:
+        """Return the keys of the files that the tree maps on this node for the semaphores that stay at home."""
+        return self.facts.semaphores
 
     def members(self) -> list[int]:
         """Return all processes that move, zombies included."""
@@ -284,7 +295,8 @@ class SourceBase:
             self._files = FileIdentities([*prefetch.opened(self.targets), *self._mapped])
         shared, orphans = self.shared.left_out(), [procfs.inner(p) for p in self.orphans()]
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
-        external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files]
+        self._semaphore_names = external_names(self.targets, self.semaphore_keys())
+        external = [*unix_ends.external(e.key for e in self.facts.externals), *self.external_files, *self._semaphore_names]
         dumping = self.dumper.dump(
             pid, freezer, memory=self.carrier.dump_options(), external=external,
             connected=bool(self.inet), shared=shared, plain=chosen if self.inet else None, orphans=orphans,
@@ -317,6 +329,8 @@ class SourceBase:
             chosen.set_result(places)
 
     async def _carry_files(self) -> None:
+        if self.facts.semaphores:
+            mark_shared(self.img, self._semaphore_names, self.facts.externals)
         if not self.at_home:
             unlinked.from_cell(self.img)
         self.names = images.carry_files(self.img, self._builds)
