@@ -135,6 +135,9 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Mark(number=number, directory=directory):
             server.mark(number, directory)
             return f.Marked()
+        case f.Replicate(directory=directory, uid=uid):
+            server.replicate(directory, uid)
+            return f.Replicating()
         case f.ForgetMarks(before=before):
             server.forget_marks(before)
             return f.MarksForgotten()

@@ -343,6 +343,15 @@ class CheckpointDir:
         files.sync(str(self.directory.parent))
         return sum(size for size, _ in sums.values()) + memory
 
+    def amend(self, number: int, state: State) -> None:
+        """Replace the state of a checkpoint that nobody uses yet, and accept the changes to its images.  Blocks."""
+        d = self.directory / str(number)
+        memory, st = int(_read(d / "sums").get(_MEMORY, 0)), d.stat()
+        (d / "sums").unlink()
+        d.rename(self.directory / f"{number}{UNFINISHED}")
+        self.finish(number, state, memory)
+        os.utime(d, ns=(st.st_atime_ns, st.st_mtime_ns))
+
     def abort(self, number: int) -> None:
         """Abort the unfinished checkpoint ``number``, keeping its memory for the next one to reuse."""
         d = self.directory / f"{number}{UNFINISHED}"

@@ -122,6 +122,12 @@ class Settings:
 
     def apply(self, pids: Iterable[int], *, at_home: bool, trusted: bool) -> None:
         """Set the attributes that can be set from outside, while the guest is frozen. ``trusted`` allows those that need root."""
+        pids = list(pids)
+        if at_home and (cpus := next((s.cpus for s in self.came or [] if s.tid == _LATER), None)):
+            for pid in pids:
+                with contextlib.suppress(OSError):  # it has exited; CPUs that are missing are reported below
+                    for tid in procfs.threads(pid):
+                        os.sched_setaffinity(tid, cpus)
         for s, _, tid in self._here(pids):
             try:
                 if s.io:
@@ -138,6 +144,13 @@ class Settings:
                     os.sched_setaffinity(tid, s.cpus)
             except OSError as e:  # an older kernel, or CPUs that are not there any more
                 log.warning("thread %d does not have all of its settings: %s", s.tid, e)
+
+    def confine(self, allowed: set[int], *, keep: bool) -> None:
+        """Bind all threads to the CPUs ``allowed`` at home. ``keep``: except those that are bound to some of them already."""
+        cpus = sorted(allowed) if allowed < set(range(os.cpu_count() or 1)) else []
+        self.came = [s for s in self.came or [] if s.tid != _LATER] + [Setting(_LATER, cpus=cpus)]
+        for s in self.came:
+            s.cpus = s.cpus if keep and s.cpus and set(s.cpus) <= allowed else cpus
 
     def starts(self) -> dict[int, int]:
         """Return the original start time of each process. See :mod:`mig.cell.namespaces.start_times`."""

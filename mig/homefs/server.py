@@ -44,6 +44,7 @@ from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.undo.rollback import rights
 from mig.homefs.undo.rollback.restore import Result
 from mig.homefs.undo.writer.log import UndoLog
+from mig.homefs.undo.writer.replica import Replica
 from mig.messages.file_server import Original
 from mig.model import HeldLock
 from mig.os_errors import failure, shortage
@@ -323,6 +324,17 @@ class HomeServer:
             raise MigError(f"the guest's changes to home's files cannot be logged in {directory}: {e.strerror}") from e
         self.descriptions.mark(number)
         self._note_changes(on=True)
+
+    def replicate(self, directory: str, uid: int) -> None:
+        """Replicate the undo log from the next mark on (:class:`mig.messages.file_server.Replicate`).  Raises :class:`MigError`."""
+        if (user := rights.of_guest(self.guest, self.groups)).uid != uid:
+            raise MigError(f"the guest's undo log cannot be replicated to {directory}: it has other rights than user {uid}")
+        try:
+            self.undo_log.replica = Replica(directory, user)
+        except FileNotFoundError:
+            log.warning("the undo log is not replicated: %s was removed", directory)
+        except OSError as e:
+            raise MigError(f"the guest's undo log cannot be replicated to {directory}: {e.strerror}") from e
 
     def forget_marks(self, before: int) -> None:
         """Discard the undo log older than the mark ``before``; a negative value turns logging off."""

@@ -334,6 +334,8 @@ class Export(Message, op="export checkpoint", by="a tool", answered=(Exported,))
     checkpoint: str = ""
     pid: int = 0
     """Without ``checkpoint``: the process of which a new one is taken."""
+    running: bool = False
+    """Whether the job runs on, and its files stay as they are. The caller rolls them back from the replica of the undo log."""
 
 
 @record(frozen=True, kw_only=True)
@@ -344,6 +346,8 @@ class Import(Message, op="import checkpoint", by="a tool", answered=(Exported,))
     """The caller's descriptor of one end of a socket pair, from which the checkpoint is read."""
     force: bool = False
     """Whether to accept it even if files that the job writes have changed."""
+    replica: str = ""
+    """The directory to which the resumed job's undo log is replicated."""
 
 
 @record(frozen=True, kw_only=True)
@@ -369,6 +373,8 @@ class Flags(Message, by="mosrun"):
     """With checkpoints: how many are kept, even after the job fails. 0 keeps two and removes them with the job."""
     queued: bool = False
     """With checkpoints: whether a batch queue restarts the job after a failure of its home, so that omdiscd must not."""
+    replica: str = ""
+    """With ``queued``: the user's directory to which the job's undo log is replicated."""
 
 
 class Placed(TypedDict):

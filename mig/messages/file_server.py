@@ -351,6 +351,21 @@ class NoteUse(Message, op="note use", by="the agent", answered=(UseNoted, Failed
 
 
 @record(frozen=True, kw_only=True)
+class Replicating(Message, op="replicating", by="the file server"):
+    """The file server replicates the undo log."""
+
+
+@record(frozen=True, kw_only=True)
+class Replicate(Message, op="replicate", by="the agent", answered=(Replicating, Failed)):
+    """Replicate the undo log from the next mark on, so that another node can roll the job's files back."""
+
+    directory: str
+    """A directory of the job's user on a shared file system."""
+    uid: int
+    """The user who has named the directory. The order is refused if the guest has other rights."""
+
+
+@record(frozen=True, kw_only=True)
 class MarksForgotten(Message, op="marks forgotten", by="the file server"):
     """The checkpoint marks have been discarded."""
 
@@ -425,5 +440,5 @@ class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals
 
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
-    LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals,
+    LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals, Replicate,
 )  # fmt: skip

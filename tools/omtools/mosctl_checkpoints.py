@@ -99,5 +99,7 @@ def _resume(a: argparse.Namespace) -> int:
     from pathlib import Path
 
     from omtools import mosctl_export
+    from omtools.mosbatch import job_directory
 
+    job_directory.recover_unless_running(Path(a.directory), force=a.force)
     return mosctl_export.resume(Path(a.directory), force=a.force).wait()

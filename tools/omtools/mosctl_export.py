@@ -23,19 +23,36 @@ from omtools.client import Client, Lost
 if TYPE_CHECKING:
     from mig.messages.control import Exported
 
-READY, RESUMED = "checkpoint", "checkpoint.resumed"
+READY, RESUMED, UNFINISHED = "checkpoint", "checkpoint.resumed", "checkpoint.new-"
 _WAIT_S = 86400.0
 _CHUNK = 1 << 20
 
 
 def export(job: int | str, directory: Path) -> Exported:
     """Stop ``job``, a PID or the name of a checkpoint, and move its checkpoint into ``directory``. Raises :class:`MigError`."""
+    with _reported(f"{directory} cannot take a checkpoint", "nothing was done"):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if (directory / READY).exists():
+            raise BadInput(f"{directory} holds a checkpoint already; nothing was done", hint="resume or remove that one first")
+    left = "if the job has stopped, its checkpoint is still on this node: see mosctl checkpoints"
+    done = _store(directory / READY, left, **({"pid": job} if isinstance(job, int) else {"checkpoint": job}))
+    with _reported(f"{directory / RESUMED} cannot be removed", "the new checkpoint is complete"):
+        (directory / RESUMED).unlink(missing_ok=True)
+    drop(done["checkpoint"])
+    return done
+
+
+def export_running(checkpoint: str, file: Path) -> None:
+    """Copy a ``checkpoint`` of a job that runs on to the new ``file``. Raises :class:`MigError`."""
+    _store(file, "the job runs on", checkpoint=checkpoint, running=True)
+
+
+def _store(file: Path, left: str, **request: Any) -> Exported:
+    """Create ``file`` atomically from an export ``request``. ``left`` says what becomes of the job after a failure."""
+    directory = file.parent
     with contextlib.ExitStack() as stack:
         with _reported(f"{directory} cannot take a checkpoint", "nothing was done"):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if (directory / READY).exists():
-                raise BadInput(f"{directory} holds a checkpoint already; nothing was done", hint="resume or remove that one first")
-            fd, name = tempfile.mkstemp(prefix=f"{READY}.new-", dir=directory)
+            fd, name = tempfile.mkstemp(prefix=UNFINISHED, dir=directory)
         stack.callback(os.close, fd)
         stack.callback(Path(name).unlink, missing_ok=True)
 
@@ -43,19 +60,19 @@ def export(job: int | str, directory: Path) -> Exported:
             while data := source.recv(_CHUNK):
                 write_all(fd, data)
 
-        left = "if the job has stopped, its checkpoint is still on this node: see mosctl checkpoints"
         with _reported(f"the checkpoint could not be written to {directory}", left):
-            done = _transfer("export checkpoint", store, **({"pid": job} if isinstance(job, int) else {"checkpoint": job}))
+            done = _transfer("export checkpoint", store, **request)
             os.fsync(fd)
-            os.link(name, directory / READY)  # unlike a rename, it fails if another export was faster
-            (directory / RESUMED).unlink(missing_ok=True)
-            _sync(directory)
-    drop(done["checkpoint"])
+            os.link(name, file)  # unlike a rename, it fails if another export was faster
+            sync(directory)
     return done
 
 
-def resume(directory: Path, *, force: bool = False) -> mosctl_recover.Restarted:
-    """Restart the job of ``directory`` as a child of this process. Raises :class:`MigError`, and then leaves the directory as it was."""
+def resume(directory: Path, *, force: bool = False, replica: str = "") -> mosctl_recover.Restarted:
+    """Restart the job of ``directory`` as a child of this process. Raises :class:`MigError`, and then leaves the directory as it was.
+
+    ``replica`` is the directory to which its undo log is replicated.
+    """
     with contextlib.ExitStack() as undo:
         with _reported(f"the checkpoint in {directory} cannot be read", "nothing was started"):
             if _claim(directory, force=force):
@@ -67,7 +84,7 @@ def resume(directory: Path, *, force: bool = False) -> mosctl_recover.Restarted:
                         while data := file.read(_CHUNK):
                             to.sendall(data)
 
-                name = _transfer("import checkpoint", load, force=force)["checkpoint"]
+                name = _transfer("import checkpoint", load, force=force, replica=replica)["checkpoint"]
         undo.callback(drop, name)
         try:
             job = mosctl_recover.start(name, force=force)
@@ -99,7 +116,7 @@ def _claim(directory: Path, *, force: bool) -> bool:
             reasons=["that run may still go on, or may have changed the job's files"],
             hint=f"if it has ended and the files are as at the checkpoint: mosctl resume --force {directory}; else remove the directory",
         ) from None
-    _sync(directory)
+    sync(directory)
     return True
 
 
@@ -131,7 +148,8 @@ def _reported(what: str, left: str) -> Iterator[None]:
         raise MigError(f"{what}: {getattr(e, 'strerror', '') or e}", hint=left) from e
 
 
-def _sync(directory: Path) -> None:
+def sync(directory: Path) -> None:
+    """Sync the entries of ``directory``."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

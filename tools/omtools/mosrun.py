@@ -78,7 +78,8 @@ class Options(NamedTuple):
     strict: bool = False
     guard: str = ""
     keep: int = 0
-    queued: bool = False
+    replica: str = ""
+    """For a job of a batch queue: the directory to which its undo log is replicated."""
     children: bool = False
 
     def flags(self) -> dict[str, Any]:
@@ -100,8 +101,8 @@ class Options(NamedTuple):
             f["guard"] = self.guard
         if self.keep:
             f["keep"] = self.keep
-        if self.queued:
-            f["queued"] = True
+        if self.replica:
+            f |= {"queued": True, "replica": self.replica}
         return f
 
     @property

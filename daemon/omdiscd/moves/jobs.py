@@ -35,7 +35,7 @@ _UNSAVED_S = 2.0
 class Job(Mapped):
     """A process that ``mosrun`` started, with its options.
 
-    ``nodes`` are the only nodes that it may run on (empty: any). ``save_s``, ``strict``, ``keep`` and ``queued`` are as in
+    ``nodes`` are the only nodes that it may run on (empty: any). ``save_s``, ``strict``, ``keep``, ``queued`` and ``replica`` are as in
     :class:`mig.messages.control.Flags`; ``guarded`` is a :class:`mig.guard.state.Guarded` as a map.
     """
 
@@ -53,13 +53,14 @@ class Job(Mapped):
     guarded: dict[str, Any] = field(default_factory=dict)
     keep: int = 0
     queued: bool = False
+    replica: str = ""
     children: bool = False
     """Whether the balancer moves only its descendants."""
 
     @property
     def flags(self) -> dict[str, Any]:
         """Return the placement options that are restored when the job is recovered from a checkpoint."""
-        return {name: getattr(self, name) for name in ("home", "locked", "placed", "quiet", "nodes", "queued")}
+        return {name: getattr(self, name) for name in ("home", "locked", "placed", "quiet", "nodes", "queued", "replica")}
 
 
 class Jobs:

@@ -24,7 +24,7 @@ from typing import TypeVar
 from mig import timeouts
 from mig.checkpoints import disk, home_files
 from mig.checkpoints.disk import About, CheckpointDir
-from mig.checkpoints.export import archive, checks, sealed
+from mig.checkpoints.export import archive, checks, confine, sealed
 from mig.errors import BadInput, CannotMove, MigError, NotPermitted
 from mig.inspect import rights
 from mig.kernel import libc, pidfd, procfs
@@ -62,6 +62,8 @@ class ExportOperations:
     async def export(self, call: Call) -> c.Exported:
         """Stop a job, roll its files back to a checkpoint, and send that to the caller. The local checkpoints stay."""
         m, key = call.read(c.Export), _keys()[0]
+        if m.running:
+            return await self._export_running(call, m, key)
         with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as to:
             name = m.checkpoint or (await self._checkpoints.save(call))["result"]["checkpoint"]
             async with self._checkpoints.results.busy(name.partition("/")[0]):
@@ -76,6 +78,18 @@ class ExportOperations:
                 except OSError as e:
                     raise failure(f"{what} could not be exported", e, f"it does not run; mosctl recover {kept.name} resumes it here") from e
         self._events.add("checkpoint", pid=about.pid, comm=about.comm, outcome="exported", reason=f"user {call.caller.uid} asked")
+        return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
+
+    async def _export_running(self, call: Call, m: c.Export, key: bytes) -> c.Exported:
+        """Send a checkpoint of a job that runs on."""
+        kept, number, about = find_own(call, m.checkpoint)
+        with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as to:
+            try:
+                await _in_own_thread(lambda: _write(kept, number, to, key))
+            except FileNotFoundError as e:
+                raise MigError(f"checkpoint {m.checkpoint} was dropped during its export", hint="choose a longer interval") from e
+            except OSError as e:
+                raise failure(f"checkpoint {m.checkpoint} could not be exported", e, "the job runs on") from e
         return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
 
     async def _stop(self, kept: CheckpointDir, number: int, about: About) -> None:
@@ -101,18 +115,24 @@ class ExportOperations:
                 shutil.rmtree(stale, ignore_errors=True)
         with self._transfers.held(call.caller.uid), _socket_of(call.caller, m.fd) as source, _incoming() as fresh:
             try:
-                number = await _in_own_thread(lambda: _receive(source, known, call.caller, fresh, force=m.force))
+                number = await _in_own_thread(lambda: _receive(source, known, call.caller, fresh, m))
             except OSError as e:
                 raise failure("the checkpoint could not be stored on this node", e, "nothing was started") from e
             about = fresh.about()
             who = ProcessId(about.pid, about.start, about.boot)
             kept = CheckpointDir.of(who)
             async with self._checkpoints.results.busy(kept.name):
-                if kept.directory.exists() and (kept.about().uid != about.uid or not kept.about().failed):
+                if kept.directory.exists() and not _is_replaced_by(kept.about(), about):
                     raise CannotMove(f"this node has another job named {kept.name}; nothing was started")
-                await asyncio.to_thread(kept.forget)  # left by an earlier attempt
+                await asyncio.to_thread(kept.forget)  # left by an earlier attempt, or by a crash of this node
                 fresh.directory.rename(kept.directory)
         return {"checkpoint": f"{kept.name}/{number}", "pid": about.pid, "comm": about.comm}
+
+
+def _is_replaced_by(local: About, imported: About) -> bool:
+    """Return whether an import may replace this node's checkpoints of the same job, because they wait only for their user."""
+    is_stopped = bool(local.flags.get("queued")) and not _runs(ProcessId(local.pid, local.start, local.boot))
+    return local.uid == imported.uid and (local.failed or is_stopped)
 
 
 def _runs(who: ProcessId) -> bool:
@@ -130,25 +150,30 @@ def _send(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> No
         raise CannotMove(refused, reasons=["the checkpoint is of version 0.1, which has no list of the job's files"])
     if conflicts := home_files.put_back(kept, number).conflicts:
         raise CannotMove(refused, reasons=conflicts)
-    os.sync()  # the next node reads these files from their server
+    _write(kept, number, to, key)
+
+
+def _write(kept: CheckpointDir, number: int, to: socket.socket, key: bytes) -> None:
+    os.sync()  # the next node reads the job's files from their server
     with to.makefile("wb") as stream:
         sealed.write(stream, key, archive.pack(kept, number))
 
 
-def _receive(source: socket.socket, known: list[bytes], caller: Caller, into: CheckpointDir, *, force: bool) -> int:
+def _receive(source: socket.socket, known: list[bytes], caller: Caller, into: CheckpointDir, m: c.Import) -> int:
     """Verify and store the caller's stream, and return the checkpoint's number."""
     status = procfs.status(caller.pid)
     with source.makefile("rb") as stream:
         records = sealed.read(stream, known)
-        about = archive.description(head := next(records, {}))
+        about = archive.description(head := next(records, {}), m.replica)
         if not _JOB.fullmatch(f"{about.pid}-{about.start}-{about.boot[:8]}"):
             raise sealed.damaged("its job has no valid name")
         _permit(checks.against_caller(about, caller.uid, caller.gid, status.groups))
-        number = archive.unpack(head, records, into)
+        number = archive.unpack(head, records, into, about)
     _permit(checks.against_processes(about, into.facts(number), rights.of(caller.pid, status)))
-    if not force and (reasons := checks.changed_outputs(into.state(number), home_files.user_of(into))):
+    if not m.force and (reasons := checks.changed_outputs(into.state(number), home_files.user_of(into))):
         hint = "put them back as they were, or go on with them as they are now: mosctl resume --force"
         raise CannotMove("files that it writes are not as they were at its checkpoint", reasons=reasons, hint=hint)
+    confine.confine(into, number, caller.pid, is_queued=bool(m.replica))
     return number
 
 

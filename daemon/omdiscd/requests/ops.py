@@ -163,11 +163,11 @@ class Operations:
         job = Job(
             s.pid, procfs.stat(s.pid).start, s.uids[0], s.comm, home=flags.home, locked=flags.locked, quiet=flags.quiet, nodes=names,
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
-            keep=max(0, flags.keep), queued=flags.queued, children=flags.children,
+            keep=max(0, flags.keep), queued=flags.queued, replica=flags.replica, children=flags.children,
         )  # fmt: skip
         if flags.guard:
             job.guarded = await self._request_guard(s, flags.guard)
-        elif job.save_s and self.config.checkpoint_on:
+        elif job.save_s and self.config.checkpoint_on and not job.queued:  # else the guard and the queue would both restart it
             job.guarded = await self._first_guard(s)
         if flags.own_sockets:
             own_sockets.declare(s.pid)

@@ -100,6 +100,10 @@ class Checkpoints:
         if order.save_s:
             self.every, self.strict = order.save_s, bool(order.strict)
             self._set_keep(order.keep or 0)
+        if (replica := self._flags.get("replica")) and order.frozen and not self._opened and not self._guest.life.epoch:
+            self.kept.open(about := self._about())
+            self._opened = True
+            self._resources.replicate_undo_log(replica, about.uid, start_in=str(self.kept.undo))
 
     def _set_keep(self, count: int) -> None:
         self._keep = count
@@ -382,6 +386,8 @@ class Checkpoints:
         self.number = self._restarted_from = self.kept.adopt(old, number, about)
         self.files.on_adopted()
         self._resources.set_root(about.root)
+        if replica := about.flags.get("replica"):
+            self._resources.replicate_undo_log(replica, about.uid)
         if about.guarded:
             self.guarded = Guarded.from_map(about.guarded)
             self._resources.log_accesses(str(self.kept.directory / USED))

@@ -48,6 +48,7 @@ class Resources:
         self.clock_offset: clocks.Pair = (0, 0)
         """Nanoseconds by which the guest's clocks are ahead of ours (:mod:`mig.agent.clocks`)."""
         self._is_tracked = False
+        self._replication: list[f.Replicate | f.Mark] = []
         self._files: FileServerLink | None = None
         self._kept = 0
         self._tasks = Tasks()
@@ -69,6 +70,13 @@ class Resources:
     def track_files(self) -> None:
         """Have the file server track the guest's files for its checkpoints from the start.  Call before :meth:`open`."""
         self._is_tracked = True
+
+    def replicate_undo_log(self, directory: str, uid: int, *, start_in: str = "") -> None:
+        """Have the undo log replicated to ``directory`` of user ``uid``.  Call before :meth:`open`.
+
+        ``start_in``: log in that directory from the guest's start on, as mark 0.
+        """
+        self._replication = [f.Replicate(directory=directory, uid=uid), *([f.Mark(number=0, directory=start_in)] if start_in else [])]
 
     def set_deputy(self, pid: int) -> None:
         """Act for this process at home from now on."""
@@ -104,6 +112,10 @@ class Resources:
             await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
             await self.files.ask(f.NoteUse(file=self.used), f.UseNoted)
+        if self._replication:
+            await self.files.ask(self._replication[0], f.Replicating)
+        if self._replication[1:]:
+            await self.files.ask(self._replication.pop(), f.Marked)
 
     async def restart_file_server(self) -> None:
         """Replace the file server if it was killed. The new one has no locks, checkpoint marks or mounts."""

@@ -2,7 +2,7 @@
 
 The first record has the job's description (``about``), the checkpoint's ``number`` and the total of data ``bytes``. Each further record is
 a piece of a file: its ``name`` and ``size``, and the ``data`` at offset ``at``. Holes are omitted. There is no undo log, because the job's
-files are rolled back to the checkpoint before it is exported.
+files are rolled back to the checkpoint before it is imported.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 from mig.checkpoints.disk import About, CheckpointDir
 from mig.checkpoints.export.sealed import CHUNK, damaged
 from mig.checkpoints.files import COPIES
+from mig.checkpoints.files.entry import Entry
 from mig.homefs.undo.writer.generation import Generation
 from mig.kernel.fullio import pread_all, pwrite_all
 from mig.migration import workdir
@@ -27,8 +28,9 @@ _NAME = re.compile(rf"\d+/(state|sums|(img|memory)/\w[\w.-]*)|{COPIES}/[0-9a-f]+
 
 
 def pack(kept: CheckpointDir, number: int) -> Records:
-    """Yield the records of the checkpoint ``number``. Blocks; raises ``OSError``."""
-    files = sorted(f for d in (str(number), COPIES) for f in (kept.directory / d).rglob("*") if f.is_file())
+    """Yield the records of the checkpoint ``number``. Blocks; raises ``OSError``, also if a running job drops the checkpoint."""
+    copies = {kept.directory / COPIES / Entry.from_map(m).digest.hex() for m in kept.state(number).files or ()}
+    files = sorted(f for f in (*(kept.directory / str(number)).rglob("*"), *copies) if f.is_file())
     pieces = {f: list(_pieces(f)) for f in files if _NAME.fullmatch(str(f.relative_to(kept.directory)))}
     yield {"about": dataclasses.asdict(kept.about()), "number": number, "bytes": sum(n for found in pieces.values() for _, n in found)}
     for path, found in pieces.items():
@@ -36,6 +38,7 @@ def pack(kept: CheckpointDir, number: int) -> Records:
             what = {"name": str(path.relative_to(kept.directory)), "size": os.fstat(f.fileno()).st_size}
             for at, size in found or [(0, 0)]:
                 yield what | {"at": at, "data": pread_all(f.fileno(), size, at)}
+    (kept.directory / str(number) / "sums").stat()  # a later checkpoint renames this directory before it reuses the memory
 
 
 def _pieces(path: Path) -> Iterator[tuple[int, int]]:
@@ -53,21 +56,22 @@ def _pieces(path: Path) -> Iterator[tuple[int, int]]:
             yield from ((at, min(CHUNK, end - at)) for at in range(start, end, CHUNK))
 
 
-def description(head: dict[str, Any]) -> About:
+def description(head: dict[str, Any], replica: str = "") -> About:
     """Return the job's description from the first record, without what applies only to the node that wrote it.
 
-    The job counts as failed, so that omdiscd never starts it by itself.
+    The job counts as failed, so that omdiscd never starts it by itself. Its undo log will be replicated to ``replica``.
     """
-    return dataclasses.replace(About.from_map(head["about"]), guarded={}, root="", placement={}, agent=[], failed=True)
+    about = About.from_map(head["about"])
+    return dataclasses.replace(about, guarded={}, root="", placement={}, agent=[], failed=True, flags=about.flags | {"replica": replica})
 
 
-def unpack(head: dict[str, Any], records: Records, into: CheckpointDir) -> int:
+def unpack(head: dict[str, Any], records: Records, into: CheckpointDir, about: About) -> int:
     """Create the checkpoint of the first record ``head`` and the following ``records``, verify it, and return its number.
 
     Blocks; raises :class:`MigError` or ``OSError``.
     """
     number, left = int(head["number"]), int(head["bytes"])
-    into.open(description(head))
+    into.open(about)
     workdir.room_on_disk(into.directory, left)
     for r in records:
         left -= len(r["data"])

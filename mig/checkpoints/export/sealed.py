@@ -63,6 +63,8 @@ def read(source: BinaryIO, known: list[bytes]) -> Iterator[dict[str, Any]]:
         except CryptoError:
             raise damaged("it was damaged or modified") from None
         if tag == _FINAL:
+            if source.read(1):
+                raise damaged("it was damaged or modified")
             return
         yield wire.unpack(plain)
 

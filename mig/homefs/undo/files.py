@@ -77,7 +77,7 @@ def keep(fd: int, path: str) -> bool:
             with rights.permitted((fd, os.R_OK)):  # the copy may come back as the user's own
                 held.callback(os.close, fd := os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
         with syscalls.as_root():
-            _copy(fd, None, os.fsencode(path))
+            copy(fd, None, os.fsencode(path))
     return False
 
 
@@ -92,7 +92,7 @@ def _link(fd: int, directory: int, name: bytes) -> None:
     os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory, follow_symlinks=True)  # without a descriptor Python would not follow
 
 
-def _copy(source: int, directory: int | None, name: bytes) -> None:
+def copy(source: int, directory: int | None, name: bytes) -> None:
     """Copy a file's contents, symlink target or special file, without attributes.  ``source`` must be readable if it is a regular file."""
     st = os.stat(source)
     if stat.S_ISLNK(st.st_mode):
@@ -140,7 +140,7 @@ def bring_back(kept: str, key: r.Key, directory: int, name: bytes) -> None:
             with syscalls.as_root():
                 held.callback(os.close, fd := os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC))
         with rights.permitted((directory, os.W_OK | os.X_OK)):
-            _copy(fd, directory, name)
+            copy(fd, directory, name)
 
 
 def old_bytes(piece: r.Old, start: int, end: int, data: int) -> bytes:

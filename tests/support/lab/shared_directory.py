@@ -22,11 +22,16 @@ if libc.syscall(MOVE_MOUNT, tree, b"", AT_FDCWD, target, MOVE_MOUNT_F_EMPTY_PATH
 """
 
 
-def share(lab: Any, directory: Path) -> Path:
-    """Create ``directory`` for user 1000, and mount it at :data:`SHARED` in every node until that node goes down."""
-    directory.mkdir()
+def share(lab: Any, directory: Path, *nodes: str) -> Path:
+    """Create ``directory`` for user 1000, and mount it at :data:`SHARED` in ``nodes``, or all, until that node goes down."""
+    directory.mkdir(exist_ok=True)
     os.chown(directory, 1000, 1000)
-    for node in lab.lab.nodes:
+    for node in map(lab.lab.node, nodes) if nodes else lab.lab.nodes:
         namespace = f"/proc/{lab.lab.pid_file(node).read_text().strip()}/ns/mnt"
         subprocess.run([sys.executable, "-S", "-c", _BIND, directory, namespace, SHARED], check=True)
     return directory
+
+
+def periodic(directory: Path) -> int:
+    """Return the number of the last periodic checkpoint in a directory of ``mosbatch run``, or 0."""
+    return max((int(file.name.rpartition("-")[2]) for file in directory.glob("run-*/checkpoint-*")), default=0)

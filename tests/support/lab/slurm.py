@@ -56,7 +56,7 @@ class Slurm:
     """A running cluster. ``shared`` is the machine's path of the directory in which jobs start; ``more`` is added to slurm.conf."""
 
     def __init__(self, lab: Any, directory: Path, more: str = "") -> None:
-        assert UNPACKED.is_dir(), "run: sh tools/omdev/setup/bootstrap.sh test thorough"
+        assert UNPACKED.is_dir(), "run: sh tools/omdev/setup/bootstrap.sh test"
         self.lab, self.shared = lab, share(lab, directory)
         key = os.urandom(128)
         for node in ("n1", "n2", "n3"):

@@ -36,7 +36,7 @@ TREES = (
     ),
     Tree("prometheus", ("prometheus",), ("prometheus", "promtool"), "the tests of metrics", "thorough"),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
-    *(Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm", group) for group in ("thorough", "soak")),
+    Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm"),
     Tree(
         "servers", ("nginx", "postgresql", "python3-psycopg2", "rsync", "curl", "wget", "openmpi-bin", "python3-mpi4py"), (),
         "the tests of real servers and clients", "soak",

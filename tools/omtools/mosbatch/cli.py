@@ -17,8 +17,8 @@ DESCRIPTION = """Connect the pool with a batch queue.
 
 Without arguments it is Slurm's Prolog and Epilog, or HTCondor's hook before a job. Guests leave the node before a job, and may \
 return after the last one."""
-RUN = """Start CMD, or resume it if DIR holds its checkpoint. On SIGUSR1 or SIGTERM, stop it and move a checkpoint into DIR. After \
-SIGUSR1, a Slurm job requeues itself."""
+RUN = """Start CMD, or resume it if DIR holds its checkpoint, also after a crash. On SIGUSR1 or SIGTERM, stop it and move a checkpoint \
+into DIR. After SIGUSR1, a Slurm job requeues itself."""
 EXIT_CODES = """exit status:
   0 done (a hook never fails a job)   2 bad input   3 cannot be done   4 failed   6 not permitted   7 no omdiscd answers on this machine
   run: that of CMD, or 85 if it was stopped and its checkpoint is in DIR"""
@@ -30,8 +30,8 @@ def parser() -> argparse.ArgumentParser:
     verbs = p.add_subparsers(dest="verb", metavar="VERB")
     p.set_defaults(run=lambda a: hooks.condor(a.verb))
     verbs.add_parser(hooks.CONDOR_ENDINGS[0], aliases=hooks.CONDOR_ENDINGS[1:], help="HTCondor's hook after a job that has ended so")
-    run = verbs.add_parser("run", help="run a job that outlives its time limit and preemption", description=RUN)
-    run.add_argument("-A", metavar="MINUTES", dest="every", default="10", help="take a local checkpoint this often (30s, 1h; default: 10)")
+    run = verbs.add_parser("run", help="run a job that outlives its time limit, preemption and its node", description=RUN)
+    run.add_argument("-A", metavar="MINUTES", dest="every", default="10", help="take a checkpoint this often (30s, 1h; default: 10)")
     run.add_argument("--output", metavar="FILE", help="the job's standard output and error (default: DIR/output)")
     run.add_argument("directory", metavar="DIR", help="this job's own directory, on a file system that all nodes share")
     run.add_argument("command", metavar="CMD", nargs="...", help="the command and its arguments")

@@ -28,7 +28,7 @@ from mig.homefs.undo.rollback.rights import ROOT, User, acting_as
 from mig.homefs.undo.rollback.steps import ConcurrentWrite, Rollback
 from mig.homefs.undo.rollback.tree import Tree
 from mig.homefs.undo.writer import durable
-from mig.homefs.undo.writer.generation import Generation, check, directory_of, numbers_in, read_seen, read_sums, remove_generation
+from mig.homefs.undo.writer.generation import Generation, check, directory_of, kept_as, numbers_in, read_seen, read_sums, remove_generation
 from mig.kernel import syscalls
 
 log = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ def undo(
         held.callback((tree := Tree(root)).close)
         data = functools.cache(functools.partial(_data, directory, held))
         if begun is None:
-            history, why = _read(directory, numbers, user, tree.key)
+            history, why = read_history(directory, numbers, user, tree.key)
             if found := why or _check(directory, ConflictCheck(directory, history, tree, data, booted=booted), user):
                 return Result(found)
             if found := _split(directory, numbers, history, user):
@@ -78,7 +78,7 @@ def undo(
         held.callback((steps := Progress(directory, to)).close)
         if steps.steps != progress.FINISHED:
             if begun is not None:
-                history, _ = _read(directory, numbers, user, None)
+                history, _ = read_history(directory, numbers, user, None)
             checked, stopped = progress.checked(directory)
             if stopped:
                 return Result([stopped])
@@ -131,7 +131,7 @@ def _damaged(directory: str, numbers: list[int]) -> list[str]:
     return []
 
 
-def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> tuple[History, list[str]]:
+def read_history(directory: str, numbers: list[int], user: User, look: Look | None) -> tuple[History, list[str]]:
     """Return the history of the generations ``numbers``, and any reasons why they cannot be undone.  ``look``: see :meth:`History.add`."""
     earlier, devices = progress.undone(directory), Devices()
     history, why = History(os.fsencode(directory), [u.when for u in earlier]), list[str]()
@@ -155,18 +155,20 @@ def _read(directory: str, numbers: list[int], user: User, look: Look | None) -> 
 
 
 def _split(directory: str, numbers: list[int], history: History, user: User) -> list[str]:
-    """Return a conflict for each deleted file that would be split from another hard link, because the log is on another disk and has
-    only a copy.
+    """Return a conflict for each deleted file that would be split from another hard link, because the log has only a copy: it is on
+    another disk, or a replica.
     """
-    device, copied = os.stat(directory).st_dev, set[Key]()
+    copied = set[Key]()
     for step in history.steps:
         if isinstance(step.record, (r.Remove, r.Rename)) and step.record.kept:
             key = step.record.key if isinstance(step.record, r.Remove) else step.record.replaced
-            copied |= {key} if key and key[0] != device else set()
+            with contextlib.suppress(FileNotFoundError):  # the conflict check has reported it, if it matters
+                st = os.lstat(kept_as(directory, step.generation, step.record.kept))
+                copied |= {key} if key and key != (st.st_dev, st.st_ino) else set()
     if not copied:
         return []
     links = {s.record.key: s.record for s in reversed(history.steps) if isinstance(s.record, r.Found) and not s.refused}
-    before, _ = _read(directory, numbers, user, None)
+    before, _ = read_history(directory, numbers, user, None)
     for step in reversed(before.steps):
         before.revert(step)
     known = Counter(before.names.values())

@@ -107,6 +107,11 @@ class Generation:
         return self._end
 
     @property
+    def slots(self) -> int:
+        """The number of slots in use, including slot 0."""
+        return self._next
+
+    @property
     def in_order(self) -> bool:
         """Whether :attr:`ordered` can be relied on right now."""
         return self._loose <= self.synced

@@ -30,6 +30,7 @@ from mig.homefs.undo.rollback.rights import ROOT, User
 from mig.homefs.undo.writer import copy_on_write, durable
 from mig.homefs.undo.writer.generation import Generation, clear_generation, kept_as, numbers_in, remove_generation
 from mig.homefs.undo.writer.other_writers import WriterWatch
+from mig.homefs.undo.writer.replica import Replica
 from mig.homefs.undo.writer.touched import Checksum, File, state
 from mig.kernel import openers, syscalls
 
@@ -49,6 +50,7 @@ class UndoLog:
         self.hidden = hidden
         self.directory = ""
         self.retained = retained_dirs.RetainedDirs()
+        self.replica: Replica | None = None
         self._root = root
         self._writers: WriterWatch | None = None
         self._remote: dict[int, bool | None] = {}
@@ -94,6 +96,8 @@ class UndoLog:
         if self._generation is None:
             self.retained = retained_dirs.RetainedDirs(directory, user)
         fresh = Generation(directory, number, self._generation)
+        if self.replica is not None:
+            self.replica.begin(fresh, directory)
         if self._generation is not None:
             self._over.append(self._generation)
         self.directory, self.files = directory, {}
@@ -109,6 +113,8 @@ class UndoLog:
 
     def off(self) -> None:
         """Stop logging and empty the log's directory."""
+        if self.replica is not None:
+            self.replica.invalidate()
         self._syncer.invalidate()
         if self._generation is not None:
             self._over.append(self._generation)
@@ -128,6 +134,8 @@ class UndoLog:
         self._end.set()
         if self._settler is not None:
             self._settler.join()
+        if self.replica is not None:
+            self.replica.close()
         self._stop_watching()
 
     def _stop_watching(self) -> None:
@@ -139,6 +147,8 @@ class UndoLog:
         while not self._end.wait(SETTLE_S):
             with self._settling:
                 self._close_over()
+                if self.replica is not None:
+                    self.replica.tick()
                 changed, self._changed = self._changed, False
                 if changed and (noting := self._active) is not None:
                     try:
@@ -159,6 +169,8 @@ class UndoLog:
         self.directory = self.directory or (os.path.realpath(directory) if directory else "")
         if not self.directory:
             return Result(["nothing was noted"])
+        if self.replica is not None and (why := self.replica.prepare_rollback()):
+            return Result([why])
         self._syncer.invalidate()
         with self._settling:
             durable.forget(self.directory)
@@ -197,6 +209,8 @@ class UndoLog:
     def abandon(self, why: str) -> None:
         """Abandon the current generation.  Neither it nor earlier ones can be undone now, so their disk space is freed."""
         with self._lock:
+            if self.replica is not None:
+                self.replica.invalidate()
             noting, self._active, self.files = self._active, None, {}
             if noting is None:
                 return
@@ -213,8 +227,10 @@ class UndoLog:
     def touch(self, key: Key, fd: int, *, writes: bool = False) -> File | None:
         """Log a file's attributes unless this generation has them, and return its state; None if the file is not logged.
 
-        ``writes``: the guest has ``fd`` open for writing.
+        ``writes``: the guest has ``fd`` open for writing.  Raises ``OSError`` if the guest is fenced (:mod:`.replica`).
         """
+        if self.replica is not None:
+            self.replica.permit()
         known = self.files.get(key)
         if (known is not None and known.found is None) or self._active is None:
             return known
@@ -333,8 +349,12 @@ class UndoLog:
                 noting.sync_to(needed)
             except OSError as e:
                 self.failed(e)
+        if self.replica is not None:
+            self.replica.sync()
         with file.lock:
             if not file.changing:
+                if self.replica is not None and noting is not None and self.replica.is_resized(file, fd):
+                    self._others(noting, file)
                 if not exclusive or exclusive != file.exclusive_generation:
                     self._look_for_others(file, fd)
                     file.exclusive_generation = exclusive
