@@ -21,6 +21,9 @@ EXIT_CODES = """exit status:
 Column = tuple[str, str, Callable[[Any], str]]
 """A table column: its header, its alignment (``<`` or ``>``), and a function that gives a row's text."""
 
+_NEWER_OPTIONS = ("--for",)
+"""Options that begin like an older one of the same command. Scripts may abbreviate the older one."""
+
 
 def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.ArgumentParser:
     """Create an argument parser with --version, and with the exit codes ``status`` at the end of its help. Wrong usage exits with 2."""
@@ -43,6 +46,11 @@ def parser(prog: str, description: str, status: str = EXIT_CODES) -> argparse.Ar
     class Parser(argparse.ArgumentParser):
         def error(self, message: str) -> NoReturn:
             super().error(escaping.shown(_shorter(message)))
+
+        def _get_option_tuples(self, option_string: str) -> Any:
+            """Resolve an ambiguous abbreviation to the option that it meant before a newer one was added."""
+            found = super()._get_option_tuples(option_string)
+            return [match for match in found if match[1] not in _NEWER_OPTIONS] or found
 
         def _match_arguments_partial(self, actions: Sequence[argparse.Action], arg_strings_pattern: str) -> list[int]:
             """Let an optional positional argument follow an option.  Python 3.11 takes it as absent at the first option ("O")."""
