@@ -240,6 +240,8 @@ class ChildDeputies:
         except (TimeoutError, ProcessLookupError):
             raise
         except OSError as e:
+            if is_dying(beside):  # its group was killed
+                return None
             log.warning("the deputy %d cannot create one for process %d: %s", beside, p.pid, e)
             await self._monitor_group(p)
             made = await spawn.by_agent(beside, request)
@@ -256,6 +258,8 @@ class ChildDeputies:
             except (TimeoutError, ProcessLookupError):
                 raise
             except OSError as e:
+                if is_dying(root.deputy.pid):
+                    return False
                 self._owner.report(f"signals to its process group do not reach its children: {e}; signal each by its PID")
         return True
 
