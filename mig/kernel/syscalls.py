@@ -14,7 +14,7 @@ from ctypes import c_char_p, c_int, c_int64, c_long, c_uint, c_uint64, c_void_p
 from typing import NoReturn
 
 NR_getdents64, NR_setgroups, NR_setfsuid, NR_setfsgid, NR_capset = 217, 116, 122, 123, 126
-NR_tgkill, NR_faccessat2, NR_openat2 = 234, 439, 437
+NR_tgkill, NR_faccessat2, NR_openat2, NR_execveat = 234, 439, 437, 322
 CAPS_OF_FILES = 1 << 0 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4
 """The capabilities that setfsuid drops and restores: CHOWN, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER and FSETID."""
 CAPS_OF_IDS = 1 << 6 | 1 << 7
@@ -53,6 +53,13 @@ _libc.fcntl.argtypes = [c_int, c_int, c_void_p]
 def _fail() -> NoReturn:
     e = ctypes.get_errno()
     raise OSError(e, os.strerror(e))
+
+
+def execveat(directory: int, name: str, argv: list[str]) -> NoReturn:
+    """Execute the program ``name`` in ``directory`` with an empty environment."""
+    words, environment = (c_char_p * (len(argv) + 1))(*map(os.fsencode, argv)), (c_char_p * 1)()
+    _libc.syscall(c_long(NR_execveat), c_long(directory), os.fsencode(name), words, environment, c_long(0))
+    _fail()
 
 
 def setfsuid(uid: int) -> int:

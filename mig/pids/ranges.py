@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from enum import Enum, auto
 from typing import NamedTuple
 
 FIRST_PID = 300
@@ -102,25 +101,3 @@ def steer_home(cursor: int, reserved: Sequence[PidRange], pid_max: int) -> int:
         if room > most:
             best, most = end, room
     return best
-
-
-class CellAction(Enum):
-    """What a cell does about its cursor."""
-
-    NONE = auto()
-    RENEW = auto()
-    """Ask home for the next range."""
-    REWIND = auto()
-    """Restart at the beginning of the range, because the next one is late. The kernel skips PIDs that are in use."""
-    OVERRUN = auto()
-    """Rewind, and report that PIDs outside the range were allocated."""
-
-
-def steer_cell(cursor: int, previous: int, own: PidRange) -> CellAction:
-    """Decide about a cell's cursor, which was at ``previous`` at the last check."""
-    if not own.first - 1 <= cursor <= own.last:
-        return CellAction.OVERRUN
-    left = own.last - cursor
-    if cursor != previous and left < max(own.size // 4, 3 * (cursor - previous)):
-        return CellAction.REWIND
-    return CellAction.RENEW if left < own.size * 5 // 8 else CellAction.NONE

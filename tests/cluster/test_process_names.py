@@ -9,6 +9,6 @@ def test_no_helper_of_a_guest_is_called_python(lab):
     migrate(lab, lab.spawn("n1", ["sleep", "600"]), "n2")
     for node, expected in (("n1", {"mig-agent", "mig-fileserver"}), ("n2", {"mig-keeper", "mig-cell"})):
         rows = lab.run(node, ["ps", "-e", "-o", "comm=,args="], check=True).stdout.splitlines()
-        names = {row.split()[0] for row in rows if " -m mig." in row or " -m omdiscd.guests." in row}
+        names = {row.split()[0] for row in rows if any(s in row for s in (" -m mig.", " -m omdiscd.guests.", " mig-cell "))}
         assert names >= {"mig-forkserver", *expected}
         assert not [name for name in names if not name.startswith("mig-")]

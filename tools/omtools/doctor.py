@@ -53,6 +53,7 @@ def diagnose() -> list[Check]:
         _network(root),
         _program("deputy"),
         _program("deputy-spawn", "children of guests are not shown at home"),
+        _program("mig-cell"),
         _program("relay"),
         _program("pages.so"),
         _program("mospam", "logins are not reported to omdiscd"),

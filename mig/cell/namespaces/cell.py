@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Any, Self
 
 from mig import paths, timeouts, wire
-from mig.cell.namespaces import init
+from mig.cell.namespaces import init, program
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.spec import CellError, CellSpec
@@ -103,6 +103,7 @@ class Cell:
         own, guest = Cgroup(top.path / "own"), Cgroup(top.path / "guest")
         of_home = {os.fstat(g.fd).st_ino for g in spec.ends} if spec.mode == "home" else set()
         try:
+            program.check()
             own.create()
             if spec.unit is not None:
                 guest = top.attach(spec.unit / f"{paths.HOME_GROUP}{top.path.name.removeprefix(paths.CELL_GROUP)}")

@@ -10,6 +10,8 @@
 The leader and the parent may be one process, or init itself. If the parent is PID 1 and the leader is not, the leader forks CRIU with
 ``CLONE_PARENT``, so that CRIU and the guest are in the leader's session but are children of init.
 
+A process that has only to wait from then on executes ``mig-cell`` (:mod:`mig.cell.namespaces.program`).
+
 All modules must be imported up front: after pivot_root, imports would read another machine's files.
 """
 
@@ -28,17 +30,18 @@ from mig.cell.namespaces import ancestors, mounts, parent, processes, terminal
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
-from mig.cell.namespaces.pid_cursor import PidCursor
 from mig.cell.namespaces.processes import fork_as
+from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
 from mig.criu.session import Worker
 from mig.kernel import clocks, libc
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ready import readable
 from mig.messages import cell as messages
-from mig.pids.registry import pid_max
+from mig.pids.registry import open_cursor, pid_max
 
 INIT = 1
+_FOSTER = "mig-foster"
 
 
 def run(spec: CellSpec, keeper: int, own: Cgroup, guest: Cgroup, control: socket.socket, tty_control: socket.socket) -> NoReturn:
@@ -103,6 +106,7 @@ class Init:
         self.tty_sock = tty_control
         self.tty_control: TerminalControl | None = None
         self.launch: WorkerLauncher | None = None
+        self.program = Program()
         self.slave = -1
         self.root = ""
         self.step = "setup"
@@ -129,7 +133,7 @@ class Init:
             if tty is spec.led_terminal:
                 self.slave = terminal.open_slave(self.root, tty.index)
         self.step = "family"
-        cursor = PidCursor(*spec.pids) if spec.pids else None
+        cursor = open_cursor() if spec.pids else -1  # before the root changes: a host's /proc/sys is read-only
         layout = ancestors.plan(spec.facts, pid_max(), spec.pids[0].first if spec.pids else 0)
         ready, up = os.pipe()
         self._fork_ancestors(layout, up)
@@ -143,8 +147,18 @@ class Init:
         if worker is not None:
             parent.restore(spec, worker, self.control, self.tty_control)
         self._close_guest_ends()
-        leader = layout.leader if spec.led_terminal is not None else 0
-        parent.serve_forever(spec.facts.pid, self.control, self.tty_control, leader=leader, cursor=cursor)
+        duties = self._duties(spec.facts.pid)._replace(leader=layout.leader if spec.led_terminal is not None else 0)
+        if spec.pids:
+            own, link = spec.pids
+            duties = duties._replace(pids=link, cursor=cursor, first=own.first, last=own.last)
+        self.program.execute(paths.CELL, duties)
+
+    def _duties(self, guest: int) -> Duties:
+        """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
+        duties = Duties(self.control.fileno(), guest, slave=self.slave)
+        if (tty := self.tty_control) is None:
+            return duties
+        return duties._replace(terminal=tty.sock.fileno(), foreground=tty.foreground, background=tty.background)
 
     # -- ancestors -------------------------------------------------------------------------------------------------------------
 
@@ -177,7 +191,7 @@ class Init:
         os.setsid()
         if self.slave >= 0:
             fcntl.ioctl(self.slave, termios.TIOCSCTTY, 0)
-            self.tty_control = TerminalControl(self.tty_sock, terminal.Foreground(self.slave, self.spec.facts.pgid, layout.background))
+            self.tty_control = TerminalControl(self.tty_sock, self.slave, self.spec.facts.pgid, layout.background)
 
     def _run_leader(self, layout: Ancestors, up: int) -> None:
         """Run as a session leader that is not also the guest's parent."""
@@ -192,11 +206,11 @@ class Init:
             os.write(up, b"1")
         os.close(up)
         self._close_guest_ends()
-        parent.serve_forever(0, self.control, self.tty_control)
+        self.program.execute(paths.CELL, self._duties(0))
 
     def _run_parent(self, layout: Ancestors, up: int) -> None:
         """Run as the guest's parent: start CRIU, drive the restore and report the guest's state changes."""
-        libc.set_name("mig-foster")
+        libc.set_name(_FOSTER)
         if layout.leader == layout.parent:
             self._lead(layout)
         else:
@@ -216,11 +230,11 @@ class Init:
         self.step = "restore"
         parent.restore(self.spec, worker, self.control, self.tty_control)
         self._close_guest_ends()
-        parent.serve_forever(self.spec.facts.pid, self.control, self.tty_control)
+        self.program.execute(_FOSTER, self._duties(self.spec.facts.pid))
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
-            processes.fork_placeholder(pid)
+            processes.fork_placeholder(pid, self.program)
 
     def _launch(self, layout: Ancestors) -> WorkerLauncher:
         facts = self.spec.facts

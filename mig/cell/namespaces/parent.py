@@ -1,4 +1,4 @@
-"""The main loops of a cell's processes: the guest's parent restores and watches the guest, and the others only occupy their PIDs.
+"""The restore of a guest by its parent in the cell.
 
 The parent (possibly PID 1) talks to the keeper over the packet socket ``control``. The session leader, which may be the same process,
 takes the keeper's terminal requests over a second socket.
@@ -8,15 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
-import signal
 import socket
-from collections.abc import Iterator
-from typing import NoReturn
 
 from mig import wire
-from mig.cell.namespaces import terminal
-from mig.cell.namespaces.pid_cursor import PidCursor
 from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import shared_memory
@@ -27,23 +21,7 @@ from mig.criu.log import CriuError
 from mig.criu.session import Worker
 from mig.errors import MigError
 from mig.kernel.ready import readable
-from mig.messages.cell import (
-    Barrier,
-    Connect,
-    Connected,
-    Continued,
-    Done,
-    Exited,
-    Failed,
-    Foreground,
-    Go,
-    Open,
-    Opened,
-    Restore,
-    Restored,
-    Share,
-    Stopped,
-)
+from mig.messages.cell import Barrier, Connect, Connected, Done, Failed, Foreground, Go, Open, Opened, Restore, Restored, Share
 from mig.messages.message import M, Message, read
 
 MAX_PACKET = 1 << 16
@@ -146,24 +124,27 @@ def _warm_up(img_fd: int, mapped: MappedFiles) -> None:
 
 
 class TerminalControl:
-    """The session leader's handler for the keeper's requests to change the terminal's foreground group."""
+    """The session leader's handler for the keeper's requests to give the terminal ``slave`` to a group during the restore.
 
-    def __init__(self, sock: socket.socket, foreground: terminal.Foreground) -> None:
-        self.sock = sock
-        self._foreground = foreground
+    The process must ignore SIGTTOU, because it is in the background itself. ``foreground`` is the guest's last foreground group, and
+    ``background`` a group outside the guest, or 0.
+    """
+
+    def __init__(self, sock: socket.socket, slave: int, foreground: int, background: int) -> None:
+        self.sock, self.slave, self.foreground, self.background = sock, slave, foreground, background
 
     def serve_one(self) -> None:
         """Handle one request and send the result. Raises ``EOFError`` if the keeper has closed the socket."""
-        order = recv_packet(self.sock, Foreground)
+        group = recv_packet(self.sock, Foreground).group
+        assert group is not None  # only a running guest is put in the background
         try:
-            if order.group is not None:
-                self._foreground.give(order.group)
-            else:
-                self._foreground.switch(bool(order.on))
+            os.tcsetpgrp(self.slave, group)
         except OSError as e:
             report(self.sock, "terminal", e)
-        else:
-            send_packet(self.sock, Done())
+            return
+        if group != self.background:
+            self.foreground = group
+        send_packet(self.sock, Done())
 
 
 def wait(control: socket.socket, tty_control: TerminalControl | None, *due: type[M], fds: list[int] | None = None) -> M:
@@ -176,53 +157,3 @@ def wait(control: socket.socket, tty_control: TerminalControl | None, *due: type
             break
         tty_control.serve_one()
     return recv_packet(control, *due, fds=fds)
-
-
-def serve_forever(
-    guest: int, control: socket.socket, tty_control: TerminalControl | None, *, leader: int = 0, cursor: PidCursor | None = None
-) -> NoReturn:
-    """Reap children and serve terminal requests forever. State changes of the child ``guest`` are reported to the keeper.
-
-    ``leader`` is a child of PID 1 that leads the session of the guest's terminal. If someone kills it the guest gets SIGHUP, so the
-    whole cell exits to keep that from being reported as the guest's own exit. ``cursor`` is checked at regular intervals.
-    """
-    wakeup_r, wakeup_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(wakeup_w, warn_on_full_buffer=False)
-    while True:
-        _reap(guest, control, leader)
-        sources: list[int | socket.socket] = [wakeup_r, *([tty_control.sock] if tty_control is not None else [])]
-        ready = readable(*sources) if cursor is None else readable(*sources, cursor.link, seconds=cursor.timeout)
-        if cursor is not None and not cursor.check():
-            cursor = None
-        if wakeup_r in ready:
-            os.read(wakeup_r, 4096)
-        if tty_control is not None and tty_control.sock in ready:
-            try:
-                tty_control.serve_one()
-            except EOFError:  # the keeper ends; the cell is killed with it
-                tty_control = None
-
-
-def _reap(guest: int, control: socket.socket, leader: int) -> None:
-    changes = list(_changes())
-    if any(pid == leader and (os.WIFSIGNALED(status) or os.WIFEXITED(status)) for pid, status, _ in changes):
-        os._exit(1)
-    for pid, status, used in changes:
-        if pid != guest:
-            continue
-        try:
-            if os.WIFSTOPPED(status):
-                send_packet(control, Stopped(sig=os.WSTOPSIG(status)))
-            elif os.WIFCONTINUED(status):
-                send_packet(control, Continued())
-            else:
-                send_packet(control, Exited(status=status, utime=used.ru_utime, stime=used.ru_stime))
-        except ConnectionError:  # the keeper has exited
-            return
-
-
-def _changes() -> Iterator[tuple[int, int, resource.struct_rusage]]:
-    with contextlib.suppress(ChildProcessError):
-        while (change := os.wait4(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
-            yield change

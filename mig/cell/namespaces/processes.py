@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
 
+from mig.cell.namespaces.program import Program
 from mig.kernel import libc
 
 _CLONE_PARENT = 0x8000
@@ -42,21 +44,16 @@ def fork_as(pid: int) -> int:
     return child
 
 
-def fork_placeholder(pid: int = 0) -> int:
-    """Fork an idle process group leader, with ``pid`` if given, and return its PID. It ignores signals and holds no descriptors."""
-    child = fork_as(pid) if pid else os.fork()
-    if child == 0:
+def fork_placeholder(pid: int, program: Program) -> None:
+    """Fork an idle process group leader with this PID. It holds no descriptors, and inherits that signals are ignored."""
+    if fork_as(pid) == 0:
         try:
             os.setpgid(0, 0)
-            libc.set_name("mig-stand-in")
-            libc.close_range(0)
-            ignore_signals()
-            while True:
-                signal.pause()
+            program.execute("mig-stand-in")
         finally:
             os._exit(1)
-    os.setpgid(child, child)  # on both sides: whoever comes first, the group is there when we return
-    return child
+    with contextlib.suppress(PermissionError):  # it has done so itself, before its exec
+        os.setpgid(pid, pid)
 
 
 def ignore_signals() -> None:

@@ -63,7 +63,7 @@ class CellSpec:
     unit: Path | None = None
     """The v2 group under which the guest's group is created, or None for ``cgroup``."""
     pids: tuple[PidRange, int] | None = None
-    """The PID range to allocate from, and init's end of its link to the keeper (:mod:`mig.cell.namespaces.pid_cursor`)."""
+    """The PID range to allocate from, and init's end of its link to the keeper (:mod:`mig.pids`)."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -1,4 +1,4 @@
-"""The terminal of a cell: a pty with the same number as at home, and its foreground process group."""
+"""The terminal of a cell: a pty with the same number as at home."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import os
 import struct
 import termios
 
-from mig.cell.namespaces import processes
 from mig.cell.namespaces.spec import CellError
 from mig.model import External
 
@@ -61,34 +60,3 @@ def make(root: str, tty: External, uid: int) -> int:
     if tty.winsize:
         fcntl.ioctl(master, termios.TIOCSWINSZ, tty.winsize)
     return master
-
-
-class Foreground:
-    """Switches a terminal's foreground process group, from a process in that terminal's session.
-
-    The process must ignore SIGTTOU, because it is nearly always in the background itself.
-    """
-
-    def __init__(self, slave: int, guest: int, background: int) -> None:
-        self._slave = slave
-        self._guests = guest
-        self._background = background
-
-    def give(self, group: int) -> None:
-        """Make ``group`` the foreground group. Raises ``OSError`` if the session has no such group."""
-        os.tcsetpgrp(self._slave, group)
-        if group != self._background:
-            self._guests = group
-
-    def switch(self, on: bool) -> None:
-        """Give the terminal back to the guest's last foreground group if ``on``, and otherwise to a group outside the guest."""
-        now = os.tcgetpgrp(self._slave)
-        if on:
-            if now == self._background:
-                os.tcsetpgrp(self._slave, self._guests)
-            return
-        if not self._background:
-            self._background = processes.fork_placeholder()
-        if now != self._background:
-            self._guests = now
-            os.tcsetpgrp(self._slave, self._background)

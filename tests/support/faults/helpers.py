@@ -77,14 +77,18 @@ def _kind(pid: int) -> str:
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
-    return name if name in ("mig-relay", "mig-guardian") else ""
+    return name if name in ("mig-relay", "mig-guardian", "mig-cell", "mig-foster", "mig-stand-in") else ""
 
 
 def kill(lab: LabUnderTest, node: str, kind: str) -> None:
-    """The one helper of this kind there.  What it starts looks like it for a moment."""
-    there = {h.pid: _parent(h.pid) for h in helpers(lab) if (h.node, h.kind) == (node, kind)}
-    [pid] = [p for p, parent in there.items() if parent is not None and parent not in there]
-    os.kill(pid, signal.SIGKILL)
+    """The one helper of this kind there.  What it starts looks like it for a moment, and an exec hides its name for one."""
+
+    def only_one() -> int:
+        there = {h.pid: _parent(h.pid) for h in helpers(lab) if (h.node, h.kind) == (node, kind)}
+        found = [p for p, parent in there.items() if parent is not None and parent not in there]
+        return found[0] if len(found) == 1 else 0
+
+    os.kill(lab.wait_for(only_one, f"{node} has one {kind}"), signal.SIGKILL)
 
 
 def _parent(pid: int) -> int | None:

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from mig.pids import ranges
-from mig.pids.ranges import FIRST_PID, CellAction, PidRange
+from mig.pids.ranges import FIRST_PID, PidRange
 
 PID_MAX = 32768
 
@@ -63,19 +63,3 @@ def test_home_never_reaches_a_reserved_pid_in_three_laps(seed: int) -> None:
             steps.append(PidRange(FIRST_PID, FIRST_PID + cursor + forks - PID_MAX))
         assert not any(max(s.first, r.first) <= min(s.last, r.last) for s in steps for r in held)
         cursor = steps[-1].last
-
-
-@pytest.mark.parametrize(
-    ("previous", "cursor", "action"),
-    [
-        (999, 999, CellAction.NONE),
-        (1290, 1300, CellAction.NONE),
-        (1490, 1500, CellAction.RENEW),
-        (1100, 1400, CellAction.REWIND),
-        (1790, 1800, CellAction.REWIND),
-        (1100, 2000, CellAction.OVERRUN),
-        (1100, 300, CellAction.OVERRUN),
-    ],
-)
-def test_a_cell_renews_early_and_rewinds_before_its_range_ends(previous: int, cursor: int, action: CellAction) -> None:
-    assert ranges.steer_cell(cursor, previous, PidRange(1000, 1999)) is action

@@ -1,4 +1,4 @@
-"""The C programs: the deputy, static and without libc; mospam, which PAM calls; mosrun; CRIU's shim, preloaded; the relay and
+"""The C programs: the deputy, static and without libc; mig-cell; mospam, which PAM calls; mosrun; CRIU's shim, preloaded; the relay and
 what moves memory, linked with OpenSSL.
 
 ``python -m omtools.setup.helpers DIRECTORY`` compiles them into a directory, for who builds a package.
@@ -22,6 +22,7 @@ _NO_LIBC = (
 _FLAGS: dict[str, tuple[str, ...]] = {
     "deputy": _NO_LIBC,
     "deputy-spawn": _NO_LIBC,
+    "mig-cell": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mosrun": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "shim.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Wno-builtin-declaration-mismatch"),

@@ -1,0 +1,334 @@
+/* mig-cell: the program that a cell's own processes execute once they have only to wait. As forks of the keeper they would take 4 MiB each.
+ *
+ *   mig-cell NAME                     occupy a PID
+ *   mig-cell NAME NUMBER...           also do the duties of `struct duties`, whose fields are the numbers (mig/cell/namespaces/program.py)
+ *
+ * NAME is the name in ps. Messages are packets of msgpack, as mig/messages/cell.py and mig/messages/children.py define them. All signals
+ * except SIGCHLD are already ignored.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/resource.h>
+#include <sys/signalfd.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+/* A descriptor is -1, and a PID 0, where this process has no such duty. */
+static struct duties {
+	int control;    /* the socket on which the state changes of the child `guest` are reported */
+	int guest;
+	int leader;     /* a child that leads the session of the guest's terminal */
+	int terminal;   /* the socket for requests to change the foreground group of `slave` */
+	int slave;
+	int foreground; /* the guest's last foreground group */
+	int background; /* a group outside the guest, made on demand */
+	int pids;       /* the socket for PID ranges and for reports on `cursor`, the cell's ns_last_pid */
+	int cursor;
+	int first, last; /* the current PID range */
+} my;
+
+static void die(const char *what)
+{
+	fprintf(stderr, "mig-cell: %s: %s\n", what, strerror(errno));
+	exit(1);
+}
+
+/* -- msgpack ------------------------------------------------------------------------------------------------------------------------ */
+
+struct packet {
+	size_t size;
+	unsigned char data[256];
+};
+
+static void put(struct packet *p, int type, uint64_t value, int bytes)
+{
+	p->data[p->size++] = type;
+	while (bytes--)
+		p->data[p->size++] = value >> 8 * bytes;
+}
+
+static void put_text(struct packet *p, const char *text)
+{
+	size_t n = strnlen(text, 100);
+	put(p, 0xd9, n, 1);
+	memcpy(p->data + p->size, text, n);
+	p->size += n;
+}
+
+/* Append a key to the map. The caller appends its value. */
+static struct packet *key(struct packet *p, const char *name)
+{
+	p->data[0]++;
+	put_text(p, name);
+	return p;
+}
+
+static void put_int(struct packet *p, int value) { put(p, 0xd2, (uint32_t)value, 4); }
+
+static void put_bool(struct packet *p, int value) { put(p, value ? 0xc3 : 0xc2, 0, 0); }
+
+static void put_seconds(struct packet *p, struct timeval t)
+{
+	union { double value; uint64_t bits; } u = {t.tv_sec + t.tv_usec / 1e6};
+	put(p, 0xcb, u.bits, 8);
+}
+
+static struct packet message(const char *op)
+{
+	struct packet p = {1, {0x80}};
+	put_text(key(&p, "op"), op);
+	return p;
+}
+
+/* Return whether the packet was sent. A keeper that has exited needs none. */
+static int send_packet(int fd, const struct packet *p, int flags)
+{
+	if (send(fd, p->data, p->size, flags | MSG_NOSIGNAL) >= 0)
+		return 1;
+	if (errno != EAGAIN && errno != EPIPE && errno != ECONNRESET)
+		die("send");
+	return 0;
+}
+
+/* Return 1 for a packet, 0 if none is waiting, and -1 if the keeper is gone. */
+static int receive_packet(int fd, struct packet *p)
+{
+	ssize_t n = recv(fd, p->data, sizeof p->data - 8, MSG_DONTWAIT); /* the spare bytes keep `get` inside the buffer */
+	p->size = n > 0 ? n : 0;
+	return n > 0 ? 1 : n < 0 && errno == EAGAIN ? 0 : -1;
+}
+
+/* Return the unsigned integer or boolean that follows the encoded key, or -1 if the packet has no such key. */
+static int get(const struct packet *p, const char *encoded)
+{
+	const unsigned char *at = memmem(p->data, p->size, encoded, strlen(encoded));
+	if (!at)
+		return -1;
+	at += strlen(encoded);
+	if (*at < 0xcc)
+		return *at < 0x80 ? *at : *at == 0xc3;
+	unsigned value = 0;
+	for (int bytes = *at == 0xcc ? 1 : *at == 0xcd ? 2 : 4; bytes--;)
+		value = value << 8 | *++at;
+	return value;
+}
+
+/* -- children ----------------------------------------------------------------------------------------------------------------------- */
+
+static void report_change(int status, const struct rusage *used)
+{
+	struct packet p = message(WIFSTOPPED(status) ? "stopped" : WIFCONTINUED(status) ? "continued" : "exited");
+	if (WIFSTOPPED(status)) {
+		put_int(key(&p, "sig"), WSTOPSIG(status));
+	} else if (!WIFCONTINUED(status)) {
+		put_int(key(&p, "status"), status);
+		put_seconds(key(&p, "utime"), used->ru_utime);
+		put_seconds(key(&p, "stime"), used->ru_stime);
+	}
+	send_packet(my.control, &p, 0);
+}
+
+static void reap(void)
+{
+	struct rusage used;
+	int status;
+	for (pid_t pid; (pid = wait4(-1, &status, WNOHANG | WUNTRACED | WCONTINUED, &used)) > 0;) {
+		/* The leader's death sends SIGHUP to the guest. End the whole cell, so that this is not reported as the guest's own exit. */
+		siginfo_t leader = {0};
+		if (my.leader && pid == my.guest)
+			waitid(P_PID, my.leader, &leader, WEXITED | WNOHANG | WNOWAIT);
+		if (leader.si_pid || (pid == my.leader && (WIFEXITED(status) || WIFSIGNALED(status))))
+			exit(1);
+		if (pid == my.guest)
+			report_change(status, &used);
+	}
+}
+
+/* -- the terminal ------------------------------------------------------------------------------------------------------------------- */
+
+static _Noreturn void idle(const char *name)
+{
+	prctl(PR_SET_NAME, name);
+	syscall(SYS_close_range, 0, ~0U, 0);
+	for (;;)
+		pause();
+}
+
+/* The functions that change the foreground group return -1 and set errno on failure. */
+static int give_terminal(int group)
+{
+	if (tcsetpgrp(my.slave, group))
+		return -1;
+	if (group != my.background)
+		my.foreground = group;
+	return 0;
+}
+
+/* Give the terminal back to the guest if `on`, and otherwise to a group outside the guest. */
+static int switch_terminal(int on)
+{
+	pid_t now = tcgetpgrp(my.slave);
+	if (now < 0)
+		return -1;
+	if (on)
+		return now == my.background ? tcsetpgrp(my.slave, my.foreground) : 0;
+	if (!my.background) {
+		pid_t child = fork();
+		if (!child)
+			idle("mig-stand-in");
+		if (child < 0 || setpgid(child, child))
+			return -1;
+		my.background = child;
+	}
+	if (now == my.background)
+		return 0;
+	my.foreground = now;
+	return tcsetpgrp(my.slave, my.background);
+}
+
+static void serve_terminal(void)
+{
+	struct packet order, reply = message("done");
+	int got = receive_packet(my.terminal, &order);
+	if (got < 0)
+		my.terminal = -1; /* the cell is killed with its keeper */
+	if (got <= 0)
+		return;
+	int group = get(&order, "\xa5group");
+	if (group >= 0 ? give_terminal(group) : switch_terminal(get(&order, "\xa2on") > 0)) {
+		reply = message("failed");
+		put_text(key(&reply, "step"), "terminal");
+		put_text(key(&reply, "message"), strerror(errno));
+	}
+	send_packet(my.terminal, &reply, 0);
+}
+
+/* -- the PID cursor ----------------------------------------------------------------------------------------------------------------- */
+
+/* Milliseconds between two checks: while the cursor rests, and while it advances by BUSY_FORKS in IDLE_MS. The rest of a range must absorb
+ * a sudden burst of BURST_PER_MS forks until the next check. */
+enum { IDLE_MS = 50, BUSY_MS = 10, BUSY_FORKS = 8, BURST_PER_MS = 30 };
+
+static int check_ms = IDLE_MS, previous;
+static struct report { int first, highest, renew, overrun; } state, reported;
+static long next_report;
+
+static int least(int a, int b) { return a < b ? a : b; }
+
+static int most(int a, int b) { return a > b ? a : b; }
+
+static long now_ms(void)
+{
+	struct timespec t;
+	clock_gettime(CLOCK_MONOTONIC, &t);
+	return t.tv_sec * 1000L + t.tv_nsec / 1000000;
+}
+
+static int read_cursor(void)
+{
+	char text[16] = "";
+	if (pread(my.cursor, text, sizeof text - 1, 0) <= 0)
+		die("reading ns_last_pid");
+	return atoi(text);
+}
+
+/* Restart at the beginning of the range. The kernel skips PIDs that are in use. */
+static void rewind_cursor(void)
+{
+	char text[16];
+	int n = snprintf(text, sizeof text, "%d\n", previous = my.first - 1);
+	if (pwrite(my.cursor, text, n, 0) != n)
+		die("writing ns_last_pid");
+}
+
+static void report_cursor(void)
+{
+	if (!memcmp(&state, &reported, sizeof state) || now_ms() < next_report)
+		return;
+	struct packet p = message("cursor");
+	put_int(key(&p, "first"), state.first);
+	put_int(key(&p, "highest"), state.highest);
+	put_bool(key(&p, "renew"), state.renew);
+	put_bool(key(&p, "overrun"), state.overrun);
+	if (send_packet(my.pids, &p, MSG_DONTWAIT)) /* else the next check tries again */
+		reported = state, state.overrun = 0, next_report = now_ms() + IDLE_MS;
+}
+
+/* Keep the cell's PID allocation inside the range that home has reserved (mig/pids): ask for the next range early, rewind if it is late,
+ * and report PIDs outside the range. Only a process of the cell can: ns_last_pid refers to the PID namespace of whoever accesses it. */
+static void steer_cursor(void)
+{
+	struct packet range;
+	int got = receive_packet(my.pids, &range);
+	if (got < 0) {
+		my.pids = -1;
+		return;
+	}
+	int cursor = read_cursor(), forks = cursor - previous, left = my.last - cursor, size = my.last - my.first + 1;
+	int overrun = cursor < my.first - 1 || left < 0;
+	int late = overrun || (forks && left < most(size / 4, 3 * forks));
+	check_ms = abs(forks) * IDLE_MS >= BUSY_FORKS * check_ms ? BUSY_MS : least(IDLE_MS, most(BUSY_MS, left / BURST_PER_MS));
+	previous = cursor;
+	state.highest = most(state.highest, least(cursor, my.last));
+	state.overrun |= overrun;
+	if (got) {
+		state.first = state.highest = my.first = get(&range, "\xa5" "first");
+		my.last = get(&range, "\xa4last");
+		state.renew = next_report = 0;
+	} else if (!state.renew && (late || left < size * 5 / 8)) {
+		state.renew = 1, next_report = 0;
+	}
+	if (got || late)
+		rewind_cursor();
+	report_cursor();
+}
+
+int main(int argc, char **argv)
+{
+	int numbers[sizeof my / sizeof(int)], count = sizeof numbers / sizeof *numbers;
+	if (argc == 2)
+		idle(argv[1]);
+	if (argc != 2 + count) {
+		fprintf(stderr, "usage: mig-cell NAME [NUMBER...] (started by a keeper)\n");
+		return 2;
+	}
+	prctl(PR_SET_NAME, argv[1]);
+	for (int i = 0; i < count; i++)
+		numbers[i] = atoi(argv[2 + i]);
+	memcpy(&my, numbers, sizeof my);
+	state.first = state.highest = previous = my.first;
+	if (getpid() == 1) { /* an exec that gains capabilities clears the signal */
+		struct pollfd keeper = {.fd = my.control};
+		if (prctl(PR_SET_PDEATHSIG, SIGKILL) || poll(&keeper, 1, 0))
+			return 1;
+	}
+	sigset_t child;
+	sigemptyset(&child);
+	sigaddset(&child, SIGCHLD);
+	int signals = sigprocmask(SIG_BLOCK, &child, NULL) ? -1 : signalfd(-1, &child, SFD_NONBLOCK);
+	if (signals < 0)
+		die("signalfd");
+	for (;;) {
+		struct signalfd_siginfo info;
+		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}};
+		reap();
+		if (poll(sources, 3, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
+			die("poll");
+		if (my.pids >= 0)
+			steer_cursor();
+		if (sources[0].revents && read(signals, &info, sizeof info) < 0 && errno != EAGAIN)
+			die("signalfd");
+		if (sources[1].revents)
+			serve_terminal();
+	}
+}
