@@ -260,7 +260,7 @@ class DestinationKeeper(KeeperBase):
         await self._send(Ready(images_ms=round((t1 - t0) * 1e3, 1), restore_ms=round((time.monotonic() - t2) * 1e3, 1)))
         # While the source commits: steps that cannot fail unless the connection to home does.
         self._home_cgroups.restored(cell.restored)
-        self.settings.apply(self.guest.pids(), at_home=self.mode == "home", trusted=self.agreed.root_allowed)
+        self.settings.apply(self.guest.pids(), at_home=self.home.id == self.node.id, trusted=self.agreed.root_allowed)
         if self.prepared.start_times is not None:
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
