@@ -13,6 +13,7 @@ from mig import paths
 
 SOURCES = {
     "deputy": ("deputy/deputy.c", "deputy/syscalls.h"),
+    "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h"),
     "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
     "mig-cell": ("cell/namespaces/program.c",),
     "mospam": ("pam/mospam.c",),

@@ -24,6 +24,7 @@ class Fault(StrEnum):
     MID_INJECTION = "mid_injection"  # the injector, with a thread's registers modified
     BEFORE_FREEZE = "before_freeze"  # source
     AT_GATE = "at_gate"  # source, new connections wait at home, the process still runs
+    AT_CUT = "at_cut"  # source of a split, the whole guest frozen
     AFTER_FREEZE = "after_freeze"  # source, frozen, with its packets queued at home
     AFTER_DUMP = "after_dump"
     MID_TRANSFER = "mid_transfer"  # source, half of the images sent
@@ -34,6 +35,7 @@ class Fault(StrEnum):
     BEFORE_RUNNING = "before_running"  # destination, GO received, not yet accepted
     BEFORE_THAW = "before_thaw"  # destination, accepted, the copy still frozen
     AFTER_GO = "after_go"  # destination, running, not yet reported
+    BEFORE_REPLACED = "before_replaced"  # source of a split, the part runs elsewhere, its originals are still frozen
     BEFORE_PLACED = "before_placed"  # pager, all memory received but not all mapped; the source does not know yet
     MID_POSTCOPY = "mid_postcopy"  # pager (destination) or page source, half of the memory after the resume
 

@@ -289,6 +289,8 @@ class Daemon:
 
     def _agent_gone(self, pid: int, state: GuestState | None) -> None:
         """Kill the deputy that a killed agent left behind, and report the guest as lost. An agent that exits normally leaves no deputy."""
+        if self.guests.parent_of(pid) is not None and not (state and state.nmigs):
+            return  # it was not split off, so the agent of its guest still serves its deputy
         try:
             start = state.start if state is not None else pidfd.identity(pid).start
         except ProcessLookupError:

@@ -9,7 +9,7 @@ import os
 import signal
 import socket
 import stat
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from mig import timeouts
@@ -49,6 +49,8 @@ class DeputyHandle:
         self._originals: Originals | None = None  # of the members, while they are held
         self.pid, self.on_signal, self.on_death = pid, on_signal, on_death
         self.holder = 0
+        self.before_exit: Callable[[int, bool], Awaitable[None]] | None = None
+        """Called with the root's wait status before the deputy exits, and with whether other processes live on."""
         self._in_place = asyncio.Event()
         self._deputy: DeputyLink | None = None
         self._frozen: Cgroup | None = None  # the original, only where the conversion to a deputy failed
@@ -95,6 +97,15 @@ class DeputyHandle:
             self._on_originals_gone()
             for fd in served:
                 os.close(fd)
+
+    def adopt(self, deputy: Deputy) -> None:
+        """Take over the deputy that the process had as the child of another guest."""
+        self._in_place.set()
+        try:
+            self._deputy = DeputyLink(deputy, self.on_signal, self.on_death)
+        except ProcessLookupError:
+            self.on_death()
+        self._on_originals_gone()
 
     async def _convert(self, source: HomeSource, holds: bool) -> Deputy:
         """Run the conversion, and retry once if it was rolled back: the converter may have been killed."""
@@ -194,6 +205,8 @@ class DeputyHandle:
         if self.is_stopped():  # the root was killed while it was stopped
             deputy.kill(signal.SIGCONT)
         successor = await deputy.hand_over(status)
+        if self.before_exit is not None:
+            await self.before_exit(status, True)
         self.pid = successor.pid
         for fd in held:
             deputy.close_descriptor(fd)
@@ -201,6 +214,8 @@ class DeputyHandle:
 
     async def end(self, status: int) -> None:
         """Make the deputy exit with this wait status, and wait until it has."""
+        if self.before_exit is not None:
+            await self.before_exit(status, False)
         if self._deputy is not None:
             self._deputy.end(status)
             try:

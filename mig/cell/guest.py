@@ -7,6 +7,7 @@ import os
 
 from mig.cell.namespaces.cell import Cell
 from mig.kernel import procfs
+from mig.kernel.cgroup import Cgroup
 from mig.kernel.page_out import page_out
 
 
@@ -19,6 +20,8 @@ class Guest:
         self._cpu_s = cpu_s
         self._cpu_offset_s = cpu_s - cell.guest_cgroup.cpu_s()  # the restore is not the guest's work
         self.pid = cell.guest_pid
+        self.part: Cgroup | None = None
+        """The cgroup of a subtree that is being split off."""
         self.has_root = True
         """False once the root has exited before other processes. ``pid`` is then one of those (:mod:`mig.cell.survivors`)."""
 
@@ -30,7 +33,11 @@ class Guest:
 
     def pids(self) -> list[int]:
         """Return the host PIDs of all guest processes."""
-        return self.cell.guest_cgroup.procs()
+        found = self.cell.guest_cgroup.procs()
+        with contextlib.suppress(FileNotFoundError):  # the split has just ended
+            if (part := self.part) is not None:
+                found = sorted({*found, *part.procs()})
+        return found
 
     def orphans(self) -> list[int]:
         """Return the host PIDs of the guest's processes, other than its root, whose parent is the cell's init."""

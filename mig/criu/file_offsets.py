@@ -57,6 +57,7 @@ def mark(img: str, shared: Mapping[int, Shared], targets: procfs.Targets) -> Non
         copy.CopyFrom(e)
         copy.id = copy.reg.id = new_ids[old]
         copy.reg.pos, copy.reg.checksum_parameter = s.position, by_id[old]
+        copy.reg.flags &= ~os.O_DIRECT  # see mig.homefs.ioctls.share
         copy.reg.checksum_config = _AT_END * (s.position == os.fstat(s.fd).st_size) | _CONTENDED * s.contended
         entries.append(copy)
     images.write_entries(Path(img) / "files.img", magic, entries)

@@ -108,6 +108,7 @@ def convert(
     on_hold: Callable[[int], None] = nothing,
     on_step: Callable[[str], None] = nothing,
     journal: Callable[[Conversion], None] = nothing,
+    reverse: tuple[str, str] | None = None,
 ) -> Deputy:
     """Turn ``pid`` into its deputy. Blocks for a few milliseconds, plus the time to free its memory unless ``hold`` is set.
 
@@ -119,11 +120,12 @@ def convert(
         hold: keep the old address space in a child, reported to ``on_hold(pid)`` right before the exec; it exits with the deputy.
         on_step: called with the name of each completed step; an exception from it rolls the conversion back.
         journal: called with the conversion before the first change and whenever there is more to undo.
+        reverse: make it a reverse deputy instead; see :class:`mig.messages.converter.Convert`.
 
     Raises:
         DeputyError: the process is as before (running, stopped or, with ``freeze``, frozen), unless ``rolled_back`` is false.
     """
-    job = Conversion(pid, journal)
+    job = Conversion(pid, journal, reverse)
     try:
         job.seize()
         on_step("caught")
@@ -145,8 +147,8 @@ def convert(
 class Conversion:
     """The state of one conversion: the seized threads, and the changes made to the process so far."""
 
-    def __init__(self, pid: int, journal: Callable[[Conversion], None] = nothing) -> None:
-        self.pid = pid
+    def __init__(self, pid: int, journal: Callable[[Conversion], None] = nothing, reverse: tuple[str, str] | None = None) -> None:
+        self.pid, self._reverse = pid, reverse
         self.journal = journal
         self.stopped = False
         self.threads: dict[int, Tracee] = {}  # the leader first
@@ -208,15 +210,17 @@ class Conversion:
         """Do the reversible steps: create the link, pass the binary, clear FD_CLOEXEC, start the memory holder, write the arguments."""
         argv = procfs.cmdline(self.pid) or [os.fsencode(procfs.comm(self.pid))]
         comm = os.fsencode(procfs.comm(self.pid))
+        # A reverse deputy moves on with its guest, so it must be executed from home's files, by name.
+        path, more = (os.fsencode(self._reverse[0]), [b"PIPES=" + self._reverse[1].encode()]) if self._reverse else (b"", [])
         # strings, their pointers, and a page for the results of calls
-        size = PAGE + (sum(map(len, argv)) + 9 * len(argv) + len(comm) + 256 + PAGE - 1) // PAGE * PAGE
+        size = PAGE + (sum(map(len, [*argv, path, *more])) + 9 * len(argv) + len(comm) + 256 + PAGE - 1) // PAGE * PAGE
         address = free_range(self.pid, PAGE + size)
         self._map_code(address)
         self._scratch = self._mmap(address + PAGE, size, PROT_READ | PROT_WRITE)
         on_step("mapped")
         link_fd, peer = self._make_link()
         on_step("link")
-        binary = self._pass_binary(link_fd)
+        binary = 0 if path else self._pass_binary(link_fd)
         on_step("binary")
         for fd in [*sorted(self.cloexec), link_fd, peer]:
             self.leader.syscall("fcntl", fd, F_SETFD, 0)
@@ -227,7 +231,7 @@ class Conversion:
             on_step("held")
             on_hold(self.holder or 0)
         config = MARK + b"%d,%x,%s" % (link_fd, drop, comm)
-        self._write_arguments(binary, argv, [config])
+        self._write_arguments(binary, path, argv, [config, *more])
         self.journal(self)
         on_step("ready")
 
@@ -426,8 +430,8 @@ class Conversion:
         h.park()
         h.detach()
 
-    def _write_arguments(self, binary: int, argv: list[bytes], env: list[bytes]) -> None:
-        blob, pointers, at = b"\0", [], self._scratch
+    def _write_arguments(self, binary: int, path: bytes, argv: list[bytes], env: list[bytes]) -> None:
+        blob, pointers, at = path + b"\0", [], self._scratch
         for strings in (argv, env):
             for s in strings:
                 pointers.append(at + len(blob))

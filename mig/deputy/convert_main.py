@@ -49,7 +49,10 @@ def serve(request: Convert | Repair) -> Deputy:
     pid, group = request.pid, Cgroup(request.cgroup)
     if isinstance(request, Repair):
         return repair(pid, group.thaw, group.freeze)
-    return convert(pid, thaw=group.thaw, freeze=group.freeze, drop_signals=request.drop, hold=request.hold, journal=Journal(pid))
+    return convert(
+        pid, thaw=group.thaw, freeze=group.freeze, drop_signals=request.drop, hold=request.hold, journal=Journal(pid),
+        reverse=request.reverse,
+    )  # fmt: skip
 
 
 def _reply(control: socket.socket, m: Converted | Failed, *fds: int) -> None:

@@ -402,6 +402,8 @@ class Job(Message, op="job", by="mosrun", answered=(Placed,)):
     flags: Flags = field(default_factory=Flags)
     program: str = ""
     """The program's name and first argument, by which its user recognizes the job."""
+    nested: bool = False
+    """Whether the process belongs to a guest. It is then moved before the reply."""
 
 
 class Locked(TypedDict):

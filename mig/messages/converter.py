@@ -42,6 +42,8 @@ class Convert(Message, op="convert", by="the agent", answered=(Converted, Failed
     """The mask of the pending signals that moved with the guest."""
     hold: bool
     """Whether the process's old memory is retained."""
+    reverse: tuple[str, str] | None = None
+    """For a reverse deputy: the path of its program as the process sees it, and the value of its ``PIPES``."""
 
 
 @record(frozen=True, kw_only=True)

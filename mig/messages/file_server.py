@@ -266,10 +266,17 @@ class Listen(Message, op="listen", by="the agent", answered=(Moved, Failed)):
 
 @record(frozen=True, kw_only=True)
 class ServiceFile(Message, op="service", by="the file server"):
-    """The file server's descriptor for the socket file named in ``service``."""
+    """The file server's descriptor for what ``service`` or ``description?`` has named."""
 
     fd: int
     """The descriptor, or -1 if the socket is no longer offered."""
+
+
+@record(frozen=True, kw_only=True)
+class AskDescription(Message, op="description?", by="the agent", answered=(ServiceFile,)):
+    """Where is the shared open file description with this index?"""
+
+    index: int
 
 
 @record(frozen=True, kw_only=True)
@@ -440,5 +447,5 @@ class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals
 
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
-    LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals, Replicate,
+    LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals, Replicate, AskDescription,
 )  # fmt: skip

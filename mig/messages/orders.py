@@ -72,6 +72,8 @@ class Move(Message, op="move", by="omdiscd", answered=(Progress, Moved)):
     """Where the job may run, to be kept with its checkpoints: as :attr:`mig.checkpoints.disk.About.flags`."""
     guarded: dict[str, Any] | None = None
     """Who guards the job, as :class:`mig.guard.state.Guarded`."""
+    parent: int | None = None
+    """The guest from which the process, a child of it, is to be split off."""
 
 
 @record(frozen=True, kw_only=True)

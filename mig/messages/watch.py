@@ -73,5 +73,8 @@ class Looked(Message, op="looked", by="the agent or keeper"):
 class Look(Message, op="look", by="omdiscd", answered=(Looked, Failed)):
     """Inspect the guest for obstacles to a move from its current node."""
 
+    part: int | None = None
+    """A child of the guest, to be inspected for a split instead."""
+
 
 NEWS = (State, Event, Costs)

@@ -52,6 +52,7 @@ def diagnose() -> list[Check]:
         _namespaces(root),
         _network(root),
         _program("deputy"),
+        _program("deputy-reverse", "children of guests move only with their guest"),
         _program("deputy-spawn", "children of guests are not shown at home"),
         _program("mig-cell"),
         _program("relay"),

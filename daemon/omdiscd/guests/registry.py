@@ -202,6 +202,10 @@ class Guests:
         """Return the connection to the keeper of the guest that runs here as ``host_pid``, or None."""
         return next((k for k in self.keepers() if k.state and k.state.host_pid == host_pid), None)
 
+    def parent_of(self, pid: int) -> Link | None:
+        """Return the connection to the agent of the guest that has a child deputy with this PID, or None."""
+        return next((a for a in self.agents() if a.state and any(child == pid for child, _ in a.state.children)), None)
+
     def agents(self) -> list[Link]:
         """Return the connections to all agents."""
         return [x for x in self.links.values() if x.role == "agent"]

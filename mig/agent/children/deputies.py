@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import signal
+import socket
 import time
 from collections.abc import Callable
 from typing import Protocol
@@ -66,6 +67,8 @@ class ChildDeputies:
         self._ending: set[DeputyLink] = set()
         self._killed: set[int] = set()
         """Processes whose deputy was killed, and which the scan still lists."""
+        self._lent: dict[int, tuple[_Child, socket.socket] | None] = {}
+        """Processes that are being split off, each with its deputy and a link that nobody reads; None once another agent has those."""
         self._blocked_since: dict[int, float] = {}
         self._retry_at: dict[int, float] = {}
         self._root_ids = (0, 0)
@@ -83,7 +86,7 @@ class ChildDeputies:
     @property
     def has_work(self) -> bool:
         """Whether a process is about to get a deputy."""
-        return bool(self.processes.keys() - self._children.keys() - self._killed - self._retry_at.keys())
+        return bool(self.processes.keys() - self._children.keys() - self._lent.keys() - self._killed - self._retry_at.keys())
 
     def shown(self) -> list[tuple[int, str]]:
         """Return the PID and name of each deputy."""
@@ -117,11 +120,42 @@ class ChildDeputies:
         """The guest was restarted or has moved: a process that is listed again is alive."""
         self._killed.clear()
 
+    # -- splits ----------------------------------------------------------------------------------------------------------------
+
+    def link_of(self, pid: int) -> socket.socket | None:
+        """Return the link to the deputy of process ``pid``, if it has one with that PID."""
+        child = self._children.get(pid)
+        return child.deputy.deputy.sock if child is not None and child.pid == pid else None
+
+    def lend(self, pid: int) -> None:
+        """Stop serving a deputy, whose signals then wait in its link."""
+        if (child := self._children.pop(pid, None)) is not None:
+            self._lent[pid] = child, child.deputy.deputy.sock.dup()
+            child.deputy.close()
+
+    def take_back(self, pid: int) -> None:
+        """Undo :meth:`lend`."""
+        if (lent := self._lent.pop(pid, None)) is not None:
+            child, sock = lent
+            try:
+                child.deputy = self._link(Deputy(pid, sock, -1), lambda s: self._on_signal(pid, s), lambda d: self._on_exit(pid, d))
+                self._children[pid] = child
+            except ProcessLookupError:
+                self._killed.add(pid)
+                self._owner.forward(ChildSignal(pid=pid, sig=int(signal.SIGKILL)))
+
+    def give_away(self, pid: int) -> None:
+        """Leave a lent deputy to another agent. The process with its PID, a reverse deputy, gets no other."""
+        if (lent := self._lent.get(pid)) is not None:
+            lent[1].close()
+        self._lent[pid] = None
+
     # -- following the scan ----------------------------------------------------------------------------------------------------
 
     async def update(self) -> None:
         """Make one pass. What cannot be done now, because a parent is stopped for example, is left to a later one."""
         self._killed &= self.processes.keys()
+        self._lent = {pid: lent for pid, lent in self._lent.items() if lent is not None or pid in self.processes}
         self._monitor.poll()
         for waiting in (self._blocked_since, self._retry_at):
             for pid in waiting.keys() - self.processes.keys():
@@ -175,7 +209,7 @@ class ChildDeputies:
 
     async def _create(self, p: Process) -> None:
         now = time.monotonic()
-        if p.pid not in self.processes or now < self._retry_at.get(p.pid, 0) or self._is_waiting_for_parent(p):
+        if p.pid not in self.processes or p.pid in self._lent or now < self._retry_at.get(p.pid, 0) or self._is_waiting_for_parent(p):
             return
         if len(self._children) >= MAX_DEPUTIES:
             self._owner.report(f"only {MAX_DEPUTIES} of its processes are shown at home")

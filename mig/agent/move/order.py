@@ -50,6 +50,9 @@ class MoveOrder:
         self.mid = mid
         return mid
 
+    def set_source(self, here: str) -> None:
+        self.here = here
+
     def add_boot(self, boot: str) -> None:
         """Record a boot id of the destination in which the copy's keeper may run."""
         self.boots.add(boot)

@@ -157,6 +157,10 @@ class Externals:
         """Return our descriptors of the open files whose offset the guest shares with processes at home, by index in its facts."""
         return dict(self._files)
 
+    def add_file(self, index: int, fd: int) -> None:
+        """Take ownership of a description whose offset the guest has come to share while it was away."""
+        self._files[index] = fd
+
     def attach(self, epoch: int, listener: KeeperListener, proxied: Collection[int]) -> None:
         """Connect the externals that are ``proxied`` to the cell of ``epoch``, and detach those whose real descriptor the guest has."""
         for i, end in list(self._ends.items()):

@@ -21,6 +21,7 @@ _NO_LIBC = (
 )
 _FLAGS: dict[str, tuple[str, ...]] = {
     "deputy": _NO_LIBC,
+    "deputy-reverse": _NO_LIBC,
     "deputy-spawn": _NO_LIBC,
     "mig-cell": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),

@@ -1,0 +1,266 @@
+/* The reverse deputy: the program that a guest's child runs in its parent's cell after it has been split off, under its original pid.
+ *
+ * It reports the signals that the guest's processes send to it, repeats the child's stops and exit status for its parent, and relays the
+ * pipes between the child and the rest of the guest.  Its link is a SOCK_SEQPACKET socket that the keeper proxies to the home agent, so
+ * it moves on with its parent like any other process.  No libc; x86-64.
+ *
+ * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   PIPES=<number>,<fd>,<mode>,...
+ * packets:     from us  H hello   S a signal (a = number, b = 1 if a process of the guest has sent it)
+ *                       D data read from pipe a (none: EOF)   A all data was written to pipe a   B pipe a has no reader
+ *              to us    W write the data to pipe a   R read from pipe a once   C close pipe a
+ *                       Z stop by signal a, unless we have had other than b SIGCONTs
+ *                       X end as wait status a says; if b, a child goes on with the pipes
+ * The layout is mirrored in mig/agent/split/relay.py. */
+
+#include "syscalls.h"
+
+enum {
+	WRITE = 1, OPEN = 2, CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, DUP2 = 33, SETITIMER = 38, GETPID = 39,
+	SENDTO = 44, CLONE = 56, WAIT4 = 61, KILL = 62, CHDIR = 80, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160,
+	SIGNALFD4 = 289, CLOSE_RANGE = 436,
+};
+enum { SIGKILL = 9, SIGPIPE = 13, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19, SIG_UNBLOCK = 1, SIG_SETMASK = 2, SIGSET_BYTES = 8 };
+enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000, EAGAIN = 11, EINTR = 4 };
+enum { RLIMIT_CORE = 4, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
+enum { PIPES = 32, CHUNK = 65536, HEAD = 16, PIPE_BUF = 4096 };
+enum mode { UNUSED, READS, WRITES, WRITES_WITH_OTHERS };
+
+struct pollfd { int fd; short events, revents; };
+struct packet { unsigned char op, pad[3]; int a; L b; char data[CHUNK]; };
+struct siginfo { int signo, err, code, pid, rest[28]; }; /* struct signalfd_siginfo */
+struct pipe { enum mode mode; L done, size; char data[CHUNK]; };
+
+static const U ALL = ~0UL;
+static struct pollfd fds[PIPES + 2], *const signals = fds + PIPES, *const link = fds + PIPES + 1;
+static struct pipe pipes[PIPES];
+static struct packet packet;
+static L continues, pid;
+
+static void report(int op, int a, L b, L size)
+{
+	packet.op = op, packet.a = a, packet.b = b;
+	while (sc6(SENDTO, link->fd, (L)&packet, HEAD + size, MSG_NOSIGNAL, 0, 0) == -EINTR)
+		;
+}
+
+/* Take a signal's default action. */
+static void act(int sig)
+{
+	L dfl[4] = { 0, 0, 0, 0 };
+	U bit = 1UL << (sig - 1);
+	sc(RT_SIGACTION, sig, (L)dfl, 0, SIGSET_BYTES);
+	sc(KILL, sc(GETPID, 0, 0, 0, 0), sig, 0, 0);
+	sc(RT_SIGPROCMASK, SIG_UNBLOCK, (L)&bit, 0, SIGSET_BYTES);
+	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
+}
+
+static int has_pending_sigcont(void)
+{
+	U pending = 0;
+	sc(RT_SIGPENDING, (L)&pending, SIGSET_BYTES, 0, 0);
+	return pending >> (SIGCONT - 1) & 1;
+}
+
+static void stop(int sig, L known_continues)
+{
+	if (known_continues != continues || has_pending_sigcont())
+		return;
+	act(sig);
+	if (!has_pending_sigcont()) /* the kernel ignores a terminal's stop signals in an orphaned process group */
+		act(SIGSTOP);
+}
+
+static void finish(int status)
+{
+	L none[2] = { 0, 0 };
+	if (status & 127) {
+		sc(SETRLIMIT, RLIMIT_CORE, (L)none, 0, 0);
+		sc(PRCTL, PR_SET_DUMPABLE, 0, 0, 0);
+		act(status & 127);
+	}
+	sc(EXIT_GROUP, status & 127 ? 128 + (status & 127) : status >> 8 & 255, 0, 0, 0);
+}
+
+static void close_pipe(int i)
+{
+	if (pipes[i].mode)
+		sc(CLOSE, fds[i].fd, 0, 0, 0);
+	pipes[i].mode = UNUSED, fds[i].fd = -1;
+}
+
+/* Beside other writers only writes up to PIPE_BUF are atomic.  The child's own write boundaries are not known, so lines stand for them. */
+static L next_write(const struct pipe *p)
+{
+	L size = p->size - p->done;
+	if (p->mode != WRITES_WITH_OTHERS || size <= PIPE_BUF)
+		return size;
+	for (size = PIPE_BUF; size && p->data[p->done + size - 1] != '\n'; size--)
+		;
+	return size ? size : PIPE_BUF;
+}
+
+static void serve_writer(int i)
+{
+	struct pipe *p = pipes + i;
+	L n = fds[i].revents & POLLERR ? -1 : 0;
+
+	while (n >= 0 && p->done < p->size && (n = sc(WRITE, fds[i].fd, (L)(p->data + p->done), next_write(p), 0)) > 0)
+		p->done += n;
+	if (n == -EAGAIN || n == -EINTR)
+		return;
+	fds[i].events = 0;
+	if (n < 0)
+		close_pipe(i);
+	report(n < 0 ? 'B' : 'A', i, 0, 0);
+}
+
+static void serve_reader(int i)
+{
+	L n = sc(READ, fds[i].fd, (L)packet.data, CHUNK, 0);
+
+	if (n == -EAGAIN || n == -EINTR)
+		return;
+	if (n < 0)
+		finish(SIGKILL); /* never a false EOF */
+	fds[i].fd = ~fds[i].fd; /* poll ignores it until the next request */
+	report('D', i, 0, n);
+}
+
+static void serve_link(void)
+{
+	L size = sc(READ, link->fd, (L)&packet, sizeof packet, 0);
+	int i = packet.a;
+
+	if (size == -EINTR)
+		return;
+	if (size < HEAD)
+		finish(sc(GETPID, 0, 0, 0, 0) == pid ? SIGKILL : 0);
+	if (packet.op == 'Z')
+		stop(packet.a, packet.b);
+	else if (packet.op == 'X') {
+		if (!packet.b || sc(CLONE, SIGCHLD, 0, 0, 0))
+			finish(packet.a);
+		sc(PRCTL, PR_SET_NAME, (L)"mig-deputy", 0, 0);
+	} else if (i < 0 || i >= PIPES)
+		finish(SIGKILL);
+	else if (!pipes[i].mode) {
+		if (packet.op != 'C')
+			report(packet.op == 'R' ? 'D' : 'B', i, 0, 0);
+	} else if (packet.op == 'W') {
+		pipes[i].done = 0, pipes[i].size = size - HEAD, fds[i].events = POLLOUT;
+		for (L at = 0; at < size - HEAD; at++)
+			((volatile char *)pipes[i].data)[at] = packet.data[at];
+	} else {
+		if (fds[i].fd < 0)
+			fds[i].fd = ~fds[i].fd;
+		if (packet.op == 'C')
+			close_pipe(i);
+	}
+}
+
+static void serve_signal(void)
+{
+	static struct siginfo si;
+
+	if (sc(READ, signals->fd, (L)&si, sizeof si, 0) != sizeof si)
+		return;
+	continues += si.signo == SIGCONT;
+	if (si.signo == SIGCHLD && si.code > 0)
+		while (sc(WAIT4, -1, 0, WALL | WNOHANG, 0) > 0) /* the originals of the child's descendants */
+			;
+	else /* the keeper has no pid here, and what it or the terminal sends reaches the child through its deputy at home */
+		report('S', si.signo, si.code <= 0 && si.pid && si.pid != sc(GETPID, 0, 0, 0, 0), 0);
+}
+
+static U number(char **p, int base)
+{
+	U v = 0;
+	for (; **p && **p != ','; (*p)++)
+		v = v * base + (**p <= '9' ? **p - '0' : **p - 'a' + 10);
+	if (**p)
+		(*p)++;
+	return v;
+}
+
+/* Give `fd` an open file description of its own that does not block: the guest's other processes may share the present one. */
+static void reopen(int fd)
+{
+	static char path[32] = "/proc/self/fd/";
+	int end = 14, own;
+
+	for (int rest = fd; end == 14 || rest; rest /= 10)
+		end++;
+	path[end] = 0;
+	for (int rest = fd; end > 14; rest /= 10)
+		path[--end] = '0' + rest % 10;
+	if ((own = sc(OPEN, (L)path, O_WRONLY | O_NONBLOCK, 0, 0)) < 0 || sc(DUP2, own, fd, 0, 0) < 0)
+		finish(SIGKILL);
+	sc(CLOSE, own, 0, 0, 0);
+}
+
+/* Close all descriptors but those in `fds`. */
+static void close_others(void)
+{
+	for (U from = 0, next; from < 0xffffffff; from = next + 1) {
+		next = 0xffffffff;
+		for (int i = 0; i < PIPES + 2; i++)
+			if (fds[i].fd >= 0 && (U)fds[i].fd >= from && (U)fds[i].fd < next)
+				next = fds[i].fd;
+		if (next > from && sc(CLOSE_RANGE, from, next - 1, 0, 0) < 0)
+			finish(SIGKILL);
+	}
+}
+
+__attribute__((used)) void reverse_deputy(L *sp)
+{
+	char **env = (char **)(sp + 1 + *sp + 1), *config, *list;
+	L zero[4] = { 0, 0, 0, 0 };
+	U drop;
+
+	if (!env[0] || env[0][0] != 'D' || !env[1] || env[1][0] != 'P')
+		sc(EXIT_GROUP, 2, 0, 0, 0);
+	config = env[0] + sizeof "DEPUTY", list = env[1] + sizeof "PIPES";
+	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
+	for (int timer = 0; timer < 3; timer++) /* interval timers survive execve */
+		sc(SETITIMER, timer, (L)zero, 0, 0);
+	for (int i = 0; i < PIPES + 2; i++)
+		fds[i].fd = -1;
+	pid = sc(GETPID, 0, 0, 0, 0);
+	link->fd = number(&config, 10), link->events = POLLIN;
+	drop = number(&config, 16);
+	while (drop && sc(RT_SIGTIMEDWAIT, (L)&drop, 0, (L)zero, SIGSET_BYTES) > 0)
+		; /* pending when the process was dumped: the child has them */
+	sc(PRCTL, PR_SET_NAME, (L)config, 0, 0);
+	sc(CHDIR, (L)"/", 0, 0, 0); /* the child may remove its directory */
+	while (*list) {
+		U i = number(&list, 10) % PIPES;
+		fds[i].fd = number(&list, 10), pipes[i].mode = number(&list, 10);
+	}
+	close_others();
+	for (int i = 0; i < PIPES; i++)
+		if (pipes[i].mode == READS)
+			fds[i].fd = ~fds[i].fd, fds[i].events = POLLIN;
+		else if (pipes[i].mode)
+			reopen(fds[i].fd);
+	while (sc(WAIT4, -1, 0, WALL | WNOHANG, 0) > 0)
+		;
+	signals->fd = sc(SIGNALFD4, -1, (L)&ALL, SIGSET_BYTES, O_NONBLOCK), signals->events = POLLIN;
+	report('H', pid, 0, 0);
+	for (;;) {
+		if (sc(POLL, (L)fds, PIPES + 2, -1, 0) <= 0)
+			continue;
+		if (signals->revents)
+			serve_signal();
+		for (int i = 0; i < PIPES; i++)
+			if (fds[i].revents)
+				pipes[i].mode == READS ? serve_reader(i) : serve_writer(i);
+		if (link->revents)
+			serve_link();
+	}
+}
+
+asm(".globl _start\n"
+    "_start: mov %rsp, %rdi\n"
+    " and $-16, %rsp\n"
+    " call reverse_deputy\n"
+    " hlt");
