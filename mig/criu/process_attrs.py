@@ -161,8 +161,11 @@ class Settings:
         """Whether :meth:`apply_inside` has anything to do."""
         return any(s.inner for s in self.came or [])
 
-    def apply_inside(self, pids: Iterable[int], thaw: Callable[[], None]) -> None:
-        """Set the remaining attributes by injected system calls. ``thaw`` is called once all affected threads are seized."""
+    def apply_inside(self, pids: Iterable[int], thaw: Callable[[], None], release: Callable[[Tracee], None] = Tracee.detach) -> None:
+        """Set the remaining attributes by injected system calls.
+
+        ``thaw`` is called once all affected threads are seized, and ``release`` with each of them at the end.
+        """
         caught: list[tuple[Setting, Tracee]] = []
         leaders = set(pids := list(pids))
         try:
@@ -187,7 +190,7 @@ class Settings:
                 log.warning("thread %d does not have all of its settings: %s", t.tid, e)
             finally:
                 with contextlib.suppress(ProcessLookupError):
-                    t.detach()
+                    release(t)
 
     def _here(self, pids: Iterable[int]) -> Iterator[tuple[Setting, int, int]]:
         """Yield each non-default setting with the host PID and TID of its thread."""

@@ -166,7 +166,7 @@ def _semaphores(scene: TreeSnapshot, known: Collection[str]) -> frozenset[FileKe
     """Return the semaphores that stay at home: those that the tree only maps and others use too, or for a guest the ``known`` ones."""
     mapped = {(v.dev, v.ino) for m in scene.members for v in m.mappings if v.semaphore}
     mapped -= {f.place for m in scene.members for f in m.files}
-    return frozenset(p for p in mapped if (semaphore_files.key(*p) in known if scene.guest else False))
+    return frozenset(p for p in mapped if (semaphore_files.key(*p) in known if scene.guest else p in scene.mapped))
 
 
 def _has_unowned_peer(scene: TreeSnapshot) -> bool:

@@ -6,6 +6,7 @@ import dataclasses
 import logging
 import os
 import time
+from functools import partial
 
 from mig import wire
 from mig.agent import cgroups
@@ -21,7 +22,7 @@ from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
 from mig.kernel import clocks, ipc, procfs
 from mig.messages import file_server as f
-from mig.messages import home
+from mig.messages import home, semaphores
 from mig.messages.message import read
 from mig.messages.migration import Taken
 from mig.model import HeldLock, ProcessFacts
@@ -181,7 +182,11 @@ class Resources:
     async def answer(self, k: KeeperLink, m: wire.Map) -> bool:
         """Answer a keeper's request about home's resources. Return False if ``m`` is no such request."""
         facts, stored = self._guest.facts, self._guest.life.is_stored
-        match read(m, *home.QUESTIONS):
+        match read(m, *semaphores.FROM_KEEPER, *home.QUESTIONS):
+            case semaphores.Exchange() as request:
+                self._tasks.spawn(self.externals.semaphores.exchange(k, request, partial(self._keepers.send_to, k)))
+            case semaphores.Unsupported(what=what):
+                self._tasks.spawn(self.conflicts.recall(f"it uses a semaphore of home's in a way that works only there ({what})"))
             case home.Hold(ports=ports, quiet=quiet):
                 await reach(Fault.BEFORE_HELD)
                 self.network.gate(ports)
@@ -229,7 +234,7 @@ class Resources:
                 fds, groups = self.externals.numbers(), cgroups.cgroups(self._guest.pid)
                 ends_here = home.Ends(
                     pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups,
-                    files=self.externals.files() or None,
+                    files=self.externals.files() or None, semaphores=self.externals.semaphores.fds() or None,
                 )  # fmt: skip
                 await k.send(ends_here)
             case home.AskRefused(files=wanted, sockets=ends):
