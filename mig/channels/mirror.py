@@ -24,6 +24,7 @@ from mig.channels.preview import empty_pipe
 from mig.channels.tty_modes import unread
 from mig.kernel import libc
 from mig.kernel.fullio import write_all
+from mig.tasks import until_beat
 
 IDLE_WINDOW, WINDOW = 4 << 10, 64 << 10
 """The most bytes in a mirror: of a pipe that the guest is not reading at the moment, and of one that it is reading."""
@@ -135,7 +136,10 @@ class HomeMirror(HomePipe):
         self._mirrored = b""
         self._is_read = False  # the guest has read from it in this cell; a pool's worker never reads most of its pipes
         self._on_change: Callable[[], None] = nothing
+        self._is_due = self._is_watched = False  # whether a change is to be reported, and whether the loop watches for data
         self._timer: asyncio.TimerHandle | None = None
+        self._state = select.poll()
+        self._state.register(self._own, select.POLLIN)
         self._loop = asyncio.get_running_loop()
 
     def attach(self, sock: socket.socket) -> None:
@@ -175,36 +179,44 @@ class HomeMirror(HomePipe):
 
     def refresh(self, *, eager: bool) -> Update:
         """Return what makes the mirror equal to the head of home's pipe. ``eager``: the guest is reading it."""
-        eof = self._is_ended()
-        head = self._peek(max(len(self._mirrored), WINDOW if eager else IDLE_WINDOW))
+        head, eof = self._look(max(len(self._mirrored), WINDOW if eager else IDLE_WINDOW))
         replace = not head.startswith(self._mirrored)
         data, self._mirrored = head if replace else head[len(self._mirrored) :], head
         if not eof:
-            self._timer = self._loop.call_later(POLL, self._poll)
+            self._is_due = True
+            self._poll_later()
             if self._is_read and not head:
+                self._is_watched = True
                 self._loop.add_reader(self._own, self._changed)
         return Update(data, replace, eof)
 
+    def _poll_later(self) -> None:
+        if self._timer is None:  # on the beat, so that all pipes share one wakeup
+            now = self._loop.time()
+            self._timer = self._loop.call_at(now + until_beat(now, POLL), self._poll)
+
     def _poll(self) -> None:
-        if self._is_ended() or self._peek(max(len(self._mirrored), 1)) != self._mirrored:
+        self._timer = None
+        if not self._is_due:
+            return
+        if self._look(max(len(self._mirrored), 1)) != (self._mirrored, False):
             self._changed()
         else:
-            self._timer = self._loop.call_later(POLL, self._poll)
+            self._poll_later()
 
     def _changed(self) -> None:
         self._unwatch()
         self._on_change()
 
     def _unwatch(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._is_watched:
             self._loop.remove_reader(self._own)
+        self._is_due = self._is_watched = False
 
-    def _is_ended(self) -> bool:
-        poll = select.poll()
-        poll.register(self._own, select.POLLIN)
-        return poll.poll(0) == [(self._own, select.POLLHUP)]
+    def _look(self, n: int) -> tuple[bytes, bool]:
+        """Return up to ``n`` bytes from the head of the pipe, and whether it is empty and has no writer."""
+        events = sum(found for _, found in self._state.poll(0))
+        return self._peek(n) if events & select.POLLIN else b"", events == select.POLLHUP
 
     def _peek(self, n: int) -> bytes:
         try:

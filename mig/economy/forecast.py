@@ -10,6 +10,8 @@ from mig.economy.judge import DRAG_MAX
 
 READ_S, WRITE_S, BYTE_S = 300e-6, 150e-6, 4e-9
 """Extra seconds on a host for each read(2), including the lookups and the open that come with it, each write(2), and each byte."""
+TASK_S = 0.03
+"""Extra seconds on a host for each task of a pool's worker, which takes a dozen round trips to home's semaphores."""
 PER_SYSTEM_S = 60.0
 """Upper bound on the extra seconds for each second that the process spends in the kernel at home."""
 NEGLIGIBLE = 0.1
@@ -33,14 +35,17 @@ class Usage(NamedTuple):
         return Usage._make(max(0, now - then) for now, then in zip(self, earlier, strict=True))
 
 
-def drag(usage: Usage, *, local_reads: bool = False, local_writes: bool = False) -> float:
+def drag(usage: Usage, *, local_reads: bool = False, local_writes: bool = False, is_worker: bool = False) -> float:
     """Return the fraction of its time that a tree with this ``usage`` would lose to I/O with home.
 
     ``local_reads`` and ``local_writes`` mean that it uses devices such as /dev/zero and /dev/null, which a host provides itself.
+    ``is_worker`` means that it shares semaphores with home; each of its tasks then shows as two reads and a write at least.
     """
     reading = 0.0 if local_reads else usage.reads * READ_S + usage.read_bytes * BYTE_S
     writing = 0.0 if local_writes else usage.writes * WRITE_S + usage.written_bytes * BYTE_S
     extra = min(reading + writing, usage.system_s * PER_SYSTEM_S)
+    if is_worker:  # a long task may end in any short interval
+        extra += max(0, min(usage.reads // 2, usage.writes) - 1) * TASK_S
     lost = extra / (extra + usage.cpu_s) if extra else 0.0
     return min(lost, DRAG_MAX) if lost >= NEGLIGIBLE else 0.0
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 
+from mig import paths
 from mig.kernel import procfs
 
 
@@ -20,6 +21,11 @@ def key_of(fd: int) -> str:
     """Return the key of an open file."""
     st = os.fstat(fd)
     return key((os.major(st.st_dev), os.minor(st.st_dev)), st.st_ino)
+
+
+def is_used_by(pid: int) -> bool:
+    """Return whether a process has a semaphore of sem_open(3) mapped."""
+    return any(m.path.startswith(paths.SHM + "sem.") for m in procfs.shared_maps(pid))
 
 
 def mappings(pids: Iterable[int], keys: Sequence[str]) -> Iterator[tuple[int, str]]:

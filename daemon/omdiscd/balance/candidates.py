@@ -101,7 +101,10 @@ class Candidates:
         if p is None or home != self.sampler.info.name:
             return c
         at_home_s = time.time() - keeper.state.since if keeper and keeper.state else age(p)
-        drag = self._forecasts.drag(p) if at_home_s < _PROBE_S else 0.0
+        drag = self._forecasts.drag(p)
+        # A trial would slow down all workers of a pool with very short tasks, which wait while one on a host has their lock.
+        if at_home_s >= _PROBE_S and not (drag >= DRAG_MAX and self._forecasts.is_worker(p)):
+            drag = 0.0
         return replace(c, drag=max(c.drag, drag), remaining_s=self._forecasts.remaining(p))
 
     def _is_drawn_home(self, c: Candidate) -> bool:

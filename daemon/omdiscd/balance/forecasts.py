@@ -11,7 +11,7 @@ from collections import deque
 
 from mig.economy import forecast
 from mig.economy.forecast import Usage
-from mig.kernel import procfs
+from mig.kernel import procfs, semaphore_files
 from omdiscd.load.procscan import TICK, Process, ProcessTable
 
 _BUSY = 0.3
@@ -48,6 +48,12 @@ class Forecasts:
             return None
         return forecast.remaining(p.cpu_s, [cpu_s for _, comm, cpu_s in self._exited if comm == p.comm])
 
+    def is_worker(self, p: Process) -> bool:
+        """Return whether ``p`` appears to be a pool's worker: it has semaphores, and no descendants to share them with."""
+        with contextlib.suppress(PermissionError):
+            return not self._table.below(p.pid) and semaphore_files.is_used_by(p.pid)
+        return False
+
     def drag(self, p: Process) -> float:
         """Return the fraction of its time that the tree of ``p`` would lose on a host, judged by its I/O since the last call."""
         tree = [self._table.processes[pid] for pid in (p.pid, *self._table.below(p.pid))]
@@ -56,9 +62,10 @@ class Forecasts:
         if usage.cpu_s < earlier.cpu_s:  # a descendant has left the tree
             self._drags[p.pid, p.start] = usage, drag
         elif (recent := usage.since(earlier)).cpu_s >= _WINDOW_CPU_S:
-            if drag := forecast.drag(recent):
+            is_worker = forecast.drag(recent, is_worker=True) > 0 and self.is_worker(p)
+            if drag := forecast.drag(recent, is_worker=is_worker):
                 local_reads, local_writes = _local_io(max(tree, key=lambda q: q.runnable).pid)
-                drag = forecast.drag(recent, local_reads=local_reads, local_writes=local_writes)
+                drag = forecast.drag(recent, local_reads=local_reads, local_writes=local_writes, is_worker=is_worker)
             self._drags[p.pid, p.start] = usage, drag
         return drag
 

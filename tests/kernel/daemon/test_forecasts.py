@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
+import sys
 import time
 
 import pytest
@@ -43,6 +44,23 @@ def test_only_io_that_would_go_home_is_forecast(script, dragged, tmp_path):
     with busy(table, ["sh", "-c", script], cwd=tmp_path) as p:
         drag = Forecasts(table).drag(p)
     assert drag > 2 / 3 if dragged else drag == 0
+
+
+def test_short_tasks_are_forecast_to_cost_a_pools_worker_most_of_its_time():
+    script = """
+import multiprocessing, time
+queue = multiprocessing.get_context("fork").SimpleQueue()
+while True:
+    queue.put(end := time.process_time() + 0.005)
+    while time.process_time() < end:
+        sum(range(10_000))
+    queue.get()
+"""
+    table = ProcessTable()
+    with busy(table, [sys.executable, "-c", script]) as p:
+        forecasts = Forecasts(table)
+        until(lambda: forecasts.drag(p) > 0.8, "the forecast covers its tasks")
+        assert forecasts.is_worker(p)
 
 
 def test_exited_processes_predict_the_lifetime_of_their_namesakes(tmp_path):

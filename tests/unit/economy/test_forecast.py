@@ -36,6 +36,13 @@ def test_devices_of_the_host_cost_nothing():
     assert not forecast.drag(usage, local_reads=True, local_writes=True)
 
 
+@pytest.mark.parametrize(("cpu_s", "tasks", "moves"), [(1.0, 1000, False), (3.0, 3, True), (0.1, 1, True)])
+def test_a_pools_worker_stays_if_its_tasks_are_short(cpu_s, tasks, moves):
+    usage = Usage(cpu_s, 0.0, 2 * tasks, 0, tasks, 0)
+    assert pays(drag=forecast.drag(usage, is_worker=True)) is moves
+    assert not forecast.drag(usage)
+
+
 def test_no_counter_grows_by_less_than_nothing():
     assert Usage(2.0, 1.0, 5).since(Usage(1.0, 1.5, 9)) == Usage(1.0)
 
