@@ -166,6 +166,7 @@ class MoveResult(_From, total=False):
     rounds: int  # of pre-copy
     mode: str  # the memory transfer mode
     mode_why: str  # why no faster mode was used
+    renumbered: bool  # the device number (st_dev) of the process's files has changed
     cpu_ms: int  # CPU time of the helpers at both ends
     pid: int
     to: str

@@ -77,8 +77,9 @@ class Agent:
         self.signals = SignalForwarder(g, self.keepers, self.deputy, self.externals)
         self.network = NetworkLink(g, self.keepers)
         self.conflicts = ConflictResolver(
-            g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed
-        )
+            g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed,
+            self._notify,
+        )  # fmt: skip
         self.resources = Resources(g, self.keepers, self.externals, self.conflicts, self.network.network)
         self.requests: RequestBuilder = RequestBuilder(g, self.keepers.listener, self.resources)
         self.exit_report = ExitReport(g)
@@ -193,9 +194,10 @@ class Agent:
     def _notify(self, notice: home.Notice) -> None:
         if notice.unreliable:
             self.guest.emit(notice.kind, "failed", error=notice.text)
-            self.exit_report.warn(notice.text, unreliable=True)
         else:
             self.guest.emit(notice.kind, "warning", reason=notice.text)
+        if notice.unreliable or notice.prints:
+            self.exit_report.warn(notice.text, unreliable=notice.unreliable)
 
     def _on_keeper_closed(self, k: KeeperLink) -> None:
         self.children.on_keeper_closed(k.epoch)

@@ -26,6 +26,7 @@ from mig.cell.keeper_base import KeeperBase, require
 from mig.cell.lease import Lease
 from mig.cell.namespaces.ipc import IpcPlaceholders
 from mig.cell.prepared_cell import PreparedCell, cell_cgroup
+from mig.cell.resources import databases, local_calls
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
@@ -49,6 +50,7 @@ from mig.homefs import ioctls
 from mig.homefs.client import mount
 from mig.kernel import libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
+from mig.kernel.tracepoints import Counter
 from mig.messages import home, pager
 from mig.messages.message import read
 from mig.messages.migration import Ahead, Connections, Fill, Filled, Go, Images, KeepersRequest, LookedUp, LookUp, Prepared, Ready, Taken
@@ -72,8 +74,10 @@ class DestinationKeeper(KeeperBase):
 
     def __init__(self, conn: socket.socket, request: KeepersRequest, node: NodeInfo) -> None:
         super().__init__(conn, request, node)
-        self.lost_locks: list[str] = []
-        """A sentence for each lock that could not be handed to the guest when it came home."""
+        self.doubts: list[str] = []
+        """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
+        self.directory_locks: Counter | None = None
+        self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
         self.agreed = dataclasses.replace(
@@ -145,7 +149,7 @@ class DestinationKeeper(KeeperBase):
         if self.home.id != self.node.id:
             self.host_cgroups = HostCgroups(self.prepared.cell, self.request.limits or Limits())
         if files is not None:
-            self._served = ioctls.hello(self.prepared.root, renumbered=self.prepared.device != self.facts.device)
+            self._served = ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device)
         connect = partial(agent_link.connect, self.home, self.request, kind="channel", id=home.TUNNEL)
         device, lent = (namespace.device, self.request.network) if namespace is not None else (-1, None)
         join = partial(self.ask_agent, home.Speaks(), home.Joined)
@@ -217,6 +221,7 @@ class DestinationKeeper(KeeperBase):
             pins=True,
             shm=True,
         )  # fmt: skip
+        counting = asyncio.ensure_future(asyncio.to_thread(self._count_directory_locks))  # waits while another counter is being closed
         await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         img = str(self.work / "img")
@@ -265,6 +270,8 @@ class DestinationKeeper(KeeperBase):
             self.prepared.start_times.tell(self.settings.starts())
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
         self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
+        self.positions.count_seeks(marks, cell.guest_cgroup.path)
+        await counting
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
         word = await wire.arecv(self.conn)
@@ -280,6 +287,7 @@ class DestinationKeeper(KeeperBase):
         cell.dismiss()
         await self.tell_agent(home.Accepted())  # before the guest can have side effects
         await reach(Fault.BEFORE_THAW)
+        databases.watch(self._databases, self.guest.pids(), self.doubts.append)
         locks.take(self.guest.pids())
         inside = self.settings.inner or locks.inner or self.semaphores.is_traced
         cell.thaw_criu() if inside else cell.guest_cgroup.thaw()
@@ -290,8 +298,12 @@ class DestinationKeeper(KeeperBase):
             self.semaphores.trace()
             self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
         locks.close()
-        self.lost_locks = locks.lost
+        self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
+
+    def _count_directory_locks(self) -> None:
+        if self.mode == "remote":
+            self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
@@ -403,6 +415,7 @@ class DestinationKeeper(KeeperBase):
             return []
         answer = await self.agent.talk(home.AskBusy(unread=pipe_data.unread(self.work / "img")), home.Busy)
         self.shared.take_originals(str(self.work / "img"), answer.originals)
+        self._databases = answer.databases
         return answer.busy
 
     def _kill_copy(self) -> None:
@@ -423,6 +436,8 @@ class DestinationKeeper(KeeperBase):
         self.proxies.close()
         if self.positions is not None:
             self.positions.close()
+        if self.directory_locks is not None:
+            self.directory_locks.close()
         self.memory.close()
         self.shared.close()
         self._home_cgroups.sentinel.close()

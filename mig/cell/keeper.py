@@ -35,7 +35,7 @@ from mig.checkpoints.lease import SILENT_S
 from mig.control_socket import Reply
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
-from mig.homefs.client import mount
+from mig.homefs.client import mount, pending
 from mig.kernel import clocks, oom, priority
 from mig.kernel.cgroup import leave_unit
 from mig.messages import children, home, keeper_orders, semaphores
@@ -140,6 +140,8 @@ class Keeper(DestinationKeeper):
                 await self.semaphores.drain()
             await self.proxies.finish()
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
+            if self.mode == "remote" and not pending.munmap_waits():
+                await pending.drain(self.prepared.device)
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
             await self._send_stats()
@@ -187,6 +189,7 @@ class Keeper(DestinationKeeper):
             await self.tell_agent(home.Continued())
         await self.proxies.sync()
         await self.children.flush()
+        await self._send_warnings()
         await self.tell_agent(home.RootExit(status=status))
 
     async def _report_survivors(self, m: home.Survivors) -> None:
@@ -228,7 +231,22 @@ class Keeper(DestinationKeeper):
                 await self._send_stats()
             await asyncio.sleep(1)
 
+    async def _send_warnings(self) -> None:
+        """Tell home of the file operations that may have had another effect than without a move."""
+        notices = []
+        while self.doubts:
+            notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
+        while self.positions is not None and self.positions.warnings:
+            notices.append(home.Notice(kind="error", text=self.positions.warnings.pop(0), prints=True))
+        if self.directory_locks is not None and self.directory_locks.read():
+            self.directory_locks.close()
+            what = f"it has locked a directory on {self.node.name}, which did not exclude processes on other nodes"
+            notices.append(home.Notice(kind="error", text=f"{what}; lock a file instead, or run it at home (mosrun -h)", prints=True))
+        for notice in notices:
+            await self.tell_agent(notice)
+
     async def _send_stats(self) -> None:
+        await self._send_warnings()
         self.row.cpu_s = self.guest.cpu_s()
         await self.tell_agent(home.Stats.from_map(vars(self.row)))
 
@@ -244,8 +262,6 @@ class Keeper(DestinationKeeper):
         if skew := self.agent.wall_skew_s:
             text = f"the clock of {self.node.name} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} that of {self.home.name}"
             yield home.Notice(kind="clock", text=f"{text}, and the guest sees this time; run `timedatectl set-ntp true` on both")
-        for lost in self.lost_locks:
-            yield home.Notice(kind="error", text=f"{lost}, so another process may have used the file meanwhile", unreliable=True)
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))
@@ -470,6 +486,7 @@ class Keeper(DestinationKeeper):
         finally:
             self._moving = None
         self.committed = result.outcome is Outcome.ARRIVED
+        await self._send_warnings()
         await source.settled(result.outcome)
         if result.outcome is not Outcome.ARRIVED:
             await source.close()

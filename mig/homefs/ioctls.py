@@ -14,19 +14,23 @@ IN = Struct("=QIIQII")  # fuse_ioctl_in: fh, flags, cmd, arg, in_size, out_size;
 OUT = Struct("=iIII")  # fuse_ioctl_out: result, flags, in_iovs, out_iovs; then the results
 ARGUMENTS = Struct("=QQ")
 HELLO, BIND, SETTLE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2))  # _IOWR
+RENUMBERED, FROM_HOME = 1, 2
+"""Flags in the first argument of HELLO."""
+CONTENDED, DIVERGED = 1, 2
+"""Flags in the second result of SETTLE."""
 TO_BE_BOUND = os.O_NOATIME | os.O_NONBLOCK
 """Flags of open(2) by which CRIU says that a file will get :func:`bind`; F_SETFL can clear them afterwards."""
 
 
-def hello(mountpoint: str, *, renumbered: bool) -> int:
-    """Announce that this keeper answers queries about callers, and whether the device number of the guest's files has changed.
+def hello(mountpoint: str, device: int, previous: int) -> int:
+    """Announce that this keeper answers queries about callers, the mount's ``device`` number, and the guest's ``previous`` one (0: home's).
 
     Returns how many open file descriptions the server shares with processes at home, or -1 if the server is too old.
     """
     try:
         fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            return _call(fd, HELLO, renumbered, 0)[0]
+            return _call(fd, HELLO, RENUMBERED * (device != previous) | FROM_HOME * (not previous), device)[0]
         finally:
             os.close(fd)
     except OSError as e:
@@ -40,10 +44,18 @@ def bind(fd: int, index: int) -> None:
     _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
 
 
-def settle(fd: int) -> tuple[int, bool]:
-    """Make home repeat the last lseek(2) of a frozen or exited guest.  Returns the position at home, and whether others use it."""
-    position, contended = _call(fd, SETTLE, os.lseek(fd, 0, os.SEEK_CUR), 0)
-    return position, bool(contended)
+def settle(fd: int) -> tuple[int, bool, bool]:
+    """Make home repeat the last lseek(2) of a frozen or exited guest.
+
+    Returns the position at home, whether others use it, and whether the guest has used it while the host's offset was another.
+    """
+    position, flags = _call(fd, SETTLE, os.lseek(fd, 0, os.SEEK_CUR), 0)
+    return position, bool(flags & CONTENDED), bool(flags & DIVERGED)
+
+
+def describe_missed_seek(path: str) -> str:
+    """Return the warning for a guest that seeks in a file whose shared position has diverged."""
+    return f"it has set its position in {path}, which other processes move too, and may have read or written at another offset than at home"
 
 
 def _call(fd: int, command: int, first: int, second: int) -> tuple[int, int]:

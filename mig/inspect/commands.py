@@ -9,7 +9,7 @@ from itertools import pairwise, takewhile
 _ONE_FILE_SYSTEM = {"-xdev", "--xdev", "-one-file-system", "--one-filesystem", "--same-filesystem"}
 _SHORT_X = {"cp", "du", "rsync", "tree", "ncdu", "restic", "borg"}
 """Programs whose ``-x`` means ``--one-file-system``."""
-_ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs"}
+_ALWAYS = {"tar", "du", "find", "cpio", "pax", "mksquashfs", "bsdtar", "ncdu", "fdupes", "jdupes", "rdfind", "hardlink", "restic"}
 """Programs that always identify hard links, or the directories that they return to, by device and inode."""
 _WITH_OPTION = {
     "cp": ("aRrd", "--archive", "--recursive"), "rm": ("Rr", "--recursive"), "chmod": ("R", "--recursive"), "chown": ("R", "--recursive"),

@@ -7,15 +7,10 @@ number if all lower ones are taken at that moment, here by empty superblocks tha
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 from collections.abc import Iterator
 
-from mig.kernel.libc import oserror
-
-_NR_FSOPEN, _NR_FSCONFIG, _NR_FSMOUNT = 430, 431, 432
-_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6
-_libc = ctypes.CDLL(None, use_errno=True)
+from mig.kernel import mounts
 
 
 @contextlib.contextmanager
@@ -27,7 +22,7 @@ def next_is(minor: int) -> Iterator[int]:
     fillers: list[int] = []
     try:
         while len(fillers) < minor:
-            fillers.append(_superblock())
+            fillers.append(mounts.superblock("ramfs"))
         last = _minor(fillers[-1])
         at = max(0, len(fillers) - 1 - (last - minor))  # their numbers ascend, so no earlier one has it
         while at < len(fillers) - 1 and (found := _minor(fillers[at])) < minor:
@@ -39,21 +34,9 @@ def next_is(minor: int) -> Iterator[int]:
             os.close(fd)
 
 
-def _superblock() -> int:
-    fd = int(_libc.syscall(_NR_FSOPEN, b"ramfs", _CLOEXEC))
-    if fd < 0:
-        oserror("fsopen")
-    if _libc.syscall(_NR_FSCONFIG, fd, _FSCONFIG_CMD_CREATE, None, None, 0) < 0:
-        os.close(fd)
-        oserror("fsconfig")
-    return fd
-
-
 def _minor(superblock: int) -> int:
-    """Return the minor device number of a superblock from :func:`_superblock`. This works only once for each."""
-    fd = int(_libc.syscall(_NR_FSMOUNT, superblock, _CLOEXEC, 0))
-    if fd < 0:
-        oserror("fsmount")
+    """Return the minor device number of a superblock from :func:`mounts.superblock`. This works only once for each."""
+    fd = mounts.root_of(superblock)
     try:
         return os.minor(os.fstat(fd).st_dev)
     finally:

@@ -1,12 +1,19 @@
-"""Parse the mount tables in /proc, whose paths are escaped bytes."""
+"""Parse the mount tables in /proc, whose paths are escaped bytes, and reach kernel file systems that need not be mounted."""
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import os
 import re
 from pathlib import Path
 
+from mig.kernel.libc import oserror
 from mig.records import record
+
+_NR_FSOPEN, _NR_FSCONFIG, _NR_FSMOUNT = 430, 431, 432
+_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @record(frozen=True)
@@ -57,3 +64,30 @@ def mounted() -> list[Mount]:
 def v1_cpu() -> Mount | None:
     """Return the mount of the cgroup v1 cpu controller, or None on a unified system."""
     return next((m for m in mounted() if m.kind == "cgroup" and "cpu" in m.options), None)
+
+
+def superblock(kind: str) -> int:
+    """Create a file system of type ``kind`` and return its fsopen(2) descriptor. Raises ``OSError``."""
+    fd = int(_libc.syscall(_NR_FSOPEN, kind.encode(), _CLOEXEC))
+    if fd < 0:
+        oserror("fsopen", kind)
+    if _libc.syscall(_NR_FSCONFIG, fd, _FSCONFIG_CMD_CREATE, None, None, 0) < 0:
+        os.close(fd)
+        oserror("fsconfig", kind)
+    return fd
+
+
+def root_of(created: int) -> int:
+    """Return a descriptor of the root directory of a :func:`superblock`, which is mounted nowhere. Works once. Raises ``OSError``."""
+    fd = int(_libc.syscall(_NR_FSMOUNT, created, _CLOEXEC, 0))
+    if fd < 0:
+        oserror("fsmount")
+    return fd
+
+
+def open_in(kind: str, path: str) -> int:
+    """Open ``path`` for reading in the kernel's file system ``kind`` (tracefs, fusectl), mounted or not. Raises ``OSError``."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, created := superblock(kind))
+        stack.callback(os.close, root := root_of(created))
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=root)

@@ -438,6 +438,8 @@ class Originals(Message, op="originals", by="the file server"):
     """The unlinked files that the guest shares with processes at home."""
 
     files: list[Original]
+    databases: list[str] = field(default_factory=list)
+    """SQLite databases to which the guest has a connection that it opened on a host."""
 
 
 @record(frozen=True, kw_only=True)

@@ -92,4 +92,23 @@ class Unwritten(Message, op="unwritten", by="the file server"):
     """The file and the error; empty if a restart from a checkpoint has undone the loss."""
 
 
-QUESTIONS = (Used, Offer, Lacks, Dying, Caller, Opened, Unwritten)
+@record(frozen=True, kw_only=True)
+class Doubt(Message, op="doubt", by="the file server"):
+    """A file operation of the guest may have had another effect than at home. The text becomes an event, and a warning at its exit."""
+
+    text: str
+    unreliable: bool
+    """Whether the guest must not exit with status 0."""
+
+
+@record(frozen=True, kw_only=True)
+class OwnPipe(Message, op="pipe", by="the file server"):
+    """The guest may use this named pipe on its host, where programs at home do not reach it."""
+
+    file: tuple[int, int]
+    """Device and inode."""
+    names: list[str]
+    """Paths that have just led to the pipe."""
+
+
+QUESTIONS = (Used, Offer, Lacks, Dying, Caller, Opened, Unwritten, Doubt, OwnPipe)

@@ -222,6 +222,8 @@ class Notice(Message, op="notice", by="the keeper"):
     text: str
     unreliable: bool = False
     """Whether the guest's result is in doubt, so that it must not exit with status 0."""
+    prints: bool = False
+    """Whether the text is also printed on the guest's standard error when it exits, as it always is with ``unreliable``."""
 
 
 @record(frozen=True, kw_only=True)
@@ -568,6 +570,8 @@ class Busy(Message, op="busy", by="the agent"):
     busy: list[int]
     originals: list[Original] = field(default_factory=list)
     """Unlinked files shared with processes at home; the guest must get these originals, not copies."""
+    databases: list[str] = field(default_factory=list)
+    """SQLite databases to which the guest has a connection that it opened on a host."""
 
 
 @record(frozen=True, kw_only=True)

@@ -533,6 +533,8 @@ class SourceBase:
         moved: MoveResult = {"bytes": self.bytes, "rounds": self.rounds, "mode": self.carrier.mode, "cpu_ms": round(cpu * 1e3)}
         if self.carrier.why:
             moved["mode_why"] = self.carrier.why
+        if self._renumbered:
+            moved["renumbered"] = True
         return moved
 
     def cpu_used(self) -> float:

@@ -55,6 +55,8 @@ def line(e: dict[str, Any]) -> str:
         words.append(f"{float(e['cpu_s']):.2f} s of CPU time")
     if e.get("bytes"):
         words.append(output.size(float(e["bytes"])))
+    if e.get("renumbered"):
+        words.append("st_dev changed")
     because = f"  because: {e['reason']}" if e.get("reason") else ""
     failed = f"  failed: {e['error']}" if e.get("error") else ""
     details = "".join(f"; {reason}" for reason in e.get("reasons") or ())

@@ -247,6 +247,10 @@ class Checkpoints:
         if marked is None or marked.done() or number != self.number:
             return
         try:
+            if shared := await self._resources.shared_unlinked():
+                self._abort(f"it shares the deleted file {shared[0].path} with {shared[0].holder} at home, and a restart would get a copy")
+                await k.send(home.Marked())  # the keeper resumes the guest, and finds its connection closed
+                return
             arrival = self._arrival
             await self._set_mark(number)
             await self.files.mark(number)

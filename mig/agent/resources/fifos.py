@@ -83,6 +83,10 @@ class NamedPipes:
                 self._on_open(path)
         self._leaves = self._comes_home = False
 
+    def is_held(self, key: tuple[int, int]) -> bool:
+        """Return whether the FIFO with this device and inode is held open."""
+        return key in self._held
+
     def unread(self) -> list[str]:
         """Return the paths of the pipes in which data from programs at home waits for the guest."""
         return [_path(p.fd) for p in self._held.values() if readable(p.fd, seconds=0)]

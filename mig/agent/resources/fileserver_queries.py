@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from mig import wire
 from mig.homefs.guest import Key
-from mig.messages.fileserver_queries import Answer, Caller, Dying, Lacks, Offer, Opened, Unwritten, Used
+from mig.messages.fileserver_queries import Answer, Caller, Doubt, Dying, Lacks, Offer, Opened, OwnPipe, Unwritten, Used
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,15 @@ class QueryClient:
         """Report that dirty pages of the guest could not be written back."""
         self._notify(Unwritten(why=why))
 
-    def _notify(self, news: Opened | Unwritten) -> None:
+    def warn(self, text: str, *, unreliable: bool) -> None:
+        """Have the guest's user warned; ``unreliable`` also turns its exit status 0 into an error."""
+        self._notify(Doubt(text=text, unreliable=unreliable))
+
+    def own_pipe(self, key: Key, names: list[str]) -> None:
+        """Report a named pipe that the guest may use on its host."""
+        self._notify(OwnPipe(file=key, names=names))
+
+    def _notify(self, news: Opened | Unwritten | Doubt | OwnPipe) -> None:
         with contextlib.suppress(OSError), self._sending:  # without its agent the guest ends
             wire.send(self._sock, **news.to_map())
 

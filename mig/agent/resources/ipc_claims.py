@@ -34,7 +34,7 @@ class IpcClaims:
         notices = [Notice(kind="error", text=f"it has made {what}, {both}", unreliable=True) for what in conflicts]
         if report.final:
             text = f"{', '.join(report.objects[:3])} ended with it on its host; run it at home (mosrun -h) if later programs need that"
-            notices.append(Notice(kind="ipc", text=text))
+            notices.append(Notice(kind="ipc", text=text, prints=True))
         return notices
 
     def _lock(self, kind: int, name: str) -> bool:

@@ -25,7 +25,7 @@ from mig.homefs.guest import Key
 from mig.kernel import procfs
 from mig.messages import fileserver_queries
 from mig.messages.file_server import Gone, LetGo
-from mig.messages.home import Answer, Caller, Dying, Mapped, Offer, StandStill
+from mig.messages.home import Answer, Caller, Dying, Mapped, Notice, Offer, StandStill
 from mig.messages.message import Message, read
 from mig.messages.orders import Move, Moved
 from mig.tasks import Tasks
@@ -51,6 +51,7 @@ class ConflictResolver:
     """Answers the file server's queries, and brings the guest home when it conflicts with a program there.
 
     ``tell`` sends a message to the present keeper, ``obey`` carries out a move order, and ``order`` returns the latest such order.
+    ``notify`` tells the guest's user.
     """
 
     def __init__(
@@ -60,7 +61,9 @@ class ConflictResolver:
         obey: Callable[[Move, Reply], Awaitable[None]],
         order: Callable[[], MoveOrder | None],
         is_checkpointed: Callable[[], bool],
+        notify: Callable[[Notice], None],
     ) -> None:
+        self.notify = notify
         self._guest, self._tell, self._obey, self._order, self._is_checkpointed = guest, tell, obey, order, is_checkpointed
         self._can_ask = False  # the guest is away, and its keeper understands our queries
         self._offers = False  # that keeper also binds proxies for home's unix sockets
@@ -81,6 +84,10 @@ class ConflictResolver:
         self.unwritten = ""
         """The error from the write-back of the guest's dirty pages, or ""."""
 
+    def is_away(self) -> bool | None:
+        """Return whether the guest reaches home's files through the file server, or None while it moves."""
+        return None if self._guest.life.is_busy else self._can_ask
+
     def on_arrival(self, can_ask: bool, offers: bool) -> None:
         """Record what the guest's new keeper supports, and answer the queries that are pending at the old one with False."""
         self._can_ask, self._offers = can_ask, offers
@@ -88,8 +95,8 @@ class ConflictResolver:
             if not answer.done():
                 answer.set_result(False)
 
-    async def listen(self, files: FileServerLink) -> None:
-        """Answer the file server's queries until it exits."""
+    async def listen(self, files: FileServerLink, on_pipe: Callable[[Key, list[str]], None]) -> None:
+        """Answer the file server's queries until it exits. ``on_pipe`` gets its reports of named pipes."""
         try:
             while True:
                 match read(await wire.arecv(files.questions), *fileserver_queries.QUESTIONS):
@@ -105,6 +112,10 @@ class ConflictResolver:
                         self._tasks.spawn(self._on_shared_use(files, used))
                     case fileserver_queries.Opened() as opened if not self._is_restoring_here():
                         self._tasks.spawn(self._on_shared_use(files, opened))
+                    case fileserver_queries.Doubt(text=text, unreliable=unreliable):
+                        self.notify(Notice(kind="error", text=text, unreliable=unreliable, prints=True))
+                    case fileserver_queries.OwnPipe(file=key, names=names):
+                        on_pipe(key, names)
                     case fileserver_queries.Unwritten(why=why):
                         self.unwritten = why
                         if why:

@@ -15,6 +15,7 @@ from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
 from mig.agent.keepers import Keepers
 from mig.agent.resources.externals import Externals
+from mig.agent.resources.fifo_peers import FifoPeers
 from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
@@ -41,7 +42,9 @@ class Resources:
         self._guest, self._keepers = guest, keepers
         self.externals, self.conflicts, self.network = externals, conflicts, network
         self._originals: list[f.Original] = []  # in the move that is under way
+        self._databases: list[str] = []  # with connections from a host, as of the last dump
         self.pipes = NamedPipes(self._pipe_opened)
+        self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed)
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
         self.used = ""
@@ -108,7 +111,7 @@ class Resources:
 
     async def _configure_server(self) -> None:
         """Set up a file server that has just started."""
-        self._tasks.spawn(self.conflicts.listen(self.files))
+        self._tasks.spawn(self.conflicts.listen(self.files, self._peers.add))
         if self._is_tracked:
             await self.files.ask(f.TrackFiles(), f.Tracking)
         if self.used:
@@ -139,6 +142,12 @@ class Resources:
         Names whose changes inotify would report are invalidated only if ``heard``.
         """
         return (await self.files.ask(f.Expire(heard=heard), f.Expired)).misnamed
+
+    async def shared_unlinked(self) -> list[f.Original]:
+        """Return the unlinked files that the dumped, frozen guest shares with processes at home. Also notes its SQLite databases."""
+        answer = await self.files.ask(f.AskOriginals(), f.Originals)
+        self._databases = answer.databases
+        return answer.files
 
     async def keep_names(self, sockets: list[str]) -> int:
         """Save the names of the guest's unix sockets before a restore rebinds them. Return how many :meth:`settle_names` can put back."""
@@ -246,12 +255,14 @@ class Resources:
                 self.conflicts.on_answer(answer)
             case home.AskBusy(unread=unread):
                 if self._keepers.is_local(k):
+                    self._peers.suspend()
                     self.pipes.make_room(unread)
                     self.network.make_room()
-                await k.send(home.Busy(busy=self.externals.busy(), originals=self._originals if self._keepers.is_local(k) else []))
+                originals = self._originals if self._keepers.is_local(k) else []
+                await k.send(home.Busy(busy=self.externals.busy(), originals=originals, databases=self._databases))
             case home.Expire(leaves=leaves, unread=unread, heard=heard):
                 misnamed = await self.expire_names(heard=heard)
-                self._originals = (await self.files.ask(f.AskOriginals(), f.Originals)).files
+                self._originals = await self.shared_unlinked()
                 if leaves is not None and self._keepers.is_local(k):
                     await self.pipes.leave(leaves)
                     self.pipes.take(unread or {})
@@ -270,8 +281,13 @@ class Resources:
     def _pipe_opened(self, path: str) -> None:
         self._tasks.spawn(self.conflicts.recall(f"a program at home has opened its named pipe {path}"))
 
+    def _pipe_missed(self, path: str) -> None:
+        text = f"a program at home has closed its named pipe {path} while it was away, and what it wrote is lost"
+        self.conflicts.notify(home.Notice(kind="error", text=text, unreliable=True))
+
     def losses(self) -> list[str]:
         """Describe the data that is lost because the guest has exited on a host."""
+        self._peers.read_events()
         unread = [f"what a program at home wrote into its named pipe {path} never reached it" for path in self.pipes.unread()]
         return [*([self.conflicts.unwritten] if self.conflicts.unwritten else []), *unread]
 
@@ -283,6 +299,7 @@ class Resources:
             await self._files.stop()
             self._files = None
         self.pipes.close()
+        self._peers.close()
         self.network.close()
 
 

@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
-from mig.homefs.callers import AT_OFFSET, AT_POSITION, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, WILL_LOCK
+from mig.homefs.callers import AT_OFFSET, AT_POSITION, BY_DESCRIPTOR, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, WILL_LOCK
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
@@ -16,6 +16,7 @@ from mig.messages.message import Message
 
 _READ, _WRITE, _READV, _WRITEV, _SENDFILE, _SPLICE, _COPY_FILE_RANGE, _PREADV2, _PWRITEV2 = 0, 1, 19, 20, 40, 275, 326, 327, 328
 _CREAT, _OPENAT2, _FLAGS_AT = 85, 437, {2: 1, 257: 2}  # open and openat: which argument has the flags
+_FSTAT, _STAT_AT = 5, (262, 332)  # newfstatat and statx, whose second argument is the path
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
@@ -35,6 +36,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
                 on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
             elif m.what == OPENS_PIPE:
                 on = _opens(await _call(m.tid), without=os.O_PATH)
+            elif m.what == BY_DESCRIPTOR:
+                on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
             else:
                 on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
     await tell(Answer(id=m.id, on=on))
@@ -51,6 +54,15 @@ async def _call(tid: int) -> procfs.Syscall:
 
 def _opens(call: procfs.Syscall, *, without: int) -> bool:
     return call.nr in (_CREAT, _OPENAT2) or (call.nr in _FLAGS_AT and not call.args[_FLAGS_AT[call.nr]] & without)
+
+
+def _stats_descriptor(call: procfs.Syscall, tid: int) -> bool:
+    if call.nr not in _STAT_AT:
+        return call.nr == _FSTAT
+    try:
+        return not call.args[1] or libc.process_vm_readv(tid, call.args[1], 1) == b"\0"
+    except OSError:
+        return False  # another thread has unmapped the path
 
 
 def _has_locked_directory(pids: list[int]) -> bool:

@@ -78,7 +78,7 @@ class WatchMonitor:
             if self._unmonitored and not has_warned:
                 has_warned = True
                 why = f"its inotify watches report no changes by programs at home, and home cannot detect any ({self._unmonitored})"
-                await tell(Notice(kind="error", text=f"{why}; {_REMEDY}"))
+                await tell(Notice(kind="error", text=f"{why}; {_REMEDY}", prints=True))
             for watch, path in failed.items():
                 if not has_failed:  # before the removal, after which the guest may exit at once
                     has_failed = True

@@ -17,13 +17,16 @@ import os
 import socket
 import threading
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
+from mig.cell.resources import local_calls
 from mig.criu import file_offsets as criu_offsets
 from mig.criu.file_offsets import Mark, Shared
 from mig.errors import MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import libc, procfs
+from mig.kernel.tracepoints import Counter
 from mig.model import SharedFile
 
 _AT_ONCE = 200
@@ -71,6 +74,9 @@ class SharedOffsets:
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None
         self._lock = threading.Lock()
+        self._seeks: dict[int, tuple[Counter, str]] = {}
+        self.warnings: list[str] = []
+        """A message for each file in which home may have missed a seek. The caller removes those that it has reported."""
         self.mounts: set[int] = set()
         """At home, the IDs of the mounts outside the cell's namespace to which the descriptions belong."""
         self.external: dict[str, int] = {}
@@ -105,6 +111,12 @@ class SharedOffsets:
             os.close(self._fds.pop(index))
             self._real.remove(index)
 
+    def count_seeks(self, marks: Mapping[int, Mark], cgroup: Path) -> None:
+        """Count the guest's absolute seeks in the bound files that it reads. Home cannot see one that leaves the offset unchanged."""
+        for i in self._real if self._bound else ():
+            if (m := marks[i]).flags & os.O_ACCMODE != os.O_WRONLY and (counter := local_calls.count_absolute_seeks(cgroup, [m.fd])):
+                self._seeks[i] = counter, m.name
+
     def mark(self, img: str, targets: procfs.Targets) -> None:
         """Mark the shared files in the images of the frozen, dumped guest. Blocking. Raises :class:`MoveFailed`."""
         if not self._real:
@@ -114,14 +126,22 @@ class SharedOffsets:
                 self._take_out()
                 if self.external:
                     criu_offsets.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
-                criu_offsets.mark(img, {i: self._settle(self._fds[i]) for i in self._real}, targets)
+                criu_offsets.mark(img, {i: self._settle(i) for i in self._real}, targets)
         except OSError as e:
             raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e
         finally:
             self.park()
 
-    def _settle(self, fd: int) -> Shared:
-        return Shared(fd, *ioctls.settle(fd)) if self._bound else Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
+    def _settle(self, index: int) -> Shared:
+        fd = self._fds[index]
+        if not self._bound:
+            return Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
+        position, contended, has_diverged = ioctls.settle(fd)
+        if has_diverged and index in self._seeks and self._seeks[index][0].read():
+            counter, name = self._seeks.pop(index)
+            counter.close()
+            self.warnings.append(ioctls.describe_missed_seek(name))
+        return Shared(fd, position, contended)
 
     def park(self) -> None:
         """Park the duplicates in a socket's queue. Blocking, because each close is a request to home.
@@ -143,7 +163,7 @@ class SharedOffsets:
             self._take_out()
             for i in self._real:
                 try:
-                    self._settle(self._fds[i])
+                    self._settle(i)
                 except OSError as e:
                     log.error("the guest's final offset in a shared file was not reported to home: %s", e)
             return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
@@ -164,6 +184,8 @@ class SharedOffsets:
         with self._lock:
             self._close()
             self._drop_queue()
+            while self._seeks:
+                self._seeks.popitem()[1][0].close()
 
     def _close(self) -> None:
         self._numbers = tuple(self._fds)

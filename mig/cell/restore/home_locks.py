@@ -6,11 +6,12 @@ the file server's open file descriptions, after the commit and while the guest i
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -26,6 +27,7 @@ from mig.kernel import filelocks, libc, procfs
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import Lock
 from mig.kernel.flock_passing import pass_flock
+from mig.kernel.lock_watch import LockWatch
 from mig.kernel.ptrace import Tracee, TraceeDied
 from mig.migration.home_locks import check_handover
 from mig.model import HeldLock
@@ -89,9 +91,22 @@ class HomeLocks:
     def take(self, pids: Iterable[int]) -> None:
         """Transfer the flock and OFD locks, which belong to open files. ``pids`` are the host PIDs of the frozen guest."""
         for pid, mine in self._by_process(pids):
-            for p in mine:
-                if p.flag != FL_POSIX:
-                    self._hand_over(p, partial(_transfer, p, pid))
+            with self._watching([p for p in mine if p.flag not in (FL_POSIX, FL_FLOCK)], pid):
+                for p in mine:
+                    if p.flag != FL_POSIX:
+                        self._hand_over(p, partial(_transfer, p, pid))
+
+    @contextlib.contextmanager
+    def _watching(self, records: list[LockTransfer], pid: int) -> Iterator[None]:
+        """Add to :attr:`lost` if another process gets a part of the write locks among ``records`` while they pass to ``pid``."""
+        by_fd: dict[int, list[LockTransfer]] = {}
+        for p in records:
+            by_fd.setdefault(p.taker[1], []).append(p)
+        watches = [LockWatch(os.getpid(), same[0].fd, [p.lock for p in same], [pid]) for same in by_fd.values()]
+        try:
+            yield
+        finally:
+            self.lost += filter(None, [w.finish() for w in watches])
 
     def take_inside(self, pids: Iterable[int]) -> None:
         """Make each process take its POSIX locks itself, and retake its flocks so that it is listed as their owner.
@@ -102,7 +117,7 @@ class HomeLocks:
             records, flocks = [p for p in mine if p.flag == FL_POSIX], [p for p in mine if p.flag == FL_FLOCK]
             if records or flocks:
                 try:
-                    with injecting(pid) as (thread, scratch):
+                    with self._watching(records, pid), injecting(pid) as (thread, scratch):
                         for p in records:
                             self._hand_over(p, partial(_transfer_record, p, OwnLocks(thread, scratch, p.taker[1])))
                         for p in flocks:

@@ -52,6 +52,12 @@ class Listener(Protocol):
     def unwritten(self, why: str) -> None:
         """Report a failed write-back of dirty pages (:class:`WritebackErrors`)."""
 
+    def warn(self, text: str, *, unreliable: bool) -> None:
+        """Have the guest's user warned; ``unreliable`` also turns its exit status 0 into an error."""
+
+    def own_pipe(self, key: Key, names: list[str]) -> None:
+        """Report a named pipe that the guest may use on its host, and paths that lead to it."""
+
 
 class NullListener:
     """A listener that ignores all reports, for a server without a home agent."""
@@ -61,6 +67,12 @@ class NullListener:
 
     def unwritten(self, why: str) -> None:
         """Ignore the report of a failed write-back."""
+
+    def warn(self, text: str, *, unreliable: bool) -> None:
+        """Ignore a warning."""
+
+    def own_pipe(self, key: Key, names: list[str]) -> None:
+        """Ignore the report of a named pipe."""
 
 
 def never_mapped(key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:

@@ -15,8 +15,9 @@ KINDS = {
     "compares-devices": Kind(
         "{who} compares the device numbers of files, which would change",
         "move it when it has finished, or start it on the other node (mosrun -N)",
-        "The same for programs that are known by their command line: tar, du, find, cpio, pax, mksquashfs, recursive cp, rm, chmod, chown "
-        "and chgrp, rsync -H, tail -F, and all with --one-file-system or its like.",
+        "The same for programs that are known by their command line: tar, du, find, cpio, pax, mksquashfs, bsdtar, ncdu, fdupes, jdupes, "
+        "rdfind, hardlink, restic, recursive cp, rm, chmod, chown and chgrp, rsync -H, tail -F, and all with "
+        "--one-file-system or its like.",
     ),
     "hdf5": Kind(
         "{who} writes the HDF5 file {what} ({fd}), which it recognizes by a device number that would change",

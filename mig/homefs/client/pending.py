@@ -1,0 +1,31 @@
+"""Wait for the requests of a mount that no process waits for, before the mount is aborted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+
+from mig.kernel import mounts, procfs, tracepoints
+
+log = logging.getLogger(__name__)
+
+
+def munmap_waits() -> bool:
+    """Return whether munmap(2) and exit wait until home has the dirty pages. Before Linux 6.16 FUSE copies them and sends them later."""
+    return [int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 16]
+
+
+async def drain(device: int) -> None:
+    """Wait until home has answered all requests of the mount with the number ``device``."""
+    try:
+        fd = mounts.open_in("fusectl", f"{tracepoints.kernel_device(device)}/waiting")
+    except OSError as e:
+        log.warning("cannot wait for the write-back of the guest's mappings: %s", e)
+        return
+    try:
+        while int(procfs.read(f"/proc/self/fd/{fd}")):  # each open reads the count once
+            await asyncio.sleep(0.002)
+    finally:
+        os.close(fd)
