@@ -296,7 +296,7 @@ class DestinationKeeper(KeeperBase):
         if inside:
             locks.take_inside(self.guest.pids())
             self.semaphores.trace()
-            self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw)
+            self.settings.apply_inside(self.guest.pids(), cell.guest_cgroup.thaw, self.semaphores.hand_over)
         locks.close()
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
