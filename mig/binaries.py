@@ -24,7 +24,7 @@ SOURCES = {
         *("trust/tls.h", "memory/pages.h"),
     ),
     "relay": (
-        *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "confine", "fuse", "resume", "stream", "tunnel")),
+        *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "cache", "confine", "fuse", "resume", "stream", "tunnel")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),
     ),
 }

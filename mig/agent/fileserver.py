@@ -71,7 +71,10 @@ class ClientListener:
 
 def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: wire.Map) -> Message:
     """Execute one order of the agent, and return the reply. Raises :class:`MigError` if the order fails or is unknown."""
-    match read(m, *f.ORDERS):
+    request = read(m, *f.ORDERS)
+    if isinstance(request, (f.NoteUse, f.TrackFiles, f.Mark)):
+        server.see_all_opens()
+    match request:
         case f.Groups(groups=groups):
             server.groups.update(groups)
             return f.GroupsKnown()

@@ -5,8 +5,9 @@ syncfs(2) starts that, but on FUSE it neither waits nor reports errors.  close(2
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from mig.errors import MoveFailed
 from mig.homefs.client import prefetch
@@ -14,13 +15,23 @@ from mig.homefs.protocol import ONLY_FLUSHED
 from mig.kernel import procfs
 
 
-def write_back(pids: Iterable[int]) -> None:
+def write_back(pids: Collection[int]) -> None:
     """Flush the dirty pages of the shared file mappings of ``pids`` to home. Blocking. Raises :class:`MoveFailed` on a write error."""
+    _pin_opens(pids)
     for link, path in _mapped(pids).values():
         try:
             os.close(os.open(link, ONLY_FLUSHED | os.O_CLOEXEC))
         except OSError as e:
             raise MoveFailed(f"what it wrote into its mapping of {path} could not be stored at home: {e.strerror}") from e
+
+
+def _pin_opens(pids: Iterable[int]) -> None:
+    """Make home open the files whose opens the relay has answered itself, by opening a directory as root (``mig/relay/cache.c``)."""
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a zombie has no root
+            with contextlib.suppress(PermissionError):  # the request has reached home
+                os.close(os.open(f"/proc/{pid}/root", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            return
 
 
 def _mapped(pids: Iterable[int]) -> dict[tuple[str, int], tuple[str, str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import socket
@@ -84,7 +85,7 @@ class Channel:
     def _dispatch(self, m: memoryview, r: Request, credentials: Credentials) -> None:
         if self._home.fenced:
             raise EOFError("the guest runs elsewhere now")
-        _, op, r.unique, r.node, uid, gid, r.pid, _, _ = p.IN_HEADER.unpack_from(m)
+        _, op, r.unique, r.node, uid, gid, r.pid, _, r.cache = p.IN_HEADER.unpack_from(m)
         r.uid = uid
         r.body = m[p.IN_HEADER.size :]
         try:
@@ -183,6 +184,9 @@ class Channel:
         elif op == p.BATCH_FORGET:
             for i in range(p.U32.unpack_from(r.body)[0]):
                 nodes.forget(*p.FORGET_ONE.unpack_from(r.body, 8 + i * p.FORGET_ONE.size))
+        elif op == p.PIN:
+            with contextlib.suppress(OSError):  # the next request with this handle tries again, and gets the error
+                self._operations.handles.file(p.U64.unpack_from(r.body)[0])
         elif op == p.INTERRUPT:
             locks.interrupt(p.U64.unpack_from(r.body)[0])
         elif op in (p.SETLK, p.SETLKW):

@@ -76,6 +76,8 @@ class HandleTable:
     def __init__(self) -> None:
         self.files: dict[int, OpenFile] = {}
         self.directories: dict[int, OpenDirectory] = {}
+        self.pin: Callable[[int], OpenFile | None] = lambda number: None
+        """Opens the file behind a handle that the host has made up (:mod:`mig.homefs.coherence.host_cache`)."""
         self._next = 1
         self._lock = threading.Lock()
 
@@ -92,7 +94,7 @@ class HandleTable:
 
     def file(self, number: int) -> OpenFile:
         """Return the open file with this handle.  Raises ``OSError`` (``EBADF``) if there is none."""
-        f = self.files.get(number)
+        f = self.files.get(number) or self.pin(number)
         if f is None:
             raise OSError(errno.EBADF, "no such file handle")
         return f

@@ -17,6 +17,7 @@ from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, SharedMappings
 from mig.homefs.coherence.writeback_errors import WritebackErrors
@@ -53,6 +54,7 @@ class SharedState(Protocol):
     max_open: int
     guest: Guest
     validity: CacheTimeouts
+    host_cache: Policy
     synthetic: SyntheticFiles
     sharing: SharingTracker
     changes: DirectoryWatcher
@@ -97,6 +99,10 @@ class Mount:
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
         self._watches = WatchLayer(self.nodes, self.handles)
+        self._host_cache = HostCacheLayer(
+            self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
+            lambda: bool(server.undo_log.retained.names), self._lags,
+        )  # fmt: skip
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
@@ -110,7 +116,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._watches.wrap(self.operations.table)
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self.operations.table))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
@@ -129,6 +135,10 @@ class Mount:
     def is_coherent(self) -> bool:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
         return self._changes.is_caught_up() and not self.invalidator.waiting
+
+    def _lags(self) -> bool:
+        self.process_changes()
+        return self.invalidator.waiting
 
     def process_changes(self) -> None:
         """Process pending change events, so that the next request takes them into account."""
@@ -161,11 +171,20 @@ class Mount:
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        return self.nodes.stale(directory, name, renamed=renamed)
+        missing = self._host_cache.stale_names(directory, name) if renamed or not name else []
+        return missing + self.nodes.stale(directory, name, renamed=renamed)
+
+    def used(self, file: Key) -> list[bytes]:
+        """Return the invalidations for an open or change at home of a file whose opens the host may have cached."""
+        return self._host_cache.stale_open(file)
+
+    def drop_host_cache(self) -> bool:
+        """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""
+        return not (messages := self._host_cache.all_stale()) or self._invalidate_and_wait(messages, in_order=True)
 
     def all_stale(self) -> list[bytes]:
         """Return invalidations for everything that may be stale."""
-        return self.nodes.all_stale()
+        return self._host_cache.all_stale() + self.nodes.all_stale()
 
     def send_invalidations(self, messages: Iterable[bytes]) -> None:
         """Send the invalidations ``messages`` to the host, followed by those for newly stale entries."""
@@ -196,10 +215,10 @@ class Mount:
             self.nodes.expired(nodes)
         return done
 
-    def _invalidate_and_wait(self, messages: list[bytes]) -> bool:
+    def _invalidate_and_wait(self, messages: list[bytes], *, in_order: bool = False) -> bool:
         """Send the invalidations ``messages`` and return whether the host acknowledged them in time."""
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self.invalidator.notify(messages, answers.put, in_order=False)
+        self.invalidator.notify(messages, answers.put, in_order=in_order)
         try:
             return answers.get(timeout=timeouts.BARRIER())
         except queue.Empty:

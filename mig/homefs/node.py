@@ -68,6 +68,7 @@ class Node:
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none
     used: int = 0
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
+    stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
 
 
@@ -77,6 +78,8 @@ class CacheTimeouts:
 
     entry_s: float = 1.0
     attr_s: float = 1.0
+    stable_s: int = 3
+    """The timeout of both for a stable node.  It must stay below the time for which home waits for an unresponsive host."""
     hidden: Counter[tuple[int, int]] = field(default_factory=Counter)
     """For each file, the number of hard links that the undo log has added and the guest must not see."""
     _entry: tuple[int, int] = field(init=False)
@@ -85,11 +88,23 @@ class CacheTimeouts:
     def __post_init__(self) -> None:
         self._entry, self._attr = (divmod(int(s * S), S) for s in (self.entry_s, self.attr_s))
 
+    def of_entry(self, node: Node) -> float:
+        """Return the timeout of an entry that leads to ``node``."""
+        return self.stable_s if node.stable else self.entry_s
+
+    def of_attributes(self, node: Node) -> float:
+        """Return the timeout of the attributes of ``node``."""
+        return self.stable_s if node.stable else self.attr_s
+
+    def _timeout(self, node: Node, usual: tuple[int, int], *, keep: bool) -> tuple[int, int]:
+        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else usual
+
     def entry(self, node: Node, st: os.stat_result, *, keep_name: bool, keep: bool) -> bytes:
         """Pack struct fuse_entry_out.  ``keep_name`` lets the host cache the entry, ``keep`` the attributes."""
-        (es, en), (as_, an) = self._entry if keep_name else (0, 0), self._attr if keep else (0, 0)
+        (es, en), (as_, an) = self._timeout(node, self._entry, keep=keep_name), self._timeout(node, self._attr, keep=keep)
         return p.ENTRY_OUT.pack(node.id, 0, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 
     def attributes(self, node: Node, st: os.stat_result, *, keep: bool, back_ns: int = 0) -> bytes:
         """Pack struct fuse_attr_out.  ``keep`` lets the host cache it; ``back_ns`` is subtracted from the mtime."""
-        return p.ATTR_OUT.pack(*(self._attr if keep else (0, 0)), 0) + pack_attr(node.number, st, back_ns, self.hidden.get(node.key, 0))
+        timeout = self._timeout(node, self._attr, keep=keep)
+        return p.ATTR_OUT.pack(*timeout, 0) + pack_attr(node.number, st, back_ns, self.hidden.get(node.key, 0))

@@ -17,6 +17,7 @@ from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import InodeNumbers
 from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
+from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
 
 ROOT_ID = 1
@@ -63,15 +64,21 @@ class NodeTable:
         self._next = ROOT_ID + 1
         self._tick = 0
         self._lock = threading.RLock()
-        self._entries = CachedEntries(validity.entry_s)
+        self._entries = CachedEntries()
         self._stale = StaleEntries()
         self._dentries: dict[Name, int] = {}
         """The node of each entry in the host's dentry cache, expired or not."""
         self._prune_kept_at = 4096
         self._changes = changes
+        self.has_stable_nodes = False
+        """Whether the longer timeout is used, which needs the input barrier and a host that can expire entries."""
         self.own_pipes: set[tuple[int, int]] = set()
         """Named pipes that the guest has made or brought along; the names of others are not cached
         (:mod:`mig.homefs.special.home_only`)."""
+
+    @property
+    def _longest_entry_s(self) -> float:
+        return self._validity.stable_s if self.has_stable_nodes else self._validity.entry_s
 
     def get(self, node_id: int) -> Node:
         """Return the node, reopening its descriptor if necessary."""
@@ -159,6 +166,8 @@ class NodeTable:
         """
         st = os.stat(fd)
         key = (st.st_dev, st.st_ino)
+        if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
+            st = os.stat(fd)
         until = time.monotonic()
         with self._lock:
             node = self._by_key.get(key)
@@ -180,12 +189,21 @@ class NodeTable:
             if pinned:
                 node.handles |= NAMELESS
             node.used = self._tick
+            node.stable = self._is_stable(node, st)
             keep = self._grant_attributes(node, st, self._mode_of(node), until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
-            keep_name = known and not asked and self._entries.grant((parent, name), node.id, until)
-        return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
+            keep_name = known and not asked and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
+            return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
+
+    def _is_stable(self, node: Node, st: os.stat_result) -> bool:
+        above = self.by_id.get(node.parent)
+        if not self.has_stable_nodes or above is None or not self._changes.reports_all(above.key):
+            return False
+        if stat.S_ISDIR(st.st_mode):
+            return self._changes.reports_all(node.key)
+        return st.st_nlink == 1 and node.key[0] == above.key[0] and (stat.S_ISLNK(st.st_mode) or (node.regular and is_code(node.name)))
 
     def attributes(self, node_id: int, *, to_read: bool = False) -> bytes:
         """Return the reply to GETATTR.  ``to_read``: the host's kernel is revalidating before a read, and no program sees the reply.
@@ -243,8 +261,9 @@ class NodeTable:
     def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
         keep = standing is not CacheMode.SHARED and (now >= node.bare_until or node.handles > 0)
+        node.stable = node.stable and standing in (None, CacheMode.ALONE)
         node.sent_version = version(st)
-        node.attrs_until = now + self._validity.attr_s if keep else 0.0
+        node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep
 
     def number(self, key: tuple[int, int]) -> int | None:
@@ -331,7 +350,7 @@ class NodeTable:
         return self._misname(self._entries.names_in(directory.id), self._entries.below(directory.id), time.monotonic())
 
     def _misname(self, names: list[Name], numbers: set[int], now: float) -> list[bytes]:
-        self._stale.add(names, numbers, now + self._validity.entry_s + ARRIVED_S)
+        self._stale.add(names, numbers, now + self._longest_entry_s + ARRIVED_S)
         out = []
         for number in numbers:
             if (node := self.by_id.get(number)) is not None:
@@ -367,7 +386,7 @@ class NodeTable:
             node = self._by_key.get((st.st_dev, st.st_ino))
             if node is not None:
                 node.parent, node.name = parent, name
-                self._entries.grant((parent, name), node.id, time.monotonic())
+                self._entries.grant((parent, name), node.id, time.monotonic(), self._longest_entry_s)
                 self._add_dentry((parent, name), node.id)
 
     def forget(self, node_id: int, count: int) -> None:

@@ -58,6 +58,7 @@ class Request:
     unique: int = 0
     uid: int = 0  # in whose name the host's kernel asks
     pid: int = 0
+    cache: int = 0  # HAS_CACHE and WOULD_CACHE
     body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
     buffer: memoryview = field(default_factory=lambda: p.lazy_buffer(p.OUT_HEADER.size + p.MAX_WRITE))
     through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.special.file_offsets

@@ -112,6 +112,17 @@ NOTIFY_INVAL_ENTRY = 3
 EXPIRE_ONLY = 1 << 0
 BARRIER_ACK = b"\x01"
 
+# our additions for the relay's cache (mig/relay/cache.c); home uses none of them unless a request has HAS_CACHE
+HAS_CACHE, WOULD_CACHE = 1, 2  # in the padding of IN_HEADER
+CACHEABLE, DROP_ALL = 1 << 63, 1 << 62  # in the unique number of a reply
+LOCAL_HANDLE = 1 << 63
+"""The mark of a file handle that the relay has made up.  It is followed by 31 bits of node ID and 32 of a counter."""
+PIN = 4096
+"""The opcode that makes home open the file behind a local handle, which is its body.  It has no reply."""
+GENERATIONS = 1 << 14
+MISSING_S = 3.0
+"""Seconds for which the relay repeats that a name is missing."""
+
 # our greeting
 GREETING = Struct("=32s4s16s")  # token, kind, mount id
 REQUESTS = b"FUSE"

@@ -28,6 +28,7 @@ from mig.homefs.coherence import barrier, invalidate
 from mig.homefs.coherence.cached_entries import ARRIVED_S
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.host_cache import Policy
 from mig.homefs.coherence.mappings import Ask, Listener, NullListener, never_mapped
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.credentials import Groups
@@ -100,6 +101,7 @@ class HomeServer:
         self.names = SavedSockets()
         self.guest_locks = GuestLocks()
         self.validity = validity or CacheTimeouts()
+        self.host_cache = Policy()
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         # nodes of two mounts, and as many again for open files, sockets and duplicates
@@ -129,11 +131,19 @@ class HomeServer:
     def start_barrier(self, relay: socket.socket) -> None:
         """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
         relay.set_inheritable(False)
+        self.host_cache.names = self.host_cache.opens = True
         threading.Thread(target=barrier.serve, args=(relay, self.changes, self._wait_for_hosts), name="barrier", daemon=True).start()
 
     def _wait_for_hosts(self) -> None:
         for m in self.mounts():
-            m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s) + ARRIVED_S)
+            m.invalidator.wait(max(self.validity.entry_s, self.validity.attr_s, self.validity.stable_s, p.MISSING_S) + ARRIVED_S)
+
+    def see_all_opens(self) -> None:
+        """Stop hosts from answering opens themselves, because they are logged from now on.  Raises :class:`MigError`."""
+        if self.host_cache.opens:
+            self.host_cache.opens = False
+            if not all([m.drop_host_cache() for m in self.mounts()]):
+                raise MigError("the guest's host does not confirm that it has dropped its cache of open files")
 
     # -- connections -----------------------------------------------------------------------------------------------------------------
 

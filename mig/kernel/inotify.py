@@ -15,7 +15,7 @@ from mig.records import record
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
 IN_ACCESS, IN_CLOSE_WRITE, IN_OPEN, IN_Q_OVERFLOW, IN_IGNORED = 0x1, 0x8, 0x20, 0x4000, 0x8000
 IN_ALL_EVENTS = 0xFFF
-IN_ONLYDIR, IN_EXCL_UNLINK = 0x1000000, 0x4000000
+IN_ONLYDIR, IN_EXCL_UNLINK, IN_ONESHOT = 0x1000000, 0x4000000, 0x80000000
 NAMES = IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
 _EVENT = Struct("=iIII")  # wd, mask, cookie, len
 
@@ -44,7 +44,7 @@ class Watcher:
 
         Raises ``OSError``: ``ENOSPC`` at fs.inotify.max_user_watches, or ``EACCES``.
         """
-        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), mask))
+        watch = int(_libc.inotify_add_watch(self.fd, path.encode(), ctypes.c_uint32(mask)))
         if watch < 0:
             oserror("inotify_add_watch", path)
         return watch

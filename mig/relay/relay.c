@@ -9,7 +9,7 @@
  *             there are the handshake report: the peer's certificate digest, or the error. The owner decides whether to trust the peer.
  *             EOF is forwarded in both directions. The command's number identifies the connection from now on.
  *   'F'       The idle connection with that number carries FUSE messages from now on, from /dev/fuse (the first descriptor) instead of
- *             the socket. The second descriptor, an eventfd, is signaled when that ends.
+ *             the socket. The second descriptor, an eventfd, is signaled when that ends. A third is the shared memory of cache.c.
  *   'T', 'N'  Likewise for IP packets, from a TUN device (one descriptor) or from a netfilter queue. A queue comes with raw sockets for
  *             outgoing IPv4 and IPv6 (three descriptors) and optionally a packet socket (a fourth). See tunnel.c.
  *   'P', 'R'  Pause or resume a packet tunnel. The descriptor is an eventfd that is signaled on completion.
@@ -188,14 +188,15 @@ static int read_plain(struct conn *c)
 	struct buffer *b = &c->up;
 	unsigned char *to = b->data;
 	size_t room = b->size;
-	if (!c->plain_in || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
+	if ((!c->plain_in && cache_timeout(c)) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
 		return 0;
 	if (c->lasting)
 		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
-	ssize_t n = c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
+	size_t pins = cache_overdue(c, to);
+	ssize_t n = pins ? (ssize_t)pins : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;
-	if (n > 0 && c->fuse == FUSE && fuse_answer_locally(c->plain, to, n))
+	if (n > 0 && c->fuse == FUSE && !pins && (fuse_answer_locally(c->plain, to, n) || !(n = cache_request(c, to, n))))
 		return 1;
 	if (n > 0 && c->lasting)
 		lasting_taken(c, n);
@@ -253,8 +254,9 @@ static int answer_fuse(struct conn *c)
 		}
 		if (b->to - b->from < length)
 			break;
+		size_t for_kernel = cache_reply(c, b->data + b->from, length);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
-		if (write(c->plain, b->data + b->from, length) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
+		if (write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
 			c->plain_end = c->plain_gone = moved = 1;
 			break;
 		}
@@ -387,6 +389,7 @@ static void reap_closed(void)
 		*p = c->next;
 		tls_free(c);
 		tunnel_close(c);
+		cache_detach(c);
 		for (int i = 0; i < 2; i++) {
 			int fd = i ? c->tcp : c->plain;
 			if (fd >= 0) {
@@ -433,7 +436,7 @@ static int carry(struct conn *c, int kind, int plain)
 	return 1;
 }
 
-static void carry_fuse(struct conn *c, int fuse, int down)
+static void carry_fuse(struct conn *c, int fuse, int down, int shared)
 {
 	if (!carry(c, FUSE, fuse)) {
 		signal_eventfd(down);
@@ -441,6 +444,8 @@ static void carry_fuse(struct conn *c, int fuse, int down)
 		return;
 	}
 	c->down = down;
+	if (shared >= 0)
+		cache_attach(c, shared);
 	pump(c);
 }
 
@@ -535,12 +540,14 @@ static int handle_command(void)
 			die("epoll_ctl");
 		return 1;
 	}
-	if (given != 2)
-		return 1;
-	if (order.what == 'F') {
-		carry_fuse(find_conn(order.number), fds[0], fds[1]);
+	if (order.what == 'F' && given >= 2) {
+		carry_fuse(find_conn(order.number), fds[0], fds[1], given > 2 ? fds[2] : -1);
+		if (given > 2)
+			close(fds[2]);
 		return 1;
 	}
+	if (given != 2)
+		return 1;
 	struct conn *c = calloc(1, sizeof *c);
 	if (!c || !tls_begin(c, order.what == 'S') || !resize_buffer(&c->up, BUFFER) || !resize_buffer(&c->back, BUFFER)) {
 		if (c) {
@@ -610,8 +617,12 @@ static void serve(void)
 		die("epoll");
 	while (control >= 0 || all) {
 		int again = 0, overdue = barrier_timeout();
-		for (struct conn *c = all; c; c = c->next)
+		for (struct conn *c = all; c; c = c->next) {
+			int pin = cache_timeout(c);
 			again |= c->again;
+			if (pin >= 0 && (overdue < 0 || pin < overdue))
+				overdue = pin ? pin : 10; /* 0: the connection was full at the last attempt */
+		}
 		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : overdue >= 0 ? overdue : all ? soon : -1);
 		for (int i = 0; i < n; i++) {
 			if (events[i].data.u64 == BARRIER_EVENT) {
@@ -637,7 +648,7 @@ static void serve(void)
 			}
 		}
 		for (struct conn *c = all; c; c = c->next)
-			if (c->again && !c->dead)
+			if ((c->again || !cache_timeout(c)) && !c->dead)
 				pump(c);
 		if (now_ms() - looked >= soon) {
 			looked = now_ms(), soon = LOOK_MS;

@@ -24,6 +24,7 @@ struct buffer {
 	size_t from, to, size;
 };
 
+struct cache;
 struct lasting;
 
 struct conn {
@@ -54,6 +55,7 @@ struct conn {
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
+	struct cache *cache;      /* FUSE: the replies that may be repeated, shared by the mount's connections; otherwise NULL */
 	struct conn *replaces;     /* for a reconnection attempt: the connection to resume */
 	struct conn *next;
 };
@@ -78,6 +80,14 @@ void barrier_receive(void);         /* that socket is readable */
 void barrier_input(struct conn *c); /* data or EOF was just read from the owner */
 void barrier_hold(struct conn *c);  /* hold the connection if a change at home may be pending */
 int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
+
+/* cache.c */
+void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
+void cache_detach(struct conn *c);
+size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
+size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
+int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */
+size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages for home, and returns their length */
 
 /* confine.c */
 int confine(void); /* 0: some privilege could not be dropped; see errno */

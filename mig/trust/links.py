@@ -217,13 +217,14 @@ def _number(ours: socket.socket) -> int:
     return os.fstat(ours.fileno()).st_ino
 
 
-def carry_fuse(ours: socket.socket, device: int, down: int) -> int:
+def carry_fuse(ours: socket.socket, device: int, down: int, generations: int) -> int:
     """Make the relay copy FUSE messages between ``device`` and the connection behind ``ours``; return the connection's number.
 
     No data may be in flight. The eventfd ``down`` is signaled when the forwarding ends: on unmount, disconnection, :func:`end` or our
-    exit. The caller may close all three descriptors. Blocks briefly. Raises ``OSError`` if the connection has ended.
+    exit. ``generations``: see :class:`mig.homefs.client.pump.Generations`. The caller may close all descriptors. Blocks briefly. Raises
+    ``OSError`` if the connection has ended.
     """
-    return _carry(ours, _ORDER.pack(_number(ours), _FUSE), [device, down])
+    return _carry(ours, _ORDER.pack(_number(ours), _FUSE), [device, down, generations])
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

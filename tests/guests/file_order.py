@@ -19,7 +19,7 @@ CHANNELS = ("pipe", "socket", "flag")
 FROM_HOME = (*CHANNELS, "signal", "signal")
 """A guest cannot signal a process outside its cell."""
 DIRECTORIES = ("d", "e")
-FILES = ("a", "b", "c.h", "d/a", "d/b.h", "e/a")
+FILES = ("a", "b.h", "c.h", "d/a", "d/b.h", "e/b.h")
 HELD_SIZE = 10000
 
 
@@ -41,6 +41,8 @@ class Model:
 
     def read(self, name):
         return bytes(self._file(name))
+
+    reread = read
 
     def size(self, name):
         return len(self._file(name))
@@ -106,6 +108,12 @@ class Real:
         with open(name, "rb") as f:
             return f.read()
 
+    def reread(self, name):
+        """Read often enough, and late enough after the last change, for a host to cache the open."""
+        first = self.read(name)
+        time.sleep(0.025)
+        return first if all(self.read(name) == first for _ in range(3)) else b"differs"
+
     def listing(self, directory):
         return sorted(os.listdir(directory or "."))
 
@@ -148,6 +156,7 @@ def actions(chance):
         (a, b), (d, e), data = chance.sample(FILES, 2), chance.sample(DIRECTORIES, 2), chance.randbytes(chance.choice((5, 5, 5000)))
         yield chance.choice([
             *[("read", a)] * 4, *[("size", a)] * 3, ("listing", ""), ("listing", d), ("write", a, data), ("write", a, data),
+            ("reread", a), ("reread", b),
             ("append", a, data), ("overwrite", a, data), ("create", a), ("copy", a, b), ("remove", a), ("rename", a, b),
             ("make_directory", d), ("rename_directory", d, e), ("write_held", chance.randrange(5000), data), ("read_held",),
         ])  # fmt: skip

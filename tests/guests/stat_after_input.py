@@ -39,8 +39,13 @@ CHANGES = {
 CASES = list(enumerate(itertools.product(range(ROUNDS), CHANNELS, CHANGES)))
 
 
-def look(name):
+def look(number):
+    """Return the state of a case's file: by stat(2) in even rounds, by opening it in odd ones."""
+    name = f"{number}/file.h"
     try:
+        if CASES[number][1][0] % 2:
+            with open(name, "rb") as f:
+                return (b"%r %o" % (f.read(), os.fstat(f.fileno()).st_mode)).ljust(32)
         st = os.stat(name)
     except FileNotFoundError:
         return b"missing".ljust(32)
@@ -63,9 +68,9 @@ def child(orders, answers, port):
     }  # fmt: skip
     for number, (_, channel, _) in CASES:
         closing = connect_service() if channel == "eof" else None
-        os.write(answers, look(f"{number}/file"))
+        os.write(answers, [look(number) for _ in range(3)][-1])
         hear[channel]()
-        os.write(answers, look(f"{number}/file"))
+        os.write(answers, look(number))
     wait_for("end")
 
 
@@ -91,9 +96,9 @@ def parent(pid, orders, answers, terminal, listener):
         os.read(answers, 32)
         put("noise", 1)
         time.sleep(0.001)
-        CHANGES[change](name := f"{number}/file")
+        CHANGES[change](f"{number}/file.h")
         tell[channel]()
-        wrong[channel, change] += os.read(answers, 32) != look(name)
+        wrong[channel, change] += os.read(answers, 32) != look(number)
     print("wrong:", dict(+wrong), flush=True)
     os.mkdir("done")
     print("status", os.waitpid(pid, 0)[1])
@@ -105,7 +110,7 @@ def main(top):
     for number, (_, _, change) in CASES:
         os.mkdir(str(number))
         if change != "create":
-            put(f"{number}/file", 1)
+            put(f"{number}/file.h", 1)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     orders, answers, (master, slave), listener = os.pipe(), os.pipe(), os.openpty(), socket.create_server(("127.0.0.1", 0))
     tty.setraw(slave)

@@ -7,6 +7,7 @@ while its send buffer is full, because the server may be blocked sending them.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import select
 import signal
@@ -31,7 +32,34 @@ class _Ended(Exception):
     """The mount or the connection is gone."""
 
 
-def spawn(fuse: int, sock: socket.socket, down: int, *, notified: str = "", held: int = -1, clones: Iterable[int] = ()) -> int:
+class Generations:
+    """Shared memory, open as ``fd``, in which the notification pump counts each node's invalidations for the relay's cache."""
+
+    def __init__(self) -> None:
+        self.fd = os.memfd_create("mig-generations")
+        try:
+            os.ftruncate(self.fd, size := p.U64.size + p.GENERATIONS * p.U32.size)
+            self._memory = mmap.mmap(self.fd, size)
+        except OSError:
+            os.close(self.fd)
+            raise
+        self._memory[: p.U64.size] = os.urandom(p.U64.size)  # identifies the mount
+
+    def increment(self, node: int) -> None:
+        """Make the relay's cached replies for ``node`` invalid."""
+        with memoryview(self._memory)[p.U64.size :].cast("I") as counters:  # struct.pack_into would store a zero first
+            counters[node % p.GENERATIONS] = (counters[node % p.GENERATIONS] + 1) & 0xFFFFFFFF
+
+    def close(self) -> None:
+        """Release this process's mapping and descriptor."""
+        self._memory.close()
+        os.close(self.fd)
+
+
+def spawn(
+    fuse: int, sock: socket.socket, down: int, *, notified: tuple[str, Generations] | None = None, held: int = -1,
+    clones: Iterable[int] = (),
+) -> int:  # fmt: skip
     """Fork a pump between the device ``fuse`` and ``sock``, and return its PID.
 
     The pump exits when the connection, the mount or its parent ends, or when the eventfd ``down`` is signalled; it then signals ``down``
@@ -47,7 +75,7 @@ def spawn(fuse: int, sock: socket.socket, down: int, *, notified: str = "", held
         if notified:
             up = os.pidfd_open(parent)
             _become_plain(fuse, sock.fileno(), down, up, held, *clones)
-            _carry_notifications(fuse, sock, down, _Parent(parent, up), held, notified)
+            _carry_notifications(fuse, sock, down, _Parent(parent, up), held, *notified)
         else:
             libc.pdeathsig()
             if os.getppid() == parent:
@@ -207,13 +235,15 @@ class _Parent:
             return True
 
 
-def _carry_notifications(fuse: int, sock: socket.socket, down: int, parent: _Parent, held: int, where: str) -> None:
+def _carry_notifications(
+    fuse: int, sock: socket.socket, down: int, parent: _Parent, held: int, where: str, generations: Generations
+) -> None:
     """Forward notifications in a thread, and abort the mount when it is down or the parent has died.
 
     That thread can hang: to invalidate a page, the kernel waits for a pending read of it.  Once the other pumps are gone, only the abort
     ends that wait, because this descriptor keeps the FUSE connection alive.
     """
-    threading.Thread(target=_notify, args=(fuse, sock, down), daemon=True).start()
+    threading.Thread(target=_notify, args=(fuse, sock, down, generations), daemon=True).start()
     poll = select.poll()
     poll.register(down, select.POLLIN)
     poll.register(parent.end, select.POLLIN)
@@ -235,7 +265,7 @@ def abort(where: str) -> None:
             raise
 
 
-def _notify(fuse: int, sock: socket.socket, down: int) -> None:
+def _notify(fuse: int, sock: socket.socket, down: int, generations: Generations) -> None:
     """Write notifications to the kernel, and acknowledge each barrier once those before it are processed.
 
     Notifications need their own connection: to invalidate an entry the kernel takes the directory's lock, whose holder may be waiting
@@ -248,7 +278,9 @@ def _notify(fuse: int, sock: socket.socket, down: int) -> None:
                 _, code, unique = p.OUT_HEADER.unpack_from(message)
                 if code == p.NOTIFY_BARRIER and unique == 0:
                     sock.send(p.BARRIER_ACK)
-                else:
-                    _write_answer(fuse, message)
+                    continue
+                if code == p.NOTIFY_INVAL_INODE:
+                    generations.increment(p.U64.unpack_from(message, p.OUT_HEADER.size)[0])
+                _write_answer(fuse, message)
     except (_Ended, OSError):
         os.eventfd_write(down, 1)

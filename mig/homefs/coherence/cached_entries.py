@@ -18,17 +18,16 @@ BUSY_S = 10.0
 class CachedEntries:
     """The entries that the host of one mount may have cached.  Does no I/O; the caller must serialize access."""
 
-    entry_s: float
     _names: dict[Name, tuple[float, int]] = field(default_factory=dict)  # until (monotonic), node
     _busy: dict[int, float] = field(default_factory=dict)
     _prune_at: int = 4096
 
-    def grant(self, name: Name, node: int, now: float) -> bool:
+    def grant(self, name: Name, node: int, now: float, timeout_s: float) -> bool:
         """Record that the entry ``name`` is being sent to the host, and return whether the host may cache it."""
         if now < self._busy.get(name[0], 0.0):
             self._names.pop(name, None)
             return False
-        self._names[name] = now + self.entry_s, node
+        self._names[name] = now + timeout_s, node
         if len(self._names) > self._prune_at:
             self._names = {k: v for k, v in self._names.items() if v[0] > now}
             self._prune_at = max(4096, 2 * len(self._names))

@@ -20,12 +20,16 @@ log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
+MAX_FILES = 4096
+"""Maximum number of watches on single files."""
+_ANY_USE = inotify.IN_OPEN | inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_ONESHOT
 
 
 class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
+    def used(self, file: Key) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
 
@@ -37,6 +41,7 @@ class DirectoryWatcher:
         self._mounts = mounts
         self._watches: dict[int, Key] = {}
         self._directories: dict[Key, int] = {}
+        self._files: dict[int, Key] = {}
         self._reliable: set[Key] = set()
         self._lock = threading.Lock()
         self._watcher: inotify.Watcher | None = None
@@ -61,10 +66,10 @@ class DirectoryWatcher:
         """Return whether every change in ``directory`` is reported, which is true only on local file systems."""
         return directory in self._reliable
 
-    def watch(self, directory: Key, fd: int) -> None:
-        """Start watching the directory open as ``fd``, before one of its entries is sent to a host."""
+    def watch(self, directory: Key, fd: int) -> bool:
+        """Watch the directory open as ``fd``, before its attributes or an entry are sent to a host.  Returns whether the watch is new."""
         if directory in self._directories or self._watcher is None:
-            return
+            return False
         with self._lock:
             try:
                 watch = self._watcher.add(f"/proc/self/fd/{fd}")
@@ -75,6 +80,19 @@ class DirectoryWatcher:
                 watch = -1
             self._directories[directory] = watch
             self._watches[watch] = directory
+        return True
+
+    def watch_file(self, file: Key, fd: int) -> bool:
+        """Report the next open or change of the regular file ``fd``, by any of its names.  Returns False if that is not possible."""
+        with self._lock:
+            if self._watcher is None or len(self._files) >= MAX_FILES or openers.filesystem(fd) not in openers.OWN:
+                return False
+            try:
+                self._files[self._watcher.add(f"/proc/self/fd/{fd}", _ANY_USE)] = file
+            except OSError as e:
+                log.debug("%s is not watched: %s", file, e)
+                return False
+            return True
 
     def _ended(self, watch: int) -> None:
         """Forget the watch of a deleted directory, whose inode number may be reused."""
@@ -104,6 +122,9 @@ class DirectoryWatcher:
                     if event.mask & inotify.IN_Q_OVERFLOW:
                         for mount, stale in messages.items():
                             stale += mount.all_stale()
+                    elif (file := self._files.pop(event.watch, None)) is not None:
+                        for mount, stale in messages.items():
+                            stale += mount.used(file)
                     elif event.mask & inotify.IN_IGNORED:
                         self._ended(event.watch)
                     elif (directory := self._watches.get(event.watch)) is not None:

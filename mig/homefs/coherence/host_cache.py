@@ -1,0 +1,236 @@
+"""Replies that the host's relay may repeat without asking (``mig/relay/cache.c``): missing names, and read-only opens of code files.
+
+Compilers, loaders and interpreters search the same paths and open the same headers again and again.  Any invalidation of a node revokes
+all such replies for it, so they are ordered like its attributes: before later replies, and before input (:mod:`.barrier`).
+
+* A missing name is revoked by the inotify event of its directory.
+* An open is revoked by the next inotify event of the file itself, which includes any open at home.  No lease is held for it, so programs
+  at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
+* The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
+from mig.homefs.coherence.contents import Revoke, SharingTracker
+from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.file_state import CacheMode
+from mig.homefs.coherence.invalidate import stale_file
+from mig.homefs.guest import Key
+from mig.homefs.handles import OpenFile
+from mig.homefs.node import Version, settled, version
+from mig.homefs.operations import Deferred, Operations, Request
+from mig.kernel import syscalls
+
+MAX_NAMES = 1 << 16
+"""Maximum number of missing names that one mount tracks.  Beyond it, all are revoked."""
+SMALL = 128 << 10
+"""Maximum size in bytes of a file whose contents accompany the reply to its OPEN."""
+BUSY_S = 2.0
+"""Seconds for which a file's opens are not cached after a revocation, because home may be using it too."""
+_RELEASED = 1024
+"""Number of released local handles that are remembered, because a PIN on the other connection may arrive after the RELEASE."""
+_CREATING = (p.CREATE, p.MKDIR, p.MKNOD, p.SYMLINK, p.LINK)
+_REPEATABLE = p.FOPEN_KEEP_CACHE | p.FOPEN_NOFLUSH
+
+
+@dataclass(slots=True)
+class Policy:
+    """What the hosts of one guest may cache."""
+
+    names: bool = False
+    opens: bool = False
+
+
+@dataclass(slots=True)
+class _CachedOpen:
+    """The last OPEN of a file that the host was allowed to repeat."""
+
+    flags: int
+    version: Version
+    revoked_at: float | None = None  # monotonic
+
+
+class HostCacheLayer:
+    """The layer of a mount's dispatch table that marks replies as cacheable, and tracks them for revocation.
+
+    ``hides`` tells whether the undo log hides names that exist.  ``lags`` tells whether the host has yet to apply an invalidation.
+    """
+
+    def __init__(
+        self, operations: Operations, policy: Policy, changes: DirectoryWatcher, sharing: SharingTracker, invalidate: Revoke,
+        notify: Callable[[list[bytes]], None], hides: Callable[[], bool], lags: Callable[[], bool],
+    ) -> None:  # fmt: skip
+        self._o, self._policy, self._changes, self._sharing = operations, policy, changes, sharing
+        self._invalidate, self._notify, self._hides, self._lags = invalidate, notify, hides, lags
+        self._missing: dict[int, set[bytes]] = {}  # by directory; in lower case, because a directory may ignore case
+        self._names = 0  # an upper bound of their number
+        self._opens: dict[int, _CachedOpen] = {}
+        self._released: dict[int, None] = {}
+        self._lock = threading.Lock()
+        self._pinning = threading.Lock()
+        operations.handles.pin = self._pin
+
+    def wrap(self, table: Table) -> Table:
+        """Return ``table`` with the handlers of this layer."""
+        own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
+        own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
+        return table | {op: partial(do, table[op]) for op, do in own.items()}
+
+    def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        reply = inner(r)
+        self._o.nodes.has_stable_nodes = self._policy.names and self._o.expires_only
+        return reply
+
+    # -- revocation --------------------------------------------------------------------------------------------------------------------
+
+    def stale_names(self, directory: Key, name: bytes) -> list[bytes]:
+        """Return the invalidations for a change to the entry ``name`` of ``directory``, or to the directory itself if that is empty."""
+        number = self._o.nodes.number(directory) or 0
+        with self._lock:
+            names = self._missing.get(number)
+            if names is None or (name and name.isascii() and name.lower() not in names):
+                return []
+            del self._missing[number]
+        return [stale_file(number, attributes_only=True)]
+
+    def stale_open(self, key: Key) -> list[bytes]:
+        """Return the invalidations for an open of, or a change to, the file ``key`` at home."""
+        return self._revoke_open(self._o.nodes.number(key) or 0)
+
+    def _revoke_open(self, number: int) -> list[bytes]:
+        with self._lock:
+            cached = self._opens.get(number)
+            if cached is None or cached.revoked_at is not None:
+                return []
+            cached.revoked_at = time.monotonic()
+        return [stale_file(number, attributes_only=True)]
+
+    def all_stale(self) -> list[bytes]:
+        """Return the invalidations that revoke everything."""
+        with self._lock:
+            directories, self._missing, self._names, files = self._missing, {}, 0, list(self._opens)
+        return [stale_file(number, attributes_only=True) for number in directories] + [m for n in files for m in self._revoke_open(n)]
+
+    def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""
+        reply = inner(r)
+        caches = r.cache & p.HAS_CACHE and self._policy.names
+        if caches and not self._sharing.untouched(self._o.nodes.get(r.node).key) and (isinstance(reply, Deferred) or self._lags()):
+            r.unique |= p.DROP_ALL
+        return reply
+
+    # -- missing names -----------------------------------------------------------------------------------------------------------------
+
+    def _lookup(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        try:
+            return inner(r)
+        except FileNotFoundError:
+            if r.cache & p.WOULD_CACHE and self._policy.names and self._track_missing(r.node, p.name_at(r.body)):
+                r.unique |= p.CACHEABLE
+            raise
+
+    def _track_missing(self, number: int, name: bytes) -> bool:
+        """Record that ``name`` is missing, and return whether its creation is sure to be noticed."""
+        directory = self._o.nodes.get(number)
+        if not name.isascii() or not self._changes.reports_all(directory.key) or self._o.is_toolbox(number) or self._hides():
+            return False
+        if self._names >= MAX_NAMES:
+            self._notify(self.all_stale())
+        with self._lock:
+            self._missing.setdefault(number, set()).add(name.lower())
+            self._names += 1
+        try:
+            os.stat(name, dir_fd=directory.fd, follow_symlinks=False)  # it may have been created before it was recorded
+        except OSError as e:
+            return e.errno == errno.ENOENT
+        return False
+
+    def _create(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        self._dropped_by_host(r.node)
+        return inner(r)
+
+    def _rename(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        self._dropped_by_host(p.U64.unpack_from(r.body)[0])
+        return inner(r)
+
+    def _dropped_by_host(self, directory: int) -> None:
+        """Forget the missing names of a directory in which the guest creates one, so that the reply waits for no invalidation."""
+        with self._lock:
+            self._missing.pop(directory, None)
+
+    # -- opens -------------------------------------------------------------------------------------------------------------------------
+
+    def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        reply = inner(r)
+        if not r.cache & p.WOULD_CACHE or not isinstance(reply, bytes):  # the relay would cache only opens for reading
+            return reply
+        handle, flags, _ = p.OPEN_OUT.unpack(reply)
+        if not flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
+            return reply + self._contents(self._o.handles.file(handle))
+        # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.
+        if flags == _REPEATABLE and self._track_open(r.node, p.OPEN_IN.unpack_from(r.body)[0]):
+            r.unique |= p.CACHEABLE
+        return reply
+
+    def _contents(self, f: OpenFile) -> bytes:
+        """Return all of a small file for the relay to answer the READs that will follow; nothing if they must come here."""
+        self._o.nodes.mark_cached(f.node)  # first, so that a broken lease revokes it
+        try:
+            if not self._sharing.untouched(f.key) or (size := os.fstat(f.fd).st_size) > SMALL:
+                return b""
+            return data if len(data := os.pread(f.fd, size + 1, 0)) == size else b""
+        except OSError:
+            return b""  # the READ gets the error
+
+    def _track_open(self, number: int, flags: int) -> bool:
+        """Record an open that has just succeeded, and return whether the next use of the file at home is sure to be noticed."""
+        node, last = self._o.nodes.get(number), self._opens.get(number)
+        if last is not None and last.revoked_at is not None and time.monotonic() - last.revoked_at < BUSY_S:
+            return False
+        # Without EXPIRE_ONLY, only the OPEN request detects that the host has used a stale entry.
+        if not self._o.expires_only or node.opened is None or (opened := settled(node.opened)) is None:
+            return False
+        with self._lock:
+            if not self._policy.opens:
+                return False
+            self._opens[number] = _CachedOpen(flags, opened)
+            if len(self._opens) > 2 * len(self._o.nodes.by_id):
+                self._opens = {n: cached for n, cached in self._opens.items() if n in self._o.nodes.by_id}
+        return self._changes.watch_file(node.key, node.fd) and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
+
+    def _pin(self, handle: int) -> OpenFile | None:
+        """Open the file behind a handle that the host has made up, unless that is done.  Returns None if there is no such handle."""
+        number = (handle & ~p.LOCAL_HANDLE) >> 32
+        with self._pinning:
+            if (f := self._o.handles.files.get(handle)) is not None:
+                return f
+            if not handle & p.LOCAL_HANDLE or handle in self._released or (cached := self._opens.get(number)) is None:
+                return None
+            node = self._o.nodes.get(number)
+            with syscalls.as_root():  # the guest had the permission when it opened the file
+                fd = self._sharing.open(node.key, f"/proc/self/fd/{node.fd}", os.O_RDONLY | os.O_CLOEXEC)
+            unchanged = version(os.fstat(fd)) == cached.version and self._sharing.cache_mode(node.key) is CacheMode.ALONE
+            node.opened, node.version = cached.version if unchanged else None, None
+            node.handles += 1
+            f = self._o.handles.files[handle] = OpenFile(fd, number, cached.flags, 0, node.key, close=self._sharing.close, no_flush=True)
+        if not unchanged:
+            self._invalidate(node.key, lambda: None)
+        return f
+
+    def _release(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        if (handle := p.RELEASE_IN.unpack_from(r.body)[0]) & p.LOCAL_HANDLE:
+            with self._pinning:
+                self._released[handle] = None
+                if len(self._released) > _RELEASED:
+                    del self._released[next(iter(self._released))]
+        return inner(r)

@@ -1,0 +1,306 @@
+/* cache: the host's relay repeats replies that home has marked as cacheable (mig/homefs/coherence/host_cache.py).
+ *
+ * It caches that a name is missing, and that a code file may be opened for reading; it also answers the READs of a small file whose
+ * contents came with its OPEN. The kernel's negative dentries would be faster, but invalidating one takes the directory's lock, so a reply
+ * in that directory could not wait for it.
+ *
+ * Each node has a generation. The notification pump increments it in shared memory for each invalidation from home, and this file does so
+ * for each request that may change the node. A reply is valid while the generation is what it was when its request was sent.
+ *
+ * An open that is answered here gets a local file handle, of which home knows nothing. Home opens the file (PIN) before any other request
+ * for the node, after PIN_MS, and when root opens a directory, as the keeper does before each dump.
+ */
+#include "relay.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <linux/fuse.h>
+#include <stdatomic.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+/* These are also in mig/homefs/protocol.py. */
+enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
+enum { HAS_CACHE = 1, WOULD_CACHE = 2 }; /* in the last two bytes of a request's header */
+#define CACHEABLE (1ULL << 63)           /* in the unique number of a reply */
+#define DROP_ALL (1ULL << 62)
+#define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
+
+enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, PIN_MS = 50, NAME_MAX_BYTES = 256 };
+
+struct shared {
+	uint64_t mount; /* identifies the cache for the mount's other connections */
+	_Atomic uint32_t generations[GENERATIONS];
+};
+
+/* A request that awaits its reply, and then, if that is cacheable, an entry of the cache. */
+struct entry {
+	struct entry *next;       /* while it waits */
+	struct fuse_in_header in;
+	uint64_t changes[2];      /* the nodes that the request may change; if there is one, it is not cached */
+	uint32_t generation, open_flags;
+	long sent_at;
+	unsigned char body[];
+};
+
+struct local_open {
+	struct fuse_in_header in;
+	uint64_t handle;
+	long opened_at;
+	int pinned;
+};
+
+/* The whole contents of a file, which came with the reply to its OPEN. */
+struct small_file {
+	uint64_t handle, node;
+	uint32_t generation, size;
+	unsigned char data[];
+};
+
+struct cache {
+	struct shared *shared;
+	int users, opens;
+	uint32_t drops, handles, generations[GENERATIONS];
+	struct entry *waiting, *slots[SLOTS];
+	struct local_open open[LOCAL_OPENS];
+	struct small_file *small[SMALL_FILES]; /* by handle */
+};
+
+void cache_attach(struct conn *c, int fd)
+{
+	struct shared *shared = mmap(NULL, sizeof *shared, PROT_READ, MAP_SHARED, fd, 0);
+	if (shared == MAP_FAILED)
+		return; /* all requests go to home */
+	for (struct conn *other = all; other && !c->cache; other = other->next)
+		if (other->cache && other->cache->shared->mount == shared->mount)
+			c->cache = other->cache;
+	if (!c->cache && (c->cache = calloc(1, sizeof *c->cache)))
+		c->cache->shared = shared;
+	else
+		munmap(shared, sizeof *shared);
+	if (c->cache)
+		c->cache->users++;
+}
+
+void cache_detach(struct conn *c)
+{
+	struct cache *k = c->cache;
+	if (!k || --k->users)
+		return;
+	for (int i = 0; i < SLOTS; i++)
+		free(k->slots[i]);
+	for (int i = 0; i < SMALL_FILES; i++)
+		free(k->small[i]);
+	for (struct entry *e; (e = k->waiting); free(e))
+		k->waiting = e->next;
+	munmap(k->shared, sizeof *k->shared);
+	free(k);
+}
+
+static uint32_t generation(struct cache *k, uint64_t node)
+{
+	return k->shared->generations[node % GENERATIONS] + k->generations[node % GENERATIONS] + k->drops;
+}
+
+static struct entry **slot(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)
+{
+	uint64_t hash = in->nodeid * 0x9e3779b97f4a7c15;
+	for (size_t i = 0; i < in->len - sizeof *in; i++)
+		hash = (hash ^ body[i]) * 0x100000001b3;
+	return &k->slots[(hash ^ hash >> 32) % SLOTS];
+}
+
+static int reply(struct conn *c, uint64_t unique, int error, void *body, size_t size)
+{
+	struct fuse_out_header out = {sizeof out + size, -error, unique};
+	/* If the device refuses the reply, home's reply meets the same error, where it is handled. */
+	return writev(c->plain, (struct iovec[]){{&out, sizeof out}, {body, size}}, 2) == (ssize_t)out.len;
+}
+
+/* Answer a LOOKUP or OPEN from the cache if possible. */
+static int replay(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
+{
+	struct cache *k = c->cache;
+	struct entry *e = *slot(k, in, body);
+	if (!e || e->in.opcode != in->opcode || e->in.nodeid != in->nodeid || e->in.uid != in->uid || e->in.gid != in->gid ||
+	    e->in.len != in->len || memcmp(e->body, body, in->len - sizeof *in) || e->generation != generation(k, in->nodeid))
+		return 0;
+	if (in->opcode == FUSE_LOOKUP)
+		return now_ms() - e->sent_at < MISSING_MS && reply(c, in->unique, ENOENT, NULL, 0);
+	/* An OPEN needs no timeout: the kernel's entry and attributes of the file have one. */
+	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
+	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !reply(c, in->unique, 0, &out, sizeof out))
+		return 0;
+	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms(), 0};
+	return 1;
+}
+
+/* Answer a READ from the contents that came with the OPEN, if possible. */
+static int read_small(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
+{
+	struct fuse_read_in r;
+	memcpy(&r, body, sizeof r);
+	struct small_file *f = c->cache->small[r.fh % SMALL_FILES];
+	if (!f || f->handle != r.fh || f->node != in->nodeid || f->generation != generation(c->cache, f->node) || r.offset >= f->size)
+		return 0;
+	return reply(c, in->unique, 0, f->data + r.offset, r.size < f->size - r.offset ? r.size : f->size - r.offset);
+}
+
+static void keep_small(struct cache *k, const struct entry *open, uint64_t handle, const unsigned char *data, size_t size)
+{
+	struct small_file **at = &k->small[handle % SMALL_FILES];
+	free(*at);
+	if ((*at = malloc(sizeof **at + size))) {
+		**at = (struct small_file){handle, open->in.nodeid, open->generation, size};
+		memcpy((*at)->data, data, size);
+	}
+}
+
+/* Forget a local open, and answer its RELEASE unless home knows of it. */
+static int release(struct conn *c, const struct fuse_in_header *in, uint64_t handle)
+{
+	struct cache *k = c->cache;
+	for (struct local_open *o = k->open; o < k->open + k->opens; o++)
+		if (o->handle == handle) {
+			int pinned = o->pinned;
+			*o = k->open[--k->opens];
+			return !pinned && reply(c, in->unique, 0, NULL, 0);
+		}
+	return 0;
+}
+
+/* Insert a PIN before the n bytes at message, and return the new length. */
+static size_t pin(struct local_open *o, unsigned char *message, size_t n)
+{
+	struct {
+		struct fuse_in_header in;
+		uint64_t handle;
+	} m = {o->in, o->handle};
+	m.in.len = sizeof m, m.in.opcode = PIN, m.in.unique = 0;
+	memmove(message + sizeof m, message, n);
+	memcpy(message, &m, sizeof m);
+	o->pinned = 1;
+	return n + sizeof m;
+}
+
+/* Find the nodes whose cached replies a request may make wrong. first: the first bytes of its body. */
+static void find_changes(const struct fuse_in_header *in, uint64_t first, uint64_t *changes)
+{
+	switch (in->opcode) {
+	case FUSE_OPEN:
+		if (first & (O_ACCMODE | O_TRUNC))
+			changes[0] = in->nodeid;
+		break;
+	case FUSE_RENAME: case FUSE_RENAME2:
+		changes[1] = first;
+		/* fall through */
+	case FUSE_CREATE: case FUSE_MKDIR: case FUSE_MKNOD: case FUSE_SYMLINK: case FUSE_LINK:
+	case FUSE_WRITE: case FUSE_SETATTR: case FUSE_SETXATTR: case FUSE_REMOVEXATTR:
+	case FUSE_SETLK: case FUSE_SETLKW: /* closing a file with record locks needs a FLUSH */
+		changes[0] = in->nodeid;
+	}
+}
+
+static int is_changing(struct cache *k, uint64_t node)
+{
+	for (struct entry *e = k->waiting; e; e = e->next)
+		if (e->changes[0] == node || e->changes[1] == node)
+			return 1;
+	return 0;
+}
+
+size_t cache_request(struct conn *c, unsigned char *message, size_t n)
+{
+	struct cache *k = c->cache;
+	struct fuse_in_header in;
+	uint64_t first = 0, changes[2] = {0};
+	if (!k || n < sizeof in)
+		return n;
+	memcpy(&in, message, sizeof in);
+	const unsigned char *body = message + sizeof in;
+	size_t size = n - sizeof in;
+	memcpy(&first, body, size < sizeof first ? size : sizeof first);
+	find_changes(&in, first, changes);
+	int cacheable = (in.opcode == FUSE_LOOKUP || in.opcode == FUSE_OPEN) && !changes[0] && in.uid && in.len == n && size <= NAME_MAX_BYTES;
+	if ((cacheable && replay(c, &in, body)) || (in.opcode == FUSE_RELEASE && release(c, &in, first)))
+		return 0;
+	if (in.opcode == FUSE_READ && size >= sizeof(struct fuse_read_in) && read_small(c, &in, body))
+		return 0;
+	cacheable = cacheable && !is_changing(k, in.nodeid);
+	for (int i = 0; i < 2 && changes[i]; i++)
+		k->generations[changes[i] % GENERATIONS]++;
+	if (cacheable || changes[0]) {
+		struct entry *e = malloc(sizeof *e + (cacheable ? size : 0));
+		if (!e)
+			abort(); /* without the record of a change, a wrong reply could be cached */
+		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, generation(k, in.nodeid), 0, now_ms()};
+		memcpy(e->body, body, cacheable ? size : 0);
+		k->waiting = e;
+	}
+	memcpy(message + sizeof in - sizeof(uint16_t), &(uint16_t){HAS_CACHE | (cacheable ? WOULD_CACHE : 0)}, sizeof(uint16_t));
+	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
+		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
+			n = pin(o, message, n);
+	return n;
+}
+
+size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
+{
+	struct cache *k = c->cache;
+	struct fuse_out_header out;
+	struct fuse_open_out opened;
+	if (!k)
+		return n;
+	memcpy(&out, message, sizeof out);
+	uint64_t marks = out.unique;
+	out.unique &= ~(CACHEABLE | DROP_ALL);
+	memcpy(message, &out, sizeof out);
+	k->drops += !!(marks & DROP_ALL);
+	struct entry **at = &k->waiting, *e;
+	while ((e = *at) && e->in.unique != out.unique)
+		at = &e->next;
+	if (!e)
+		return n;
+	*at = e->next;
+	int is_open = e->in.opcode == FUSE_OPEN && !out.error && n >= sizeof out + sizeof opened;
+	if (is_open) {
+		memcpy(&opened, message + sizeof out, sizeof opened);
+		e->open_flags = opened.open_flags;
+		out.len = sizeof out + sizeof opened;
+		if (n > out.len)
+			keep_small(k, e, opened.fh, message + out.len, n - out.len);
+		memcpy(message, &out, sizeof out);
+		n = out.len;
+	}
+	if (marks & CACHEABLE && !e->changes[0] && (is_open || (e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT))) {
+		at = slot(k, &e->in, e->body);
+		free(*at);
+		*at = e;
+	} else {
+		free(e);
+	}
+	return n;
+}
+
+int cache_timeout(struct conn *c)
+{
+	long first = -1;
+	for (int i = 0; c->cache && i < c->cache->opens; i++)
+		if (!c->cache->open[i].pinned && (first < 0 || c->cache->open[i].opened_at < first))
+			first = c->cache->open[i].opened_at;
+	if (first < 0)
+		return -1;
+	long left = first + PIN_MS - now_ms();
+	return left > 0 ? left : 0;
+}
+
+size_t cache_overdue(struct conn *c, unsigned char *message)
+{
+	size_t n = 0;
+	for (int i = 0; c->cache && i < c->cache->opens; i++)
+		if (!c->cache->open[i].pinned && now_ms() - c->cache->open[i].opened_at >= PIN_MS)
+			n = pin(&c->cache->open[i], message, n);
+	return n;
+}

@@ -1,0 +1,268 @@
+"""The host's relay repeats that a name is missing and that a code file may be opened, until home or the guest changes that."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mig.homefs import protocol as p
+from tests.support.kernel.homefs_locks import eventually
+from tests.support.kernel.relayed_host import AS_USER, RelayedHome
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+_SERVANT = f"""
+    import json
+    {AS_USER}
+    def read(name):
+        try:
+            with open(name) as f: return f.read()
+        except OSError as e: return errno.errorcode[e.errno]
+    while (line := sys.stdin.readline()) != "\\n": say(json.dumps(eval(line)))
+"""
+_SLOW_INVALIDATIONS = """
+from mig.homefs.coherence import contents
+contents.BETWEEN_S = 3600
+"""
+"""A change with which the server reads inotify only for a request or the barrier, so that a missing order is sure to show."""
+
+
+class Guest:
+    """A process on a host that evaluates expressions.  Each passes the barrier first, like any input."""
+
+    def __init__(self, home: RelayedHome) -> None:
+        self.home, self.host = home, home.host()
+        self._process = self.host.start(_SERVANT)
+        self.here = Path(f"/proc/{home.pid}/root{home.here}")
+
+    def ask(self, expression: str, *, barrier: bool = True) -> Any:
+        if barrier:
+            self.home.pass_barrier()
+        assert self._process.stdin is not None
+        print(expression, file=self._process.stdin, flush=True)
+        line = self._process.line()
+        assert line, self._process.communicate()[1]
+        return json.loads(line)
+
+    def is_cached(self, name: str, opcode: int) -> bool:
+        """Return whether ten reads of ``name`` cost home fewer than three such requests."""
+        self.home.requests()
+        self.ask(f"[read({name!r}) for _ in range(10)]")
+        return self.home.requests()[opcode] < 3
+
+    def cache(self, name: str, opcode: int) -> None:
+        until(lambda: self.is_cached(name, opcode))
+
+    def end(self) -> None:
+        self._process.end()
+
+
+@contextmanager
+def _guest(scratch: Path, **options: bool) -> Iterator[Guest]:
+    home = RelayedHome(scratch, _SLOW_INVALIDATIONS, **options)
+    try:
+        guest = Guest(home)
+        try:
+            yield guest
+        finally:
+            guest.end()
+    finally:
+        home.end()
+
+
+@pytest.fixture
+def guest(relay_build: str, tmp_path: Path) -> Iterator[Guest]:
+    with _guest(tmp_path) as g:
+        yield g
+
+
+def put(path: Path, text: str) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    for made in (path, path.parent):
+        os.chown(made, 1000, 1000)
+
+
+def replace_directory(d: Path) -> None:
+    d.rename(d.with_suffix(".old"))
+    put(d / "it.h", "new")
+
+
+def replace_file(d: Path) -> None:
+    put(d / "other", "new")
+    (d / "other").rename(d / "it.h")
+
+
+def write_by_another_name(d: Path) -> None:
+    os.link(d / "it.h", d.parent / f"{d.name}.link")
+    (d.parent / f"{d.name}.link").write_text("new")
+
+
+def write_nonblocking(d: Path) -> None:
+    with open(os.open(d / "it.h", os.O_WRONLY | os.O_NONBLOCK), "w") as f:
+        f.write("new")
+
+
+APPEARS = {
+    "create": (lambda d: put(d / "it.h", "new"), "new"),
+    "rename": (replace_file, "new"),
+    "symlink": (lambda d: (d / "it.h").symlink_to("there"), "old"),
+    "link": (lambda d: os.link(d / "there", d / "it.h"), "old"),
+    "mkdir": (lambda d: (d / "it.h").mkdir(), "EISDIR"),
+    "directory": (replace_directory, "new"),
+    "forbid": (lambda d: d.chmod(0), "EACCES"),
+}
+CHANGES = {
+    "write": (lambda d: put(d / "it.h", "new"), "new"),
+    "nonblocking": (write_nonblocking, "new"),
+    "truncate": (lambda d: os.truncate(d / "it.h", 1), "o"),
+    "link": (write_by_another_name, "new"),
+    "rename": (replace_file, "new"),
+    "remove": (lambda d: (d / "it.h").unlink(), "ENOENT"),
+    "directory": (replace_directory, "new"),
+    "chmod": (lambda d: (d / "it.h").chmod(0), "EACCES"),
+    "forbid": (lambda d: d.chmod(0), "EACCES"),
+}
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_what_home_changes_is_seen_after_the_barrier(guest: Guest) -> None:
+    for opcode, first, cases in ((p.LOOKUP, "there", APPEARS), (p.OPEN, "it.h", CHANGES)):
+        for case, (change, expected) in cases.items():
+            put((d := guest.here / f"{case}{opcode}") / first, "old")
+            guest.cache(f"{d.name}/it.h", opcode)
+            change(d)
+            assert guest.ask(f"read('{d.name}/it.h')") == expected, (case, opcode)
+
+
+def test_what_the_guest_changes_is_seen_at_once(guest: Guest) -> None:
+    cases = [
+        (p.LOOKUP, "open('D/it.h', 'x').close()", ""), (p.LOOKUP, "os.rename('D/there', 'D/it.h')", "old"),
+        (p.LOOKUP, "os.rename('elsewhere/file', 'D/it.h')", "moved"), (p.LOOKUP, "os.symlink('there', 'D/it.h')", "old"),
+        (p.LOOKUP, "os.link('D/there', 'D/it.h')", "old"), (p.LOOKUP, "os.mkdir('D/it.h')", "EISDIR"),
+        (p.LOOKUP, "os.mknod('D/it.h')", ""), (p.LOOKUP, "os.chmod('D', 0)", "EACCES"),
+        (p.OPEN, "open('D/it.h', 'w').close()", ""), (p.OPEN, "os.chmod('D/it.h', 0)", "EACCES"),
+        (p.OPEN, "os.chmod('D', 0)", "EACCES"), (p.OPEN, "os.unlink('D/it.h')", "ENOENT"),
+    ]  # fmt: skip
+    put(guest.here / "elsewhere" / "file", "moved")
+    for number, (opcode, change, expected) in enumerate(cases):
+        put(guest.here / str(number) / ("it.h" if opcode == p.OPEN else "there"), "old")
+        guest.cache(f"{number}/it.h", opcode)
+        assert guest.ask(f"[{change}, read('D/it.h')][1]".replace("'D", f"'{number}")) == expected, change
+
+
+def test_a_flag_file_orders_what_home_did_before(guest: Guest) -> None:
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    guest.cache("d/data", p.LOOKUP)
+    put(guest.here / "d" / "data", "made")
+    (guest.here / "d" / "it.h").write_text("new")
+    put(guest.here / "d" / "flag", "")
+    assert guest.ask("os.access('d/flag', 0), read('d/data'), read('d/it.h')", barrier=False) == [True, "made", "new"]
+
+
+def test_a_store_into_a_mapping_at_home_is_seen(guest: Guest) -> None:
+    """inotify reports only the open that precedes it."""
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    writer = guest.home.start("""
+        m = mmap.mmap(os.open("d/it.h", os.O_RDWR), 3)
+        for text in (b"one", b"two"): m[:] = text; say("stored"); sys.stdin.readline()
+    """)
+    assert (writer.line(), guest.ask("[read('d/it.h') for _ in range(3)]")) == ("stored", ["one"] * 3)
+    writer.go_on()
+    assert (writer.line(), guest.ask("read('d/it.h')")) == ("stored", "two")
+    writer.end()
+
+
+def test_a_small_file_comes_with_its_open_and_is_revoked_by_a_write(guest: Guest) -> None:
+    for name in ("one", "two"):
+        put(guest.here / "d" / name, "old")
+    assert (guest.ask("read('d/one')"), guest.home.requests()[p.READ]) == ("old", 0)
+    fd = guest.ask("os.open('d/two', os.O_RDONLY)")
+    with (guest.here / "d" / "two").open("r+") as f:
+        f.write("new")
+    assert guest.ask(f"os.read({fd}, 9).decode()", barrier=False) == "new"
+
+
+def test_the_times_of_a_directory_that_was_never_entered_are_current(guest: Guest) -> None:
+    (guest.here / "d").mkdir()
+    os.utime(guest.here / "d", (1, 1))
+    assert guest.ask("os.stat('d').st_mtime") == 1
+    (guest.here / "d" / "file").touch()
+    assert guest.ask("os.stat('d').st_mtime") > 1
+
+
+def test_a_mount_at_home_is_seen(guest: Guest) -> None:
+    put(guest.here / "d" / "there", "old")
+    guest.cache("d/it.h", p.LOOKUP)
+    guest.home.run('libc.mount("tmpfs", "d", "tmpfs", 0, "mode=755"); open("d/it.h", "w").write("new")')
+    assert guest.ask("read('d/it.h')") == "new"
+
+
+def _open_at_home(guest: Guest, name: str) -> int:
+    """Return the number of the file server's descriptors of ``name`` that can read."""
+    count = 0
+    for link in Path(f"/proc/{guest.home.pid}/fd").iterdir():
+        try:
+            count += os.readlink(link).endswith(name) and bool(link.lstat().st_mode & 0o400)
+        except FileNotFoundError:
+            continue
+    return count
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_a_file_that_stays_open_is_opened_at_home(guest: Guest) -> None:
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    until(lambda: not _open_at_home(guest, "it.h"))
+    fd = guest.ask("os.open('d/it.h', os.O_RDONLY)", barrier=False)
+    until(lambda: _open_at_home(guest, "it.h") == 1)
+    (guest.here / "d" / "it.h").write_text("new")
+    assert guest.ask(f"os.pread({fd}, 9, 0).decode(), os.close({fd})", barrier=False) == ["new", None]
+    until(lambda: not _open_at_home(guest, "it.h"))
+
+
+@pytest.mark.parametrize("lock", ["flock", "lockf"])
+def test_a_lock_on_a_cached_open_excludes_home(guest: Guest, lock: str) -> None:
+    probe = f"""
+        try: fcntl.{lock}(os.open("d/it.h", os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB); say("free")
+        except BlockingIOError: say("taken")
+    """
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    fd = guest.ask(f"(fd := os.open('d/it.h', os.O_RDONLY), fcntl.{lock}(fd, fcntl.LOCK_SH))[0]")
+    assert guest.home.run(probe) == "taken"
+    guest.ask(f"os.close({fd})")
+    eventually(lambda: guest.home.run(probe), "free")
+
+
+def test_an_unlinked_file_stays_readable(guest: Guest) -> None:
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    steps = "fd := os.open('d/it.h', os.O_RDONLY), os.unlink('d/it.h'), os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)"
+    assert guest.ask(f"({steps}, os.fstat(fd).st_nlink, os.read(fd, 9).decode())[3:]") == [0, "old"]
+
+
+def test_opens_are_not_cached_once_they_are_logged(guest: Guest) -> None:
+    put(guest.here / "d" / "it.h", "old")
+    guest.cache("d/it.h", p.OPEN)
+    guest.home.ask("track files")
+    guest.home.requests()
+    guest.ask("[read('d/it.h') for _ in range(10)]", barrier=False)
+    assert guest.home.requests()[p.OPEN] == 10
+    guest.cache("d/missing", p.LOOKUP)
+
+
+def test_nothing_is_cached_without_the_barrier(relay_build: str, tmp_path: Path) -> None:
+    """An agent of an older release has none."""
+    with _guest(tmp_path, has_barrier=False) as guest:
+        guest.ask("[read('missing') for _ in range(10)]", barrier=False)
+        assert guest.home.requests()[p.LOOKUP] >= 10

@@ -1,0 +1,70 @@
+"""A home whose hosts mount through the relay, as real ones do, and may therefore cache replies.  The test acts as the agent's relay."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from mig.homefs import protocol as p
+from mig.homefs.guest import Guest
+from tests.support.kernel.homefs_host import HOST, REPO, Host, Place
+from tests.support.kernel.request_counts import CountingHome
+from tests.support.waiting import PATIENCE
+
+AS_USER = "os.setgroups([]); os.setgid(1000); os.setuid(1000)"
+_TRUST = "from pathlib import Path; from mig import paths; paths.TRUST = Path({!r})\n"
+_SERVER = """
+import socket, sys
+from mig.trust import links, store
+links.known().write([(1, "n1", store.make_identity())])
+relay = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+relay.connect({barrier!r})
+sys.argv.remove("--bare")
+sys.argv += ["--barrier-fd", str(relay.detach())] * {has_barrier}
+"""
+_DIAL = "mount_id=mount_id, dial=lambda a, p: __import__('mig.trust.links').trust.links.dial(1, a, p, lasting=True)"
+
+
+class RelayedHost(Host):
+    """A host that leaves permission checks to home, as for a guest of one user."""
+
+    def __init__(self, home: RelayedHome) -> None:
+        self.root = tempfile.mkdtemp(prefix="mig-homefs-host-")
+        code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
+        args = [sys.executable, "-c", code, str(home.port), home.token.hex(), os.urandom(16).hex(), self.root, ""]
+        self.proc = subprocess.Popen(args, cwd=REPO, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self.proc.stdout is not None
+        self.pumps = [int(pid) for pid in self.proc.stdout.readline().split()]
+        Place.__init__(self, self.proc.pid, self.root + home.here)
+
+
+class RelayedHome(CountingHome):
+    """The file server of a guest of user 1000, who owns the test's directory.  ``scratch`` gets the keys and the barrier's socket."""
+
+    def __init__(self, scratch: Path, change: str = "", *, has_barrier: bool = True) -> None:
+        self.trust = _TRUST.format(str(scratch / "trust"))
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(barrier := f"\0mig-test-{os.urandom(8).hex()}")
+            listener.listen()
+            super().__init__(self.trust + _SERVER.format(barrier=barrier, has_barrier=has_barrier) + change)
+            self._barrier = listener.accept()[0]
+        self._barrier.settimeout(PATIENCE)
+        self.ask("guest", guest=Guest(1000, 1000, frozenset({1000}), frozenset({1000})).to_map())
+        os.chown(self.here, 1000, 1000)
+
+    def host(self, *, checked: bool = False) -> Host:
+        self.hosts.append(RelayedHost(self))
+        return self.hosts[-1]
+
+    def pass_barrier(self) -> None:
+        """Wait as the guest's input would."""
+        self._barrier.sendall(ticket := p.U64.pack(1))
+        assert self._barrier.recv(len(ticket)) == ticket
+
+    def end(self) -> None:
+        super().end()
+        self._barrier.close()
