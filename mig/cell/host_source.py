@@ -349,6 +349,10 @@ class HostSource(SourceBase):
         """As :meth:`SourceBase.injecting`; the keeper also checks when the guest exits."""
         return self.keeper.criu_crash.injecting(self.group.procs())
 
+    async def _warm_up(self) -> None:
+        """Also look up the mapped files in this cell. Once their dentries have expired, CRIU waits for home twice for each in the pause."""
+        await all_of(super()._warm_up(), asyncio.to_thread(self.prepared.look_up_now, list(self._mapped)))
+
     def _refuse_split_databases(self, paths: list[str]) -> None:
         """Refuse to dump SQLite connections that only home's file server keeps apart. See :mod:`mig.homefs.special.databases`."""
         if paths:

@@ -45,6 +45,9 @@
  *
  * 13. Orphans (mig.criu.orphans).  At a dump the file "orphans.img" in the directory MIG_FAKE has lines "ROOT ORPHAN": /proc shows CRIU each
  *    orphan as a child of the root.  At a restore MIG_ORPHANS names that file, and each orphan is cloned by a child that exits at once.
+ *
+ * 14. CRIU calls fstatfs(2) on each file to learn the type of its file system. On another node each call would ask home, so the answer for
+ *    a FUSE mount is repeated.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -65,6 +68,7 @@
 #include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
 #include <sys/wait.h>
@@ -76,6 +80,7 @@
 #endif
 __attribute__((used)) static const char source[] = "mig-shim-source:" MIG_SOURCE;
 
+#define FUSE_MAGIC 0x65735546
 #define PAGEMAP_SCAN 0xC0606610UL
 #define PAGE_IS_GUARD (1UL << 8)
 
@@ -414,6 +419,23 @@ int fstat64(int fd, struct stat64 *file)
 
 	if (!ret && !file->st_nlink && file->st_ino >> 32 && getenv("MIG_FAKE"))
 		file->st_ino = (unsigned)(file->st_ino + (file->st_ino >> 32) * 0x9E3779B1);
+	return ret;
+}
+
+int fstatfs64(int fd, struct statfs64 *out)
+{
+	static struct statfs64 fuse;
+	static dev_t device;
+	struct statx file;
+	int has_device = !raw_syscall(SYS_statx, fd, (long)"", AT_EMPTY_PATH | AT_STATX_DONT_SYNC, STATX_INO, (long)&file, 0);
+
+	if (has_device && device && device == makedev(file.stx_dev_major, file.stx_dev_minor)) {
+		*out = fuse;
+		return 0;
+	}
+	int ret = (int)shim_syscall(SYS_fstatfs, fd, (long)out, 0, 0, 0, 0);
+	if (!ret && has_device && out->f_type == FUSE_MAGIC)
+		fuse = *out, device = makedev(file.stx_dev_major, file.stx_dev_minor);
 	return ret;
 }
 
