@@ -12,25 +12,30 @@ import asyncio
 import asyncio.events
 import contextlib
 import ctypes
+import fcntl
 import gc
 import importlib
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NoReturn, Protocol
 
-from mig import process_names
-from mig.kernel import libc
+from mig import process_names, wire
+from mig.kernel import libc, procfs
 from mig.kernel.ready import readable
+from mig.messages.forkserver import Fork
 
 prepared = False
 """Whether this process descends from the fork server, and may therefore fork its helpers."""
 
-_SIGNALS = signal.valid_signals()  # too slow to repeat in each child
+_waiting: dict[str, tuple[int, int]] = {}
+"""The children of :func:`prefork` by module: the PID, and our end of the socket on which the child awaits its arguments."""
+_PACKET, _FDS = 1 << 20, 253
 _ARG_START, _ARG_END = 48, 49  # fields of /proc/PID/stat; see proc_pid_stat(5)
 
 
@@ -55,14 +60,89 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
     if not prepared or module not in sys.modules:  # after an upgrade an import would mix two versions
         command = [sys.executable, "-m", module, *args]
         return subprocess.Popen(command, pass_fds=fds, stdin=subprocess.DEVNULL, process_group=0 if own_group else None)
-    for stream in (sys.stdout, sys.stderr):
-        stream.flush()  # or the child would write the buffered output again
-    pid = os.fork()
+    if module in _waiting and not own_group and (pid := _activate(Fork(module=module, args=list(args), fds=list(fds), env={**os.environ}))):
+        return Forked(pid)
+    pid = _fork()
     if not pid:
         if own_group:
             os.setpgid(0, 0)
         run(module, args, fds)
     return Forked(pid)
+
+
+def _fork() -> int:
+    for stream in (sys.stdout, sys.stderr):
+        stream.flush()  # or the child would write the buffered output again
+    return os.fork()
+
+
+def prefork(*modules: str) -> None:
+    """Fork these helpers now, for the next :func:`start` of each. Until then they wait; :func:`dismiss` ends those that are not needed.
+
+    A fork write-protects the parent's memory, which then faults again, and leaves the child with a copy of every page that the parent has
+    written. So it is cheapest before the parent has done anything. Of the parent's later state the helper gets only the environment.
+    """
+    for module in modules:
+        if not prepared or module not in sys.modules:
+            continue
+        with contextlib.suppress(OSError):  # start() tries again, and reports the error
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with ours, theirs:
+                if not (pid := _fork()):
+                    _await_start(module, theirs)
+                _waiting[module] = pid, ours.detach()
+
+
+def dismiss() -> None:
+    """Kill and reap the preforked helpers that were not started."""
+    while _waiting:
+        pid, fd = _waiting.popitem()[1]
+        os.close(fd)
+        _kill(pid)
+
+
+def _kill(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+
+
+def _activate(request: Fork) -> int:
+    """Send a preforked helper its arguments and descriptors, and return its PID; 0 if it cannot take them."""
+    pid, fd = _waiting.pop(request.module)
+    with socket.socket(fileno=fd) as sock:
+        try:
+            socket.send_fds(sock, [wire.dumps(request.to_map())], request.fds)
+        except OSError:  # it was killed, or the packet is too large
+            _kill(pid)
+            return 0
+    return pid
+
+
+def _await_start(module: str, sock: socket.socket) -> NoReturn:
+    try:
+        _close_but({sock.fileno()})
+        set_title([sys.executable, "-m", module])
+        process_names.apply(module)
+        packet, fds, _, _ = socket.recv_fds(sock, _PACKET, _FDS)
+        if not packet:
+            os._exit(0)  # the parent has exited
+        request = Fork.from_map(wire.unpack(packet))
+        inherit(request.env, fds, request.fds)
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+    run(module, request.args, request.fds)
+
+
+def inherit(env: Mapping[str, str], fds: Sequence[int], numbers: Sequence[int]) -> None:
+    """Give a forked child the environment ``env``, and duplicate each of ``fds`` to its place in ``numbers``."""
+    current = {**os.environ}
+    for name in current.keys() - env.keys():
+        del os.environ[name]
+    os.environ.update(env.items() - current.items())
+    above = max([*numbers, *fds, 2]) + 1
+    for fd, number in zip([fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, above) for fd in fds], numbers, strict=True):  # out of each other's way
+        os.dup2(fd, number)
 
 
 class Forked:
@@ -159,8 +239,10 @@ def run(module: str, args: Iterable[str], keep: Iterable[int]) -> NoReturn:
 def _forget_parent() -> None:
     """Reset the signal handlers, event loop and logging inherited from the parent. Ignored signals stay ignored, as across an exec."""
     signal.set_wakeup_fd(-1)
-    for number in _SIGNALS:
-        if callable(signal.getsignal(number)):
+    _waiting.clear()
+    caught = int(procfs.read("/proc/self/status").partition(b"SigCgt:")[2][:17], 16)  # ten times faster than asking for each signal
+    for number in range(1, signal.NSIG):
+        if caught >> (number - 1) & 1 and callable(signal.getsignal(number)):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     asyncio.events._set_running_loop(None)
     asyncio.set_event_loop_policy(None)

@@ -8,14 +8,28 @@ import contextlib
 import json
 import os
 import sys
+from collections.abc import Awaitable
 
-from mig import faults, logs, paths, process_names
+from mig import faults, logs, paths, process_names, spawn
 from mig.errors import MigError
 from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
 from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
 from mig.trust import links
+
+_FIRST_MOVE = ("mig.agent.fileserver", "mig.deputy.convert_main", "mig.criu.dump_helper")
+"""The helpers that every first move to another node needs."""
+_PREFORKED_S = 5.0
+"""Seconds for which they wait. A later move forks its own."""
+
+
+async def _dismiss_later(work: Awaitable[None]) -> None:
+    asyncio.get_running_loop().call_later(_PREFORKED_S, spawn.dismiss)
+    try:
+        await work
+    finally:
+        spawn.dismiss()
 
 
 def main() -> int:
@@ -43,12 +57,13 @@ def main() -> int:
             from mig.agent.agent import Agent
             from mig.agent.move.crash_recovery import unfinished_moves
 
+            spawn.prefork(*_FIRST_MOVE)
             for move in unfinished_moves(a.pid):
                 asyncio.run(recover(move))  # an earlier agent died in the middle of this move
             with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
                 links.start()  # it initializes OpenSSL while the process is inspected
             node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
-            asyncio.run(Agent(a.pid, node).run())
+            asyncio.run(_dismiss_later(Agent(a.pid, node).run()))
     except MigError as e:
         print("\n".join(e.lines()), file=sys.stderr)
         return e.exit_code

@@ -68,6 +68,27 @@ async def life():
 asyncio.run(life())
 """
 
+PREFORKS = """
+import json, os, signal, socket, sys
+from mig import spawn
+from mig.kernel import procfs
+import says
+spawn.prepared = True
+signal.signal(signal.SIGTERM, lambda *_: None)
+spawn.prefork("says")
+[waiting] = procfs.children(os.getpid())
+if sys.argv[1] == "killed":
+    os.kill(waiting, signal.SIGKILL)
+    os.waitid(os.P_PID, waiting, os.WEXITED | os.WNOWAIT)
+elif sys.argv[1] == "dismissed":
+    spawn.dismiss()
+os.environ["MARK"] = "set later"
+r, w = os.pipe()
+p = spawn.start("says", str(w), "return", fds=[w])
+os.close(w)
+print(json.dumps([json.loads(os.read(r, 65536)), w, p.wait(), p.pid == waiting, procfs.children(os.getpid())]))
+"""
+
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -97,6 +118,14 @@ def test_forked_as_executed(module: Path, end: str, status: int) -> None:
         assert told["stdin"] == "/dev/null" and told["term"] and told["title"] and told["fds"] == 4
         assert ("on purpose" in p.stderr) == (end == "raise") and ("enough" in p.stderr) == (end == "exit")
     assert seen[0] == seen[1]
+
+
+@pytest.mark.parametrize("fate", ["used", "killed", "dismissed"])
+def test_a_preforked_helper_starts_like_another(module: Path, fate: str) -> None:
+    p = subprocess.run([sys.executable, "-c", PREFORKS, fate, "room for the title" * 9], capture_output=True, text=True, check=True)
+    said, fd, status, was_preforked, children_left = json.loads(p.stdout)
+    assert (status, was_preforked, children_left) == (7, fate == "used", [])
+    assert said["fds"] == [0, 1, 2, fd] and said["mark"] == "set later" and said["term"] and said["title"] and said["stdin"] == "/dev/null"
 
 
 class Born:

@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import contextlib
 import ctypes
-import fcntl
 import gc
 import importlib
 import json
@@ -243,6 +242,7 @@ def main() -> None:
     message.warm_up()
     _warm_up_argparse()
     features.here()
+    logging.root.setLevel(logging.INFO)  # see mig.logs.to_stderr
     try:
         os.setpriority(os.PRIO_PROCESS, 0, before)
     except PermissionError:
@@ -305,14 +305,7 @@ def _become(request: Fork, fds: list[int]) -> NoReturn:
     try:
         os.setsid()
         os.chdir("/")
-        os.environ.clear()
-        os.environ.update(request.env)
-        above = max([*request.fds, *fds, 2]) + 1
-        log_fd, *given = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, above) for fd in fds]  # out of each other's way
-        for number in (1, 2):
-            os.dup2(log_fd, number)
-        for fd, number in zip(given, request.fds, strict=True):
-            os.dup2(fd, number)
+        spawn.inherit(request.env, [fds[0], *fds], [1, 2, *request.fds])
     except BaseException as e:
         write_all(2, f"a helper could not be started: {e!r}\n".encode())
         os._exit(1)
