@@ -38,7 +38,8 @@ def to_stderr(level: int = logging.INFO, who: str = "") -> None:
     handler.setFormatter(JournalFormatter(f"{begin}%(message)s") if journal_reads(2) else file)
     handler.addFilter(RateFilter(Rates(MOST_OF_HELPERS if who else MOST), time.monotonic))
     handler.addFilter(_marked)
-    logging.basicConfig(level=level, handlers=[handler])
+    # Setting a level writes to every logger, and so copies a page for each in a forked helper.
+    logging.basicConfig(level=None if level == logging.root.level else level, handlers=[handler])
 
 
 def about(move: str) -> None:

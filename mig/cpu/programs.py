@@ -80,8 +80,8 @@ def _code(pid: int) -> frozenset[int]:
 
 def _declared(pid: int) -> Abilities | None:
     try:
-        environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-        text = next((v for v in environment if v.startswith(TOLD.encode() + b"=")), b"").partition(b"=")[2].decode(errors="replace")
+        environment = b"\0" + procfs.read(f"/proc/{pid}/environ")
+        text = environment.partition(f"\0{TOLD}=".encode())[2].partition(b"\0")[0].decode(errors="replace")
         declared = Abilities.from_text(text)
         return declared if declared is not None and _has_linker(pid) else None
     except (FileNotFoundError, ProcessLookupError, PermissionError):

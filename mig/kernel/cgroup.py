@@ -18,8 +18,8 @@ POLL = 0.0002
 
 def root() -> Path:
     """Return the mount point of cgroup v2 (/sys/fs/cgroup, or …/unified on a hybrid system). Raises ``FileNotFoundError``."""
-    for m in mounts.mounted():
-        if m.kind == "cgroup2":
+    for line in procfs.read("/proc/self/mounts").split(b"\n"):
+        if b" cgroup2 " in line and (m := mounts.parse(line)[0]).kind == "cgroup2":
             return Path(m.where)
     raise FileNotFoundError(errno.ENOENT, "no cgroup2 file system is mounted")
 

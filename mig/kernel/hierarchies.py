@@ -25,7 +25,7 @@ class Membership:
 
     def upwards(self) -> list[Path]:
         """Return the group and its ancestors, excluding the mount point, whose limits are those of the whole node."""
-        return [p for p in (self.path, *self.path.parents) if p != self.mount and p.is_relative_to(self.mount)]
+        return [self.path, *self.path.parents][: len(self.path.parts) - len(self.mount.parts)]
 
 
 @functools.cache
@@ -45,17 +45,19 @@ def of(pid: int | str = "self") -> list[Membership]:
 
     A hierarchy is omitted if it is not mounted, or if the group is outside the mounted part. Raises ``ProcessLookupError``.
     """
-    found = []
-    for controllers, name in cgroup.memberships(pid):
-        group = Path(name.removesuffix(" (deleted)"))
-        if (_OURS_V1 if controllers else _OURS_V2).fullmatch(group.name):
-            group = group.parent
-        for options, top, where in _mounted():
-            same = options.issuperset(controllers) and bool(controllers) if options is not None else not controllers
-            if same and ".." not in group.parts and group.is_relative_to(top):
-                found.append(Membership(tuple(controllers), where, where / group.relative_to(top)))
-                break
-    return found
+    return [m for controllers, name in cgroup.memberships(pid) if (m := _membership(tuple(controllers), name)) is not None]
+
+
+@functools.lru_cache(maxsize=256)
+def _membership(controllers: tuple[str, ...], name: str) -> Membership | None:
+    group = Path(name.removesuffix(" (deleted)"))
+    if (_OURS_V1 if controllers else _OURS_V2).fullmatch(group.name):
+        group = group.parent
+    for options, top, where in _mounted():
+        same = options.issuperset(controllers) and bool(controllers) if options is not None else not controllers
+        if same and ".." not in group.parts and group.is_relative_to(top):
+            return Membership(controllers, where, where / group.relative_to(top))
+    return None
 
 
 def find(groups: list[Membership], controller: str = "") -> Membership | None:

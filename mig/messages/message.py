@@ -96,7 +96,7 @@ def warm_up() -> None:
 
 def _convert(kind: Any, value: Any) -> Any:
     """Convert ``value``, which is not None, to the field type ``kind``; raise ``TypeError`` if it does not fit."""
-    if kind is Any:
+    if kind is Any or type(value) is kind:
         return value
     of = get_args(kind)
     if NoneType in of:
