@@ -55,6 +55,19 @@ def test_children_of_different_guests_have_different_pids(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_a_guest_is_told_when_home_has_entered_its_range(own_lab: Any) -> None:
+    lab = own_lab()
+    with servant(lab) as s:
+        s.move("n2")
+        (pid,) = allocate(s, 1)
+        set_cursor(lab, pid)
+        lab.wait_for(lambda: not 0 <= int(lab.run("n1", "echo $$").stdout) - pid < 1000, "home's cursor has left the range")
+        assert s.end() == 0
+        (error,) = lab.wait_for(lambda: lab.events("n1", kind="error", pid=s.pid), "an event")
+        assert "processes at home have got PIDs from its range" in error["error"]
+
+
+@pytest.mark.thorough
 def test_a_range_is_renewed_and_home_skips_it_with_pid_max_32768(own_lab: Any) -> None:
     lab = small_lab(own_lab)
     with servant(lab) as busy, servant(lab) as idle, servant(lab) as at_home:

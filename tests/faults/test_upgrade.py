@@ -57,8 +57,9 @@ def old(own_lab, release):
     return lab
 
 
-def install(lab, sources, libexec, version):
-    for node in lab.lab.nodes:
+def install(lab, sources, libexec, version, only=None):
+    nodes = [node for node in lab.lab.nodes if only in (None, node.name)]
+    for node in nodes:
         prefix = lab.path(node.name, INSTALLED)
         for name in SOURCES:
             shutil.rmtree(prefix / name, ignore_errors=True)
@@ -72,7 +73,8 @@ def install(lab, sources, libexec, version):
             for name, value in environment(INSTALLED).items():
                 m.setenv(name, value)
             lab.restart_daemon(node.name)
-    lab.wait_for(lambda: {n["version"] for n in lab.ask(HOME, "status")["nodes"]} == {version}, f"all nodes run {version}")
+    wanted = {(node.name, version) for node in nodes}
+    lab.wait_for(lambda: wanted <= {(n["name"], n["version"]) for n in lab.ask(HOME, "status")["nodes"]}, f"the nodes run {version}")
 
 
 def upgrade(lab):
@@ -93,6 +95,13 @@ def test_a_job_moves_on_and_is_restarted_after_an_upgrade(old, expected):
     lab.start("n2")
     assert job.end() == expected
     nothing_left(lab)
+
+
+def test_a_job_is_told_that_an_old_host_kills_its_survivors(old):
+    install(old, ROOT, paths.libexec(), __version__, only=HOME)
+    done = old.run(HOME, ["mosrun", "-q", "-N", "n2", "sh", "-c", "sleep 1000 & exit 7"], 1000)
+    assert done.returncode == 7
+    assert "n2 runs an older version, which kills the processes that outlive the first one" in done.stderr
 
 
 def test_an_old_agent_still_replicates_to_its_guard(old, expected):
