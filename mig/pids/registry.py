@@ -106,18 +106,44 @@ def steer_cursor(cursor: int) -> None:
     priority.high()  # of this thread only
     with open(paths.PIDS / "cursor.lock", "w") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX)  # unlike flock, not inherited by children
-        version, held, highest = None, [], 0
+        version, table, held, highest, wanted = None, _Table(), [], 0, 0
         while True:
             try:
                 stat = _file().stat()
                 if (now := (stat.st_ino, stat.st_mtime_ns, int(time.monotonic()))) != version:
-                    held, highest, version = _load().all_reserved(), pid_max(), now
+                    table = _load()
+                    held, highest, version = table.all_reserved(), pid_max(), now
             except OSError as e:
                 log.warning("cannot read the reserved PID ranges: %s", e)
-            at = read_cursor(cursor)
+            if (at := read_cursor(cursor)) != wanted and not ranges.clearance(at, held, highest):
+                _mark_overrun(table, at)
             if (wanted := ranges.steer_home(at, held, highest)) != at:
                 write_cursor(cursor, min(wanted, highest))
             time.sleep(min(max(ranges.clearance(wanted, held, highest) / _FORKS_PER_S, _CHECK_S[0]), _CHECK_S[1]))
+
+
+def _mark_overrun(table: _Table, cursor: int) -> None:
+    """Leave a mark for the process in whose range home's ``cursor`` is."""
+    for owner, held in table.reserved.items():
+        if any(r.size >= ranges.MIN_SIZE and r.first <= cursor < r.last for r in held):
+            try:
+                (paths.PIDS / f"overrun-{owner}").touch()
+            except OSError as e:
+                log.error("home has allocated PIDs that %s has reserved, which cannot be recorded: %s", owner, e)
+
+
+def take_overrun() -> bool:
+    """Return whether home has allocated PIDs from this process's ranges since the previous call."""
+    try:
+        (paths.PIDS / f"overrun-{_own_key()}").unlink()
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def _own_key() -> str:
+    me = pidfd.identity(os.getpid())
+    return f"{me.pid}-{me.start}"
 
 
 def _pids_in_use() -> set[int]:
@@ -167,8 +193,7 @@ def _locked() -> Iterator[tuple[_Table, str]]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         try:
             table = _without_dead(_load()) if _file().exists() else _Table(recent=ranges.singles(_checkpointed_pids()))
-            me = pidfd.identity(os.getpid())
-            yield table, f"{me.pid}-{me.start}"
+            yield table, _own_key()
             new = _file().with_suffix(".new")
             new.write_text(json.dumps({"reserved": table.reserved, "recent": table.recent}))
             new.replace(_file())

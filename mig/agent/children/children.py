@@ -22,6 +22,7 @@ from mig.kernel import procfs
 from mig.messages import children
 from mig.messages.children import AskPids, ChildSignal, Covered, Process, Processes
 from mig.messages.message import read
+from mig.pids import registry
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +77,7 @@ class Children:
         async with self._updating:
             if self._is_closed:
                 return
+            self.check_pids()
             await self._store()  # first: creating a deputy can take long
             if not self._deputy.has_originals:
                 await self._deputies.update()
@@ -86,6 +88,14 @@ class Children:
             if (covered := (self._epoch, self._deputies.covered())) != self._covered and self._epoch == self._guest.life.epoch:
                 self._covered = covered
                 self._keepers.send(Covered(pids=covered[1]))
+
+    def check_pids(self) -> None:
+        """Report if processes at home have got PIDs from the guest's range."""
+        if registry.take_overrun():
+            self.report_and_warn(
+                "processes at home have got PIDs from its range, so its children may have had the PID of another process; "
+                "on all nodes, run: sysctl kernel.pid_max=4194304"
+            )
 
     async def _store(self) -> None:
         pids = self._deputies.missing().union(*(pids for pids, _ in self._checkpoints.values()))
@@ -116,6 +126,7 @@ class Children:
         """Release all PIDs, once the guest is gone. Raises ``OSError``."""
         self._reservations.release(lambda _: True)
         await self._reservations.store(())
+        registry.take_overrun()
 
     # -- keepers ---------------------------------------------------------------------------------------------------------------
 

@@ -51,6 +51,8 @@ class Terminator:
             log.exception("the guest's last output was not delivered")
             g.report_error(e)
             self._report.warn(f"its last output may be incomplete: {e}", unreliable=True)
+        with g.reporting_errors():
+            self._children.check_pids()
         for loss in self._resources.losses():
             self._report.warn(loss, unreliable=True)
         reported = self._report.status(status)
