@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -261,8 +261,8 @@ class LabUnderTest:
 
     # -- between tests
 
-    def kill_survivors(self, node: str) -> None:
-        """Kill the guests of the node whose root has exited. Where a root's deputy was just killed, wait for its successor."""
+    def kill_survivors(self, node: str, killed: Collection[int] = ()) -> None:
+        """Kill the guests of the node whose root has exited. Where a root's deputy is dead or ``killed``, wait for its successor."""
 
         def comm(pid: str) -> str:
             try:
@@ -282,7 +282,7 @@ class LabUnderTest:
             pids = [socket.stem for socket in self.path(node, "/run/mig/agents").glob("*.sock")]
             for pid in (successors := [pid for pid in pids if comm(pid) == "mig-deputy"]):
                 self.signal(node, int(pid), signal.SIGKILL)
-            is_undecided = any(not self.alive(node, int(pid)) for pid in pids)
+            is_undecided = any(int(pid) in killed or not self.alive(node, int(pid)) for pid in pids)
             return not ((successors or is_undecided) and has_child_deputies())
 
         with contextlib.suppress(AssertionError):  # the socket of a killed agent stays while omdiscd is down
@@ -296,6 +296,7 @@ class LabUnderTest:
         for node, pid in self.spawned:
             if power.is_on(self.lab, self.lab.node(node)) and self.alive(node, pid):
                 self.signal(node, pid, signal.SIGKILL)
+        spawned = self.spawned.copy()
         self.spawned.clear()
         broken = False
         for n in self.lab.nodes:
@@ -311,7 +312,7 @@ class LabUnderTest:
             if not self.daemon_pid(n.name):
                 self.restart_daemon(n.name)
                 broken = True
-            self.kill_survivors(n.name)
+            self.kill_survivors(n.name, [pid for node, pid in spawned if node == n.name])
         ready.wait(self.lab, self.lab.nodes)
         if broken:
             # what a short failure left may be noticed only now: a probe that was under way makes a living node suspect for a moment

@@ -82,6 +82,11 @@ class Resources:
         """
         self._replication = [f.Replicate(directory=directory, uid=uid), *([f.Mark(number=0, directory=start_in)] if start_in else [])]
 
+    @property
+    def has_undo_replica(self) -> bool:
+        """Whether this is a batch job, which a run on another node may roll back and continue."""
+        return bool(self._replication)
+
     def set_deputy(self, pid: int) -> None:
         """Act for this process at home from now on."""
         self.externals.set_deputy(pid)

@@ -45,8 +45,9 @@ class RootExit:
         """Pass a SIGKILL on to the root alone if the other processes can continue without its deputy, and else to the whole guest."""
         life = self._guest.life
         is_resting = life.can_signal and life.root is Root.ALIVE and not life.is_busy and not life.is_host_dead
-        is_needed = self._deputy.holder or self._deputy.has_originals or self._resources.root
-        if is_resting and not is_needed and self._substitution is None and self._children.have_living_deputies:
+        holds_memory = self._deputy.holder or self._deputy.has_originals
+        is_fenced = self._resources.root or self._resources.has_undo_replica  # a guard and mosbatch stop a superseded copy by SIGKILL
+        if is_resting and not (holds_memory or is_fenced) and self._substitution is None and self._children.have_living_deputies:
             self._keepers.send(home.Signal(sig=int(signal.SIGKILL), group=not self._children.is_root_group_alive))
             self._substitution = self._guest.tasks.spawn(self._substitute())
         else:
