@@ -33,6 +33,7 @@ from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
 from mig.agent.resources.services import Services
 from mig.agent.signals import SignalForwarder, is_for_group
+from mig.agent.split.parts import Parts
 from mig.agent.stall_reason import Cause
 from mig.agent.termination import idle_exit
 from mig.agent.termination.exit_report import ExitReport
@@ -40,9 +41,9 @@ from mig.agent.termination.root_exit import RootExit
 from mig.agent.termination.terminator import Terminator
 from mig.control_socket import Reply
 from mig.deputy import link
-from mig.errors import BadInput
+from mig.errors import BadInput, CannotMove
 from mig.kernel import reserve
-from mig.messages import home, orders, watch
+from mig.messages import home, orders, split, watch
 from mig.messages.message import read
 from mig.model import NodeInfo
 from mig.network import home_names
@@ -91,6 +92,7 @@ class Agent:
             g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report, self.children
         )
         self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report, self.children)
+        self.parts = Parts(g, self.keepers, self.resources, self.requests, self.children)
         self._ipc_claims = IpcClaims()
         self.root_exit = RootExit(
             g, self.keepers, self.deputy, self.children, self.resources, self.supervisor, self.exit_report, self.moves.wait_until_served
@@ -161,7 +163,14 @@ class Agent:
 
     async def _obey(self, m: wire.Map, reply: Reply) -> None:
         g = self.guest
-        match read(m, *orders.ORDERS):
+        match read(m, *orders.ORDERS, split.Split):
+            case split.Split() as order:
+                await self.parts.serve(order, reply)
+            case watch.Look(part=int(pid)):
+                await reply(watch.Looked(facts=(await self.parts.inspect(pid)).to_map()))
+            case orders.Save() if self.parts.exist or self.moves.parent.agent:
+                why = "it belongs to a job that is split over several guests, and a checkpoint must contain all of its processes"
+                await reply(orders.Saved(ok=False, error=CannotMove(f"no checkpoint of {g.name} was taken", reasons=[why]).to_wire()))
             case orders.Move() as wanted:
                 self.supervisor.configure(wanted)
                 await self.checkpoints.yield_to_move()
@@ -189,7 +198,10 @@ class Agent:
 
     def _on_service(self, connection: socket.socket, hello: home.Hello) -> None:
         self.supervisor.note_connection()
-        self.services.serve(self.resources.files, connection, hello)
+        if hello.id is not None:
+            self.guest.tasks.spawn(self.parts.connect(connection, hello.id))
+        else:
+            self.services.serve(self.resources.files, connection, hello)
 
     def _notify(self, notice: home.Notice) -> None:
         if notice.unreliable:
@@ -211,7 +223,7 @@ class Agent:
             self.network.join(k.epoch + 1)
         elif m.get("op") in (home.Accepted.op, home.Stored.op, home.Unhold.op):
             reserve.release()
-        if await self.resources.answer(k, m) or await self.children.answer(k, m):
+        if self.parts.on_message(k, m) or await self.resources.answer(k, m) or await self.children.answer(k, m):
             return
         is_current = k.epoch == g.life.epoch
         match read(m, *home.NEWS):
@@ -263,8 +275,10 @@ class Agent:
             case home.Stopped(sig=sig) if is_current:
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.STOPPED))
                 await self.signals.stop_deputy(sig)
+                await self.moves.parent.tell(home.Stopped(sig=sig))
             case home.Continued():
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.RUNNING))
+                await self.moves.parent.tell(home.Continued())
             case home.Lost(why=why) if is_current:
                 self.supervisor.on_cell_destroyed(why)
             case home.RootExit(status=status) if is_current:

@@ -126,6 +126,8 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             return f.Moved()
         case f.Service(number=number):
             return f.ServiceFile(fd=server.services.fd(number))
+        case f.AskDescription(index=index):
+            return f.ServiceFile(fd=d.fd if (d := server.descriptions.by_index.get(index)) else -1)
         case f.NoteUse(file=file):
             server.note_use(file)
             return f.UseNoted()

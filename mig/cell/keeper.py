@@ -21,13 +21,14 @@ from functools import partial
 
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
-from mig.cell import checkpoint, lease, survivors
+from mig.cell import agent_link, checkpoint, lease, survivors
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
 from mig.cell.resources.watches import WatchMonitor
+from mig.cell.split.splitter import Splitter
 from mig.cell.stored import StoredKeeper
 from mig.cell.survivors import Survivors
 from mig.checkpoints import CUT_OFF
@@ -38,7 +39,7 @@ from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks, oom, priority
 from mig.kernel.cgroup import leave_unit
-from mig.messages import children, home, keeper_orders, semaphores
+from mig.messages import children, home, keeper_orders, semaphores, split
 from mig.messages.keeper_orders import End, Shelve, Shelved, Unshelve
 from mig.messages.message import read
 from mig.messages.migration import Failed, HomesPart, KeepersRequest
@@ -68,6 +69,7 @@ class Keeper(DestinationKeeper):
         self._kept = threading.Event()
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = False
+        self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
         self._survivors: Survivors | None = None
         self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
@@ -339,7 +341,7 @@ class Keeper(DestinationKeeper):
         self._home_cgroups.sentinel.forward(pid, sig, sender, deliver)
 
     async def _handle_agent_message(self, m: wire.Map) -> None:
-        match read(m, *home.FROM_AGENT, *children.FROM_AGENT, *semaphores.FROM_AGENT):
+        match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender):
@@ -369,7 +371,12 @@ class Keeper(DestinationKeeper):
             case home.Foreground(on=on):
                 await self.prepared.cell.set_foreground(on)
             case home.Move() as order:
-                self._tasks.spawn(self._answered(order, self._move(order)))
+                self._tasks.spawn(self._answered(order, self._move(order) if order.part is None else self._split(order)))
+            case split.AskPart() as question:
+                self._tasks.spawn(self._splitter.describe(question))
+            case split.CancelSplit():
+                if self._moving is not None:
+                    self._moving.cancel("its agent has exited")
             case home.Save() as order:
                 self._tasks.spawn(self._answered(order, self._save(order)))
             case home.Look():
@@ -505,6 +512,27 @@ class Keeper(DestinationKeeper):
             await self.watchers.tell(Costs.from_map({"total_ms": total, "rss": self.row.rss, **moved}))
         await self._serve_memory(source)
         self.over.set()
+
+    def _split_obstacle(self) -> str:
+        if self.facts.semaphores:
+            return "its guest shares semaphores with processes at home"
+        if not self.memory.done:
+            return "the memory of its guest is still arriving"
+        return next((f"its guest has made {what}, which no other cell can use" for what in self.ipc.created()), "")
+
+    async def _split(self, order: home.Move) -> None:
+        """Split a child off the guest, and move it to the node that the agent names."""
+        await self._ping()  # the part's clocks must not be behind these
+        before, self.row.state = self.row.state, "moving"
+        await self.watchers.changed()
+        try:
+            outcome = await self._splitter.split(order, self._progress, self._doubt, partial(setattr, self, "_moving"))
+        finally:
+            self._moving = None
+            if self.row.state in ("moving", "in-doubt"):
+                self.row.state = before
+        await self.watchers.changed()
+        await self.tell_agent(outcome)
 
     async def _serve_memory(self, source: HostSource) -> None:
         """After a move, serve pages from the frozen original until the next host has all memory."""

@@ -4,9 +4,13 @@
  * pipes between the child and the rest of the guest.  Its link is a SOCK_SEQPACKET socket that the keeper proxies to the home agent, so
  * it moves on with its parent like any other process.  No libc; x86-64.
  *
+ * A process is not told whether a signal was for it or for its group.  So it has a child, the group monitor, which only a signal to
+ * the group reaches, and which shares its link.
+ *
  * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   PIPES=<number>,<fd>,<mode>,...
  * packets:     from us  H hello   S a signal (a = number, b = 1 if a process of the guest has sent it)
  *                       D data read from pipe a (none: EOF)   A all data was written to pipe a   B pipe a has no reader
+ *              monitor  G signal a was sent to the group   K the reverse deputy was killed, but not its group
  *              to us    W write the data to pipe a   R read from pipe a once   C close pipe a
  *                       Z stop by signal a, unless we have had other than b SIGCONTs
  *                       X end as wait status a says; if b, a child goes on with the pipes
@@ -17,11 +21,11 @@
 enum {
 	WRITE = 1, OPEN = 2, CLOSE = 3, POLL = 7, RT_SIGACTION = 13, RT_SIGPROCMASK = 14, DUP2 = 33, SETITIMER = 38, GETPID = 39,
 	SENDTO = 44, CLONE = 56, WAIT4 = 61, KILL = 62, CHDIR = 80, RT_SIGPENDING = 127, RT_SIGTIMEDWAIT = 128, PRCTL = 157, SETRLIMIT = 160,
-	SIGNALFD4 = 289, CLOSE_RANGE = 436,
+	GETPPID = 110, SIGNALFD4 = 289, CLOSE_RANGE = 436,
 };
-enum { SIGKILL = 9, SIGPIPE = 13, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19, SIG_UNBLOCK = 1, SIG_SETMASK = 2, SIGSET_BYTES = 8 };
+enum { SIGKILL = 9, SIGCHLD = 17, SIGCONT = 18, SIGSTOP = 19, SIGRTMAX = 64, SIG_UNBLOCK = 1, SIG_SETMASK = 2, SIGSET_BYTES = 8 };
 enum { POLLIN = 1, POLLOUT = 4, POLLERR = 8, O_WRONLY = 1, O_NONBLOCK = 04000, MSG_NOSIGNAL = 0x4000, EAGAIN = 11, EINTR = 4 };
-enum { RLIMIT_CORE = 4, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
+enum { RLIMIT_CORE = 4, PR_SET_PDEATHSIG = 1, PR_SET_DUMPABLE = 4, PR_SET_NAME = 15, WNOHANG = 1, WALL = 0x40000000 };
 enum { PIPES = 32, CHUNK = 65536, HEAD = 16, PIPE_BUF = 4096 };
 enum mode { UNUSED, READS, WRITES, WRITES_WITH_OTHERS };
 
@@ -34,7 +38,7 @@ static const U ALL = ~0UL;
 static struct pollfd fds[PIPES + 2], *const signals = fds + PIPES, *const link = fds + PIPES + 1;
 static struct pipe pipes[PIPES];
 static struct packet packet;
-static L continues, pid;
+static L continues, pid, monitor;
 
 static void report(int op, int a, L b, L size)
 {
@@ -70,9 +74,29 @@ static void stop(int sig, L known_continues)
 		act(SIGSTOP);
 }
 
+/* Have the group monitor report what is pending, and exit.  SIGRTMAX is the last signal that it takes. */
+static void end_monitor(void)
+{
+	if (monitor > 0) {
+		sc(KILL, monitor, SIGCONT, 0, 0);
+		sc(KILL, monitor, SIGRTMAX, 0, 0);
+		while (sc(WAIT4, monitor, 0, 0, 0) == -EINTR)
+			;
+	}
+	monitor = 0;
+}
+
+static void reap(void)
+{
+	for (L child; (child = sc(WAIT4, -1, 0, WALL | WNOHANG, 0)) > 0;) /* the originals of the child's descendants, as a rule */
+		if (child == monitor)
+			monitor = 0;
+}
+
 static void finish(int status)
 {
 	L none[2] = { 0, 0 };
+	end_monitor();
 	if (status & 127) {
 		sc(SETRLIMIT, RLIMIT_CORE, (L)none, 0, 0);
 		sc(PRCTL, PR_SET_DUMPABLE, 0, 0, 0);
@@ -138,6 +162,7 @@ static void serve_link(void)
 	if (packet.op == 'Z')
 		stop(packet.a, packet.b);
 	else if (packet.op == 'X') {
+		end_monitor();
 		if (!packet.b || sc(CLONE, SIGCHLD, 0, 0, 0))
 			finish(packet.a);
 		sc(PRCTL, PR_SET_NAME, (L)"mig-deputy", 0, 0);
@@ -166,8 +191,7 @@ static void serve_signal(void)
 		return;
 	continues += si.signo == SIGCONT;
 	if (si.signo == SIGCHLD && si.code > 0)
-		while (sc(WAIT4, -1, 0, WALL | WNOHANG, 0) > 0) /* the originals of the child's descendants */
-			;
+		reap();
 	else /* the keeper has no pid here, and what it or the terminal sends reaches the child through its deputy at home */
 		report('S', si.signo, si.code <= 0 && si.pid && si.pid != sc(GETPID, 0, 0, 0, 0), 0);
 }
@@ -211,6 +235,36 @@ static void close_others(void)
 	}
 }
 
+static void monitor_group(void)
+{
+	static struct { int signo, err, code, pad, pid, rest[27]; } si; /* siginfo_t */
+	L now[2] = { 0, 0 };
+
+	for (int i = 0; i < PIPES; i++)
+		fds[i].fd = -1;
+	close_others();
+	sc(PRCTL, PR_SET_NAME, (L)"mig-deputy", 0, 0);
+	sc(PRCTL, PR_SET_PDEATHSIG, SIGCONT, 0, 0); /* it also ends a stop */
+	for (;;) {
+		int is_orphan = sc(GETPPID, 0, 0, 0, 0) != pid, sig = sc(RT_SIGTIMEDWAIT, (L)&ALL, (L)&si, is_orphan ? (L)now : 0, SIGSET_BYTES);
+
+		if (sig == -EAGAIN)
+			report('K', 0, 0, 0);
+		if (sig == -EAGAIN || (sig == SIGRTMAX && si.pid == pid))
+			sc(EXIT_GROUP, 0, 0, 0, 0);
+		if (sig > 0 && si.code <= 0 && si.pid && si.pid != pid)
+			report('G', sig, 0, 0);
+	}
+}
+
+static int has_pipes(void)
+{
+	for (int i = 0; i < PIPES; i++)
+		if (pipes[i].mode)
+			return 1;
+	return 0;
+}
+
 __attribute__((used)) void reverse_deputy(L *sp)
 {
 	char **env = (char **)(sp + 1 + *sp + 1), *config, *list;
@@ -242,11 +296,12 @@ __attribute__((used)) void reverse_deputy(L *sp)
 			fds[i].fd = ~fds[i].fd, fds[i].events = POLLIN;
 		else if (pipes[i].mode)
 			reopen(fds[i].fd);
-	while (sc(WAIT4, -1, 0, WALL | WNOHANG, 0) > 0)
-		;
+	reap();
+	if (!(monitor = sc(CLONE, SIGCHLD, 0, 0, 0)))
+		monitor_group();
 	signals->fd = sc(SIGNALFD4, -1, (L)&ALL, SIGSET_BYTES, O_NONBLOCK), signals->events = POLLIN;
 	report('H', pid, 0, 0);
-	for (;;) {
+	while (sc(GETPID, 0, 0, 0, 0) == pid || has_pipes()) {
 		if (sc(POLL, (L)fds, PIPES + 2, -1, 0) <= 0)
 			continue;
 		if (signals->revents)
@@ -257,6 +312,7 @@ __attribute__((used)) void reverse_deputy(L *sp)
 		if (link->revents)
 			serve_link();
 	}
+	finish(0);
 }
 
 asm(".globl _start\n"

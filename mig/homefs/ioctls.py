@@ -13,7 +13,7 @@ from struct import Struct
 IN = Struct("=QIIQII")  # fuse_ioctl_in: fh, flags, cmd, arg, in_size, out_size; then the arguments
 OUT = Struct("=iIII")  # fuse_ioctl_out: result, flags, in_iovs, out_iovs; then the results
 ARGUMENTS = Struct("=QQ")
-HELLO, BIND, SETTLE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2))  # _IOWR
+HELLO, BIND, SETTLE, SHARE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2, 0xF3))  # _IOWR
 RENUMBERED, FROM_HOME = 1, 2
 """Flags in the first argument of HELLO."""
 CONTENDED, DIVERGED = 1, 2
@@ -42,6 +42,15 @@ def hello(mountpoint: str, device: int, previous: int) -> int:
 def bind(fd: int, index: int) -> None:
     """Bind the open file ``fd`` to the shared description ``index``.  Raises ``FileNotFoundError`` if they are different files."""
     _call(fd, BIND, index, os.lseek(fd, 0, os.SEEK_CUR))
+
+
+def share(fd: int, index: int) -> None:
+    """Make the open file ``fd`` of a frozen guest the new shared description ``index``, and bind it.
+
+    It gets O_DIRECT, because the page cache would cut a write at page boundaries, and another's could come between the pieces.
+    """
+    fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_DIRECT)
+    _call(fd, SHARE, index, os.lseek(fd, 0, os.SEEK_CUR))
 
 
 def settle(fd: int) -> tuple[int, bool, bool]:

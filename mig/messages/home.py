@@ -44,7 +44,7 @@ class Hello(Message, by="the keeper", answered=(Reached,)):
     kind: str
     """``keeper``: for the messages below; ``channel``: for a pipe, a terminal or a socket; ``service``: to a service at home."""
     id: int | None = None
-    """The ID of the pipe, terminal or socket, or ``TUNNEL`` for IP packets."""
+    """The ID of the pipe, terminal or socket, or ``TUNNEL`` for IP packets. For a ``service``: the PID of a reverse deputy."""
     number: int | None = None
     """The service's ID, as given in ``offer``."""
     name: bytes | None = None
@@ -290,6 +290,8 @@ class Move(Message, op="move", by="the agent", answered=(Progress, Doubt, Moved)
     """Whether the timeout is a default, against which pre-copy time does not count."""
     memory: tuple[str, int] = ("auto", 0)
     """The memory transfer mode, and the rate limit in bits per second."""
+    part: int | None = None
+    """The child to split off, in place of moving the whole guest (:mod:`mig.messages.split`)."""
 
 
 @record(frozen=True, kw_only=True)

@@ -89,7 +89,7 @@ def test_a_deputy_follows_exec_and_stops_and_is_listed(lab: Any) -> None:
             return [(r["comm"], r["where"], r["root"]) for r in rows if r["pid"] == child]
 
         lab.wait_for(lambda: listed() == [("sleep", "n2", s.pid)], "mosps lists it")
-        assert f"migrate {s.pid}" in lab.run("n1", f"migrate {child} n3", 1000).stderr
+        assert f"{child} (sleep) goes from n2 to n3" in lab.run("n1", f"migrate --dry-run {child} n3", 1000).stdout
         kill(lab, f"-STOP {child}")
         assert s.ask("os.waitid(os.P_PID, p.pid, os.WSTOPPED).si_status") == signal.SIGSTOP
         kill(lab, f"-CONT {child}")

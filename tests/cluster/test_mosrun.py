@@ -81,7 +81,7 @@ def test_one_that_was_moved_before_its_mosrun_asked_is_a_job_all_the_same(lab: A
 
 @pytest.mark.thorough
 def test_in_a_job_that_was_moved(lab: Any) -> None:
-    """A script may call it wherever it runs; what it starts is part of the job."""
+    """A script may call it wherever it runs; what cannot be split off stays part of the job, here because of its input."""
     with servant(lab, 1000) as s:
         for to in ("n2", "home"):
             s.move(to)
@@ -92,12 +92,12 @@ def test_in_a_job_that_was_moved(lab: Any) -> None:
 
             assert run(MOSRUN, "-S", "echo", "it") == (0, "it\n", "")
             assert run(MOSRUN, "-qb", "echo", "it") == (0, "it\n", "")
-            for option in ("-b", "-h", "-L"):
+            for option, told in (("-h", "echo stays with the job" if to == "n2" else ""), ("-L", "only its placement counts")):
                 status, out, said = run(MOSRUN, option, "echo", "it")
-                assert (status, out) == (0, "it\n") and "echo goes where that goes" in said, said
+                assert (status, out) == (0, "it\n") and told in said, said
             for option in ("-Nn3", "-jn3"):
                 status, out, said = run(MOSRUN, option, "echo", "it")
-                assert (status, out) == (2, "") and "echo was not started" in said, said
+                assert (status, out) == (3, "") and "echo was not started" in said, said
         s.move("n3")
         status, out, said = run(MOSRUN.replace("mosrun", "migrate"), "1", "n2")
         assert status == 2 and "process 1 is init" in said, f"home's omdiscd answers, as it does at home: {said}"

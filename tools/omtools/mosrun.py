@@ -283,7 +283,7 @@ def _register(o: Options) -> dict[str, str]:
     from omtools.client import Client, Lost
 
     if in_cell():
-        _check_nested(o)
+        _place_nested(o)
         return {}
     try:
         with Client() as client:
@@ -311,15 +311,25 @@ def _register(o: Options) -> dict[str, str]:
     return dict(answer.get("environment") or {})
 
 
-def _check_nested(o: Options) -> None:
-    """Handle mosrun inside a guest, where the command moves with that guest. Raises :class:`BadInput` if specific nodes were requested."""
+def _place_nested(o: Options) -> None:
+    """Handle mosrun inside a guest: split the command off if it has a placement. Raises :class:`MigError` if specific nodes fail."""
+    from omtools import mosrun_nested
+
     cmd = o.command[0]
-    if o.node or o.nodes:
-        why = f"this is part of a job that was moved, and goes where that goes; {cmd} was not started"
-        raise BadInput(why, hint="start it outside of that job, or without -N and -j")
+    if o.node or o.nodes or ((o.best or o.home) and not o.save_s):
+        try:
+            mosrun_nested.place(o.flags())
+        except MigError as e:
+            if o.node or o.nodes:
+                e.message += f"; {cmd} was not started"
+                raise
+            if not o.quiet:
+                _say(f"{cmd} stays with the job that it is part of: {e.message}", *(f"  - {reason}" for reason in e.reasons))
+        if not (o.anywhere or o.save_s):
+            return
     if (o.best or o.home or o.locked or o.anywhere or o.children or o.save_s) and not o.quiet:
         unsaved = "; it is saved only if that job is" if o.save_s else ""
-        _say(f"this is part of a job that was moved: {cmd} goes where that goes, whatever its options say{unsaved}")
+        _say(f"this is part of a job that was moved: of the options of {cmd}, only its placement counts{unsaved}")
 
 
 def _become(program: bytes, command: list[str], environment: dict[bytes, bytes]) -> NoReturn:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import time
@@ -117,7 +118,7 @@ class Balancer:
         p = self.sampler.table.processes.get(c.pid)
         start = p.start if p else 0
         try:
-            await self.mover.move(self.mover.subject(c.pid), to, reason=why, auto=True)
+            await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True)
             self.candidates.moved(c.pid, start)
         except BadInput as e:
             log.info("process %d (%s): %s", c.pid, c.comm, e)  # it ended meanwhile
@@ -128,9 +129,10 @@ class Balancer:
 
     def _reservation_key(self, pid: int) -> str:
         """Return the key under which capacity is reserved for process ``pid``."""
-        if (keeper := self.guests.keeper(pid)) and keeper.state:
-            home = self.targets.named(keeper.state.home)
-            return reservation(home.id if home else 0, keeper.state.pid)
+        with contextlib.suppress(BadInput, ProcessLookupError):  # it has ended
+            s = self.mover.subject(pid, parts=True)
+            home = self.targets.named(s.home)
+            return reservation(home.id if home else 0, s.home_pid)
         return reservation(self.targets.me().id, pid)
 
     # -- for ``why`` ----------------------------------------------------------------------------------------------------------------

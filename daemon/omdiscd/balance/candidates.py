@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from mig.inspect.facts import gather
 from mig.kernel import procfs
 from mig.records import record
 from omdiscd.balance.forecasts import Forecasts
+from omdiscd.balance.subtrees import busy_subtrees
 from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.load.procscan import TICK, Process
@@ -78,7 +80,8 @@ class Candidates:
         """
         processes = self.sampler.table.processes
         inside = self._guests_inside()
-        out: dict[int, Candidate] = {}
+        parts = self._parts(inside)
+        out = {c.pid: c for found in parts.values() for c in found}
         for p in processes.values():
             root = processes.get(inside.get(p.pid, p.pid))  # a guest moves as one, whichever of its processes is busy
             if root is None or root.pid in out or (p.runnable < CPU_BOUND and root.pid not in inside and not idle):
@@ -86,9 +89,35 @@ class Candidates:
             c = self.one(root.pid, root.comm)
             if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or self._is_drawn_home(c)):
                 continue
-            if root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
+            is_splitting = bool(parts.get(root.pid)) and not idle and not self._is_drawn_home(c)
+            if not is_splitting and root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
                 out[root.pid] = c
         return list(out.values())
+
+    def _parts(self, inside: dict[int, int]) -> dict[int, list[Candidate]]:
+        """Return the busy subtrees that may be split off each guest of another node, by the local PID of its root."""
+        processes, children = self.sampler.table.processes, dict[int, list[int]]()
+        for pid in inside.keys() & processes.keys():
+            children.setdefault(processes[pid].ppid, []).append(pid)
+        found = {}
+        for root in set(inside.values()) & processes.keys() if not self.switches.stay else ():
+            k = self.guests.keeper(root)
+            if k is None or k.state is None or k.state.home == self.sampler.info.name or k.state.locked or k.state.state != "running":
+                continue
+            tops = [processes[p] for p in busy_subtrees(root, children, lambda p: processes[p].runnable, CPU_BOUND)]
+            # those that came with the guest share its rest after a move, or the hold of the user who has placed it
+            youngest = time.time() - k.state.since if self._guest_excluded(processes[root]) else math.inf
+            movable = [p for p in tops if self.config.min_age_s <= age(p) < youngest and p.comm not in self.config.never]
+            movable = [p for p in movable if p.pid not in self.reasons and not self._is_resting(p) and p.pid not in self.mover.active]
+            found[root] = [self._part(p, k.state.home) for p in movable]
+        return found
+
+    def _part(self, p: Process, home: str) -> Candidate:
+        c = self.mover.candidate(p.pid, p.comm, only=self._only(p.pid, None))
+        return replace(c, home=home, dirty=self.mover.targets.measured.dirty)
+
+    def _is_resting(self, p: Process) -> bool:
+        return (rest := self._cooldowns.get((p.pid, p.start))) is not None and time.monotonic() < rest.until
 
     def one(self, pid: int, comm: str) -> Candidate:
         """Return the measurements of process ``pid`` as the policy sees them."""
@@ -116,7 +145,7 @@ class Candidates:
         if all(n.can == me.can for n in self.mover.targets.open()):
             return allowed
         try:
-            fit = {n.name for n in self.mover.targets.fit(self.mover.uses(self.mover.subject(pid)))}
+            fit = {n.name for n in self.mover.targets.fit(self.mover.uses(self.mover.subject(pid, parts=True)))}
         except (BadInput, ProcessLookupError):
             return allowed  # it has ended
         return frozenset(fit & allowed if allowed else fit) or frozenset({me.name})
@@ -149,10 +178,9 @@ class Candidates:
 
     def excluded(self, p: Process, guest: bool) -> str:
         """Return why the balancer skips process ``p``, or "" if it does not."""
-        now = time.monotonic()
         if self.switches.stay:
             return "automatic moves from this node are disabled (mosctl stay)"
-        if (rest := self._cooldowns.get((p.pid, p.start))) and now < rest.until:
+        if self._is_resting(p):
             return "it was moved, or could not be moved, a moment ago"
         if p.pid in self.mover.active:
             return "it is moving"
@@ -202,8 +230,8 @@ class Candidates:
 
     async def cannot(self, pid: int) -> bool:
         """Return whether process ``pid`` uses something that prevents a move. Obstacles are cached for :data:`_CACHE_S` seconds."""
-        if self.guests.keeper(pid) is not None:
-            return False  # it has moved once; its keeper knows whether it can move again
+        if pid in self._guests_inside():
+            return False  # its keeper knows whether it can move
         if pid in self.reasons:
             return True
         try:

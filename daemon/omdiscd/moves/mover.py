@@ -65,11 +65,12 @@ class Subject:
     agent: Link | None = None
     keeper: Link | None = None
     body: int = 0  # pid here of the process that does the work; 0 where it runs elsewhere, or is stored
+    parent: Link | None = None  # for a child of a guest, which a move splits off: that guest's agent, or on its host its keeper
 
     @property
     def link(self) -> Link | None:
         """Return the connection to the guest's agent, else to its keeper; None for a plain process."""
-        return self.agent or self.keeper
+        return self.agent or self.keeper or self.parent
 
     @property
     def stored(self) -> bool:
@@ -79,6 +80,8 @@ class Subject:
     @property
     def home_pid(self) -> int:
         """Return the process's PID on its home node."""
+        if self.parent is not None:
+            return procfs.inner(self.pid) if self.keeper else self.pid
         return self.link.state.pid if self.link and self.link.state else self.pid
 
 
@@ -98,8 +101,11 @@ class Mover:
 
     # -- which process ------------------------------------------------------------------------------------------------------------
 
-    def subject(self, pid: Any) -> Subject:
-        """Resolve ``pid`` to a process or guest. Raises :class:`BadInput` if it does not exist or can never move, like a kernel thread."""
+    def subject(self, pid: Any, *, parts: bool = False) -> Subject:
+        """Resolve ``pid`` to a process or guest; with ``parts`` also to a child of a guest.
+
+        Raises :class:`BadInput` if it does not exist or can never move, like a kernel thread.
+        """
         if not isinstance(pid, int) or isinstance(pid, bool) or pid <= 0:
             raise BadInput(f"{pid!r} is not a process id")
         me = self.targets.me().name
@@ -107,13 +113,18 @@ class Mover:
             status, st = procfs.status(pid), procfs.stat(pid)
         except ProcessLookupError:
             raise BadInput(f"there is no process {pid}") from None
-        if found := self._guest(pid, (status.uids[0], status.uids[2])):
+        parent = self.guests.parent_of(pid)  # a child may still have the agent of a split that has failed
+        if parent is None and (found := self._guest(pid, (status.uids[0], status.uids[2]))):
             return found
-        for root in (a.state for a in self.guests.agents() if a.state and any(child == pid for child, _ in a.state.children)):
+        if parts and len(status.nspid) > 1 and (host := self._keeper_above(pid)) is not None and (k := host.state) is not None:
+            return Subject(pid, (status.uids[0], status.uids[2]), st.comm, me, k.home, keeper=host, body=pid, parent=host)
+        if parent is not None and (root := parent.state) is not None:
             if pid in root.survivors and (found := self._guest(root.pid, (status.uids[0], status.uids[2]))):
                 return found
-            why = f"process {pid} ({st.comm}) belongs to the guest {root.comm} ({root.pid}), and moves only with it"
-            raise BadInput(why, hint=f"name that guest instead: migrate {root.pid} NODE")
+            if parts:
+                return Subject(pid, (status.uids[0], status.uids[2]), st.comm, root.where, me, parent=parent)
+            why = f"process {pid} ({st.comm}) belongs to the guest {root.comm} ({root.pid})"
+            raise BadInput(why, hint=f"name that guest instead: {root.pid}")
         if pid == 1:
             raise BadInput("process 1 is init: it belongs to its machine")
         if status.tgid != pid:
@@ -126,11 +137,16 @@ class Mover:
             raise BadInput(f"process {pid} ({st.comm}) has ended; its parent {st.ppid} has not yet asked for its exit status")
         return Subject(pid, (status.uids[0], status.uids[2]), st.comm, me, me, body=pid)
 
-    async def settled(self, pid: Any) -> Subject:
+    def _keeper_above(self, pid: int) -> Link | None:
+        """Return the keeper of the other node's guest of which local process ``pid`` is a descendant, or None."""
+        keepers = (self.guests.keeper(p) for p in self.sampler.table.ancestors(pid))
+        return next((k for k in keepers if k is not None and k.state is not None and k.state.home != self.targets.me().name), None)
+
+    async def settled(self, pid: Any, *, parts: bool = False) -> Subject:
         """Resolve ``pid`` as :meth:`subject` does, but wait for the keeper of a guest that has just come home to be discovered."""
         limit = time.monotonic() + timeouts.LOCAL()
         while True:
-            s = self.subject(pid)
+            s = self.subject(pid, parts=parts)
             at_home = s.agent is not None and s.agent.state is not None and s.agent.state.state == "running" and s.where == s.home
             if s.body or not at_home or time.monotonic() > limit:
                 return s
@@ -267,10 +283,10 @@ class Mover:
 
     async def _facts_of_guest(self, s: Subject) -> ProcessFacts | None:
         """Have a guest's host inspect it for obstacles. Return None if the host cannot, for example because it runs an older version."""
-        link = s.agent or s.keeper
-        assert link is not None
+        if (link := s.link) is None or (s.parent and s.keeper):
+            return None
         with contextlib.suppress(TimeoutError):
-            async for m in at_home(link, Look(), timeouts.UNDONE()):
+            async for m in at_home(link, Look(part=s.pid if s.parent else None), timeouts.UNDONE()):
                 return ProcessFacts.from_map(m.facts) if isinstance(m, Looked) and m.facts else None
         return None
 
@@ -323,12 +339,12 @@ class Mover:
             reasons, _ = await self.obstacles(s, to, asker, begun=not frozen, store=store, by_hand=by_hand)
             if reasons:
                 raise CannotMove(f"process {s.pid} ({s.comm}) cannot move to {to.name}; nothing was touched", reasons=reasons)
-            saving = self.checkpoints(s.pid) if s.keeper is None else {}
+            saving = self.checkpoints(s.pid) if s.keeper is None and s.parent is None else {}
             order = Move(
                 to=to, kind="store" if store else "home" if to.name == s.home else "remote", timeout=limit, stretch=timeout is None,
                 saves=saves or None, **saving, reason=reason, auto=auto,
                 memory_mode=memory, limit_bps=limit_bps, hold_s=hold_s, frozen=True if frozen else None, cgroup=frozen or None,
-                by_hand=by_hand or None,
+                by_hand=by_hand or None, parent=s.parent.state.pid if s.parent and s.parent.state else None,
             )  # fmt: skip
             async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress)) as answers:
                 result = await self._await_result(s, to, answers, progress)
@@ -355,10 +371,18 @@ class Mover:
         async def starting() -> None:
             await progress(STARTING, f"{s.comm} ({s.pid}): omdiscd has just started on {s.where}, its helpers are getting ready")
 
+        if s.parent is not None and s.keeper is None:
+            await self._await_no_agent(s.pid)
         agent = s.agent or (await self.spawner.agent(s.pid, starting) if s.keeper is None else None)
         if agent is None:
             return from_host(self.targets.find(s.home), s.home_pid, s.where, order, silence)
         return at_home(agent, order, silence)
+
+    async def _await_no_agent(self, pid: int) -> None:
+        """Wait, with a timeout, until the agent of a failed split has exited: it takes no second order."""
+        deadline = time.monotonic() + timeouts.LOCAL()
+        while (self.guests.agent(pid) or self.spawner.starting(pid)) and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL)
 
     async def lock_at_home(self, s: Subject, on: bool) -> None:
         """Lock or unlock a guest that runs here and belongs to another node."""
@@ -392,8 +416,8 @@ class Mover:
         log_hint = f"the helper's log: {self._log_of(s)}"
         if procfs.state(s.pid) in (None, "Z"):
             return MigError(f"{where} has ended while it was moved to {to.name}: it was lost with its helper", hint=log_hint)
-        if resolved and s.link is None:
-            return MoveFailed(f"the home agent died while it moved {where}; still running on {self.targets.me().name}", hint=log_hint)
+        if resolved and (s.link is None or s.parent is not None):
+            return MoveFailed(f"the home agent died while it moved {where}; still running on {s.where}", hint=log_hint)
         return OutcomeUnknown(f"the helper that moved {where} to {to.name} died; mosps shows where it is", hint=log_hint)
 
     async def _resolved(self, s: Subject) -> bool:
@@ -410,7 +434,7 @@ class Mover:
         """Return whether recovery after a dead agent is pending: its journal is unfinished, or its guest has not been killed yet."""
         if procfs.state(s.pid) in (None, "Z"):
             return False
-        return s.link is not None or any(_is_move_of(mid, s.pid) for mid in journal.unfinished())
+        return (s.link is not None and s.parent is None) or any(_is_move_of(mid, s.pid) for mid in journal.unfinished())
 
     @staticmethod
     def _log_of(s: Subject) -> str:

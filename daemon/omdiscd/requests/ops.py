@@ -28,6 +28,7 @@ from omdiscd.balance.starts import Starts
 from omdiscd.events import Events
 from omdiscd.gossip.discovery import Discovery
 from omdiscd.guests.registry import Guests
+from omdiscd.moves import nested_jobs
 from omdiscd.moves.jobs import Job, Jobs, runs
 from omdiscd.moves.mover import Mover, Subject
 from omdiscd.moves.orders import check_memory
@@ -132,7 +133,7 @@ class Operations:
         if m.timeout is not None and not m.timeout > 0:
             raise BadInput(f"timeout {m.timeout:g} is not a number of seconds")
         check_memory(m.mode, m.limit_bps)
-        s = await self.subject(call, m.pid)
+        s = await self.subject(call, m.pid, parts=True)
         to = await self.mover.destination(s, m.to)
         if m.own_sockets and s.link is None:
             own_sockets.declare(s.pid)
@@ -156,7 +157,8 @@ class Operations:
         If another order has already moved the process, it starts there, unless the job is restricted to certain nodes.
         """
         m = call.read(c.Job)
-        s, flags = await self.subject(call, m.pid), m.flags
+        flags = m.flags
+        s = await (nested_jobs.find(self.mover, lambda: self.subject(call, m.pid, parts=True)) if m.nested else self.subject(call, m.pid))
         if s.keeper is not None:
             raise BadInput(f"process {s.pid} ({s.comm}) is a guest of {s.home}: it is a job there or nowhere")
         names = [self.targets.find(str(n)).name for n in flags.nodes]
@@ -165,6 +167,10 @@ class Operations:
             save_s=flags.save_s, strict=flags.strict, placed=not flags.home and bool(flags.node or flags.best or names),
             keep=max(0, flags.keep), queued=flags.queued, replica=flags.replica, children=flags.children,
         )  # fmt: skip
+        if m.nested:
+            place = (None if flags.home else await self._start_node(s, flags, names)) or self.targets.me()
+            await nested_jobs.place(self.mover, self.jobs, s, dataclasses.replace(job, save_s=0.0), place)
+            return {"hold": False, "to": place.name}
         if flags.guard:
             job.guarded = await self._request_guard(s, flags.guard)
         elif job.save_s and self.config.checkpoint_on and not job.queued:  # else the guard and the queue would both restart it
@@ -267,9 +273,9 @@ class Operations:
             self.jobs.register(job)
         return {"pid": s.pid, "locked": on}
 
-    async def subject(self, call: Call, pid: int) -> Subject:
+    async def subject(self, call: Call, pid: int, *, parts: bool = False) -> Subject:
         """Resolve ``pid``, and check that the caller may control that process."""
-        s = await self.mover.settled(pid)
+        s = await self.mover.settled(pid, parts=parts)
         if self.mover.is_ours(s.pid):
             raise BadInput(f"process {s.pid} ({s.comm}) is part of omdiscd itself")
         self.mover.permit(s, call.caller.uid)

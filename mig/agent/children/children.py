@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Collection
+import socket
+from collections.abc import Callable, Collection, Mapping
 
 from mig import timeouts, wire
 from mig.agent.children import spawn
@@ -59,6 +60,7 @@ class Children:
         self._reported: set[str] = set()
         self._due, self._updating = asyncio.Event(), asyncio.Lock()
         self._retries = 0
+        self.on_scan: Callable[[Mapping[int, Process]], None] = lambda processes: None
         self._is_closed = False
 
     async def run(self) -> None:
@@ -151,6 +153,7 @@ class Children:
         known = deputies.processes | {p.pid: p for p in map(Process.from_map, scan.changed)}
         deputies.root = known.pop(self._guest.facts.pid, deputies.root)
         deputies.processes = {pid: known[pid] for pid in scan.pids[:_MOST_PROCESSES] if pid in known and 1 < pid < 1 << 22}
+        self.on_scan(deputies.processes)
         self._reservations.advance(epoch, scan.first, scan.highest)
         if scan.overrun:
             self.report_and_warn(
@@ -211,6 +214,33 @@ class Children:
         """Start a pass over the deputies."""
         self._retries = _RETRIES
         self._due.set()
+
+    # -- splits ----------------------------------------------------------------------------------------------------------------
+
+    def link_of(self, pid: int) -> socket.socket | None:
+        """Return the link to the deputy of child ``pid``, if it has one with that PID."""
+        return self._deputies.link_of(pid)
+
+    async def lend(self, pid: int) -> None:
+        """Stop serving the deputy of a child that is about to be split off."""
+        async with self._updating:
+            self._deputies.lend(pid)
+
+    def take_back(self, pid: int) -> None:
+        """Serve that deputy again, because the split has failed."""
+        self._deputies.take_back(pid)
+
+    def give_away(self, pid: int, tree: Collection[int]) -> list[ChildSignal]:
+        """Leave that deputy to the part's agent, and return the queued signals for the part's processes ``tree``."""
+        self._deputies.give_away(pid)
+        theirs, self._queued = [m for m in self._queued if m.pid in tree], [m for m in self._queued if m.pid not in tree]
+        return theirs
+
+    def signal_group(self, sig: int) -> None:
+        """Send a signal to the children in the process group in which the root has left."""
+        for p in list(self._deputies.processes.values()):
+            if p.pgid == self._guest.facts.pgid:
+                self.forward(ChildSignal(pid=p.pid, sig=sig))
 
     # -- checkpoints -----------------------------------------------------------------------------------------------------------
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
+import socket
 import time
 from functools import partial
 
@@ -23,12 +25,15 @@ from mig.agent.recovery.job_files import JobFiles
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
+from mig.agent.split.parent import ParentLink
 from mig.agent.stall_reason import Cause
 from mig.control_socket import Reply
 from mig.criu.log import CriuKilled
+from mig.deputy.convert import Deputy
 from mig.errors import BadInput, CannotMove, MigError, MoveFailed
-from mig.kernel import pidfd, procfs, reserve
-from mig.messages import home, orders
+from mig.kernel import libc, pidfd, procfs, reserve
+from mig.messages import home, orders, split
+from mig.messages.children import ChildSignal
 from mig.migration.machine import Outcome
 from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
@@ -55,6 +60,7 @@ class MoveCoordinator:
         self._network, self._requests, self._job_files, self._children = network, requests, job_files, children
         self.order: MoveOrder | None = None
         """The move in progress, or the last one."""
+        self.parent = ParentLink()
         self._hop: HopWatch | None = None
         self._source: HomeSource | None = None  # of the first move, until it has served all memory
         self._serving: asyncio.Future[None] | None = None
@@ -78,7 +84,8 @@ class MoveCoordinator:
         try:
             if wanted.kind != "store" and g.node.name in (g.row.where, order.to.name):
                 cgroups.check_thawed(g.pid, f"{g.name} cannot be moved")
-            result = await (self._move_on(order) if g.life.epoch else self._leave_home(order))
+            first = self._leave_home if wanted.parent is None else self._leave_parent
+            result = await (self._move_on(order) if g.life.epoch else first(order))
         except MigError as e:
             error = e
         except Exception as e:
@@ -98,6 +105,7 @@ class MoveCoordinator:
         g.post(OrderAnswered())
 
     async def close(self) -> None:
+        self.parent.close()
         if self._source is not None:
             await self._source.close()
 
@@ -164,6 +172,44 @@ class MoveCoordinator:
         self._source = None
         await source.close()
         await self._guest.watchers.changed()
+
+    # -- a split ---------------------------------------------------------------------------------------------------------------
+
+    async def _leave_parent(self, order: MoveOrder) -> MoveResult:
+        """Have the process split off the guest whose child it is (:mod:`mig.agent.split`), and take over its deputy."""
+        g, wanted = self._guest, order.wanted
+        offer = await self.parent.open(wanted.parent or 0, g.pid)
+        with socket.socket(fileno=libc.pidfd_getfd(self.parent.agent, offer.link)) as link:
+            order.set_source(offer.where)
+            g.update(where=offer.where)
+            g.set_facts(dataclasses.replace(offer.facts, start=g.who.start))
+            await self._resources.open(g.facts, g.node.addr)
+            self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
+            request = self._requests.build(1, wanted.kind, wanted.hold_s)
+            move = home.Move(to=order.to, request=request, timeout=wanted.timeout, stretch=wanted.stretch, memory=order.memory)
+            answer = await self.parent.move(move, self._on_parent_report, partial(self._resources.expire_names, heard=True))
+            if answer is None:  # the source is lost, so only the destination knows the outcome
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(g.until(lambda life: bool(life.epoch) or 1 not in life.keepers), timeouts.GO())
+                if not g.life.epoch:
+                    raise MigError(f"{g.name} has ended with its guest on {offer.where}")
+            elif not answer.ok:
+                raise MigError.from_wire(answer.error)
+            self._deputy.before_exit = lambda status, others: self.parent.tell(split.Ended(status=status, has_survivors=others))
+            self._deputy.adopt(Deputy(g.pid, link.dup(), -1))
+        g.tasks.spawn(self.parent.listen(self._children.signal_group))
+        await self._resources.settle_names(back=False, done=True)
+        await self._await_arrival(1, order.to.name)
+        g.update(nmigs=1)
+        return answer.result or {} if answer is not None else {}
+
+    def _on_parent_report(self, m: home.Progress | home.Doubt | ChildSignal) -> None:
+        if isinstance(m, ChildSignal):
+            self._children.forward(m)
+        elif isinstance(m, home.Doubt):
+            self.on_doubt(m.error)
+        elif self.order is not None:
+            self.order.progress(m.step)
 
     # -- later moves -----------------------------------------------------------------------------------------------------------
 

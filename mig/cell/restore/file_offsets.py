@@ -117,6 +117,34 @@ class SharedOffsets:
             if (m := marks[i]).flags & os.O_ACCMODE != os.O_WRONLY and (counter := local_calls.count_absolute_seeks(cgroup, [m.fd])):
                 self._seeks[i] = counter, m.name
 
+    def find(self, holders: list[tuple[int, int]]) -> list[int | None]:
+        """Return the index of the shared file behind each (host PID, descriptor), or None for any other file. Blocking."""
+
+        def is_same(index: int, pid: int, fd: int) -> bool:
+            with contextlib.suppress(OSError):  # it was closed meanwhile
+                return libc.kcmp(os.getpid(), pid, libc.KCMP_FILE, self._fds[index], fd) == 0
+            return False
+
+        try:
+            with self._lock:
+                self._take_out()
+                return [next((i for i in self._real if is_same(i, pid, fd)), None) for pid, fd in holders]
+        finally:
+            self.park()
+
+    def add(self, index: int, pid: int, fd: int) -> None:
+        """On a host, have home keep the offset of a frozen guest's open file from now on, as shared file ``index``. Blocking."""
+        try:
+            with self._lock, contextlib.ExitStack() as on_failure:
+                self._take_out()
+                on_failure.callback(os.close, copy := libc.pidfd_getfd(pid, fd))
+                ioctls.share(copy, index)
+                on_failure.pop_all()
+                self._fds[index] = copy
+                self._real.add(index)
+        finally:
+            self.park()
+
     def mark(self, img: str, targets: procfs.Targets) -> None:
         """Mark the shared files in the images of the frozen, dumped guest. Blocking. Raises :class:`MoveFailed`."""
         if not self._real:

@@ -38,6 +38,7 @@ AGAIN_S = 0.005
 """Seconds before the keeper is asked again about a thread that had not blocked in its call yet."""
 GIVE_UP = 400
 """Number of inconclusive queries after which the request fails."""
+_MAX_DESCRIPTIONS = 4096
 
 
 class Description:
@@ -151,6 +152,8 @@ class Cursor:
     runs: dict[int, tuple[int, bool]] = field(default_factory=dict)
     """By thread: where its last request ended, and whether that used the position."""
     random: int = 0
+    asking: dict[int, threading.Event] = field(default_factory=dict)
+    """By thread: set when its latest deferred request is done. The pieces of a large O_DIRECT write come at once, and keep their order."""
 
     def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
         """Return whether this request uses the file position, or None if the keeper must be asked."""
@@ -206,18 +209,21 @@ class SharedPositions:
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with wrapped READ, WRITE and IOCTL handlers."""
         ioctl: Table = {p.IOCTL: partial(self._ioctl, inner=table[p.IOCTL])}
-        if not self._descriptions:
-            return table | ioctl
         return table | ioctl | {op: partial(self._transfer, inner=table[op], reads=op == p.READ) for op in (p.READ, p.WRITE)}
 
     def _ioctl(self, r: Request, inner: Do) -> bytes | int | Deferred:
         fh, _, command, *_ = ioctls.IN.unpack_from(r.body)
-        if r.uid != 0 or command not in (ioctls.HELLO, ioctls.BIND, ioctls.SETTLE):
+        if r.uid != 0 or command not in (ioctls.HELLO, ioctls.BIND, ioctls.SETTLE, ioctls.SHARE):
             return inner(r)
         first, second = ioctls.ARGUMENTS.unpack_from(r.body, ioctls.IN.size)
         if command == ioctls.HELLO:
             self._o.keeper_answers, self._o.databases.renumbered = True, bool(first)
             first = len(self._descriptions)
+        elif command == ioctls.SHARE:
+            if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:
+                raise OSError(errno.EEXIST, "there is no room for this description")
+            self._descriptions[first] = made = Description(self._o.handles.file(fh).duplicate())
+            self._cursors[fh] = Cursor(made, os.lseek(made.fd, second, os.SEEK_SET))
         elif command == ioctls.BIND:
             d = self._descriptions.get(first)
             if d is None or d.key != self._o.handles.file(fh).key:
@@ -241,20 +247,27 @@ class SharedPositions:
         c = self._cursors.get(fh)
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
             return inner(r)
-        if (at_position := c.known(r.pid, offset, reads=reads)) is not None:
+        earlier = c.asking.get(r.pid)
+        if earlier is None and (at_position := c.known(r.pid, offset, reads=reads)) is not None:
             return self._do(r, inner, c, reads=reads, at_position=at_position)
+        done = c.asking[r.pid] = threading.Event()
         later = replace(r, body=memoryview(bytes(r.body)))
         result: bytes | OSError = OSError(errno.EIO, "the request has failed")
 
         def work(answer: Callable[[], None]) -> None:
             nonlocal result
             try:
+                if earlier is not None:
+                    earlier.wait()
                 at_position = self._uses_position(later.pid, self._o.nodes.get(later.node).number)
                 c.random = 0 if at_position else c.random + 1
                 result = self._do(later, inner, c, reads=reads, at_position=at_position)
             except OSError as e:
                 result = e
             finally:
+                if c.asking.get(later.pid) is done:
+                    del c.asking[later.pid]
+                done.set()
                 answer()
 
         def reply() -> bytes:

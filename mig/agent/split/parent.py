@@ -1,0 +1,82 @@
+"""A part's connection to the agent of the guest from which it was split off."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Awaitable, Callable
+
+from mig import paths, timeouts, wire
+from mig.errors import CannotMove, MigError
+from mig.messages import home, split
+from mig.messages.children import ChildSignal
+from mig.messages.message import Message, read
+
+
+class ParentLink:
+    """The connection of one agent to its parent guest's agent. It does nothing unless the guest is a part."""
+
+    def __init__(self) -> None:
+        self._sock: socket.socket | None = None
+        self._lock = asyncio.Lock()
+        self.agent = 0
+        """The PID of the other agent, or 0 if the guest is no part."""
+
+    async def open(self, parent: int, pid: int) -> split.Offer:
+        """Ask the agent of guest ``parent`` for its child ``pid``. Raises :class:`MigError`."""
+        self._sock, theirs = socket.socketpair()
+        self._sock.setblocking(False)
+        try:
+            with theirs, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as control:
+                await asyncio.get_running_loop().sock_connect(control, str(paths.AGENTS / f"{parent}.sock"))
+                self.agent = int.from_bytes(control.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], "little")
+                await wire.asend(control, **split.Split(pid=pid, agent=os.getpid(), fd=theirs.fileno()).to_map())
+                if read(await asyncio.wait_for(wire.arecv(control), timeouts.AGENT()), split.Accepted) is None:
+                    raise CannotMove(f"guest {parent} was started by an older version, and moves only as a whole: migrate {parent} NODE")
+            m = await wire.arecv(self._sock)
+        except (OSError, EOFError) as e:
+            raise CannotMove(f"guest {parent}, to which process {pid} belongs, has ended or does not answer") from e
+        if refusal := read(m, home.Moved):
+            raise MigError.from_wire(refusal.error)
+        return split.Offer.from_map(m)
+
+    async def move(
+        self, order: home.Move, on_report: Callable[[home.Progress | home.Doubt | ChildSignal], None],
+        expire: Callable[[], Awaitable[object]],
+    ) -> home.Moved | None:  # fmt: skip
+        """Have the parent's keeper move the part, and return the outcome; None if the parent guest was lost before it was known."""
+        assert self._sock is not None
+        await self.tell(order)
+        with contextlib.suppress(OSError, EOFError):
+            while True:
+                match read(await wire.arecv(self._sock), home.Moved, home.Progress, home.Doubt, ChildSignal, split.SyncPart):
+                    case home.Moved() as outcome:
+                        return outcome
+                    case split.SyncPart():
+                        await expire()
+                        await self.tell(home.Expired())
+                    case home.Progress() | home.Doubt() | ChildSignal() as report:
+                        on_report(report)
+        return None
+
+    async def listen(self, signal_group: Callable[[int], None]) -> None:
+        """After the split, pass on each signal that the parent guest sends to the part's process group, until that guest has ended."""
+        assert self._sock is not None
+        with contextlib.suppress(OSError, EOFError):
+            while True:
+                signal_group(home.Signal.from_map(await wire.arecv(self._sock)).sig)
+
+    async def tell(self, m: Message) -> None:
+        """Send a message, unless the parent guest has ended."""
+        if self._sock is not None:
+            async with self._lock:
+                with contextlib.suppress(OSError):
+                    await wire.asend(self._sock, **m.to_map())
+
+    def close(self) -> None:
+        """Close the connection; idempotent."""
+        if self._sock is not None:
+            self._sock.close()
+            self._sock = None

@@ -1,0 +1,343 @@
+"""The parts that are split off one guest: its agent's side of each split, and of each part's life afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import fcntl
+import logging
+import os
+import signal
+import socket
+from collections.abc import Mapping
+
+from mig import binaries, installation, paths, timeouts, wire
+from mig.agent.children.children import Children
+from mig.agent.guest import HomeGuest
+from mig.agent.keeper_link import KeeperLink
+from mig.agent.keepers import Keepers
+from mig.agent.lifecycle import Condition, InputHeld, Move, MoveAdvanced, State
+from mig.agent.resources.home_request import RequestBuilder
+from mig.agent.resources.resources import Resources
+from mig.agent.split.relay import Relay
+from mig.channels.home_end import placeholder_pipe
+from mig.channels.sockets import SocketEnd
+from mig.control_socket import Reply
+from mig.errors import CannotMove, MigError
+from mig.kernel import libc
+from mig.messages import file_server, home, split
+from mig.messages.children import ChildSignal, Process
+from mig.messages.message import Message, read
+from mig.model import External, ProcessFacts
+from mig.os_errors import failure
+
+log = logging.getLogger(__name__)
+
+_PROGRAM = "deputy-reverse"
+
+
+class _Split:
+    """What one split has acquired. ``sock`` leads to the child's agent."""
+
+    def __init__(self, pid: int, sock: socket.socket) -> None:
+        self.pid, self.sock = pid, sock
+        self.pidfd = -1
+        self.tree: list[int] = []
+        self.lent: list[int] = []
+        """Descriptors that the child's agent duplicates."""
+        self.outputs: dict[int, int] = {}
+        self.inputs: dict[int, int] = {}
+        self.link: tuple[socket.socket, SocketEnd] | None = None
+        """Our end of the reverse deputy's link, and the external that carries it."""
+        self.news: asyncio.Queue[Message | None] = asyncio.Queue()
+        """The messages of the child's agent; None once it is gone."""
+
+    async def tell(self, m: Message) -> None:
+        with contextlib.suppress(OSError):  # listen() notices
+            await wire.asend(self.sock, **m.to_map())
+
+    async def listen(self) -> None:
+        with contextlib.suppress(OSError, EOFError):
+            while True:
+                if m := read(await wire.arecv(self.sock), home.Move, home.Expired, home.Stopped, home.Continued, split.Ended):
+                    self.news.put_nowait(m)
+        self.news.put_nowait(None)
+
+    def signal(self, sig: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self.pidfd, sig)
+
+    def close_lent(self) -> None:
+        while self.lent:
+            os.close(self.lent.pop())
+
+    def close(self) -> None:
+        self.close_lent()
+        for fd in (*self.outputs.values(), *self.inputs.values(), *([self.pidfd] if self.pidfd >= 0 else [])):
+            os.close(fd)
+        if self.link is not None:
+            self.link[0].close()
+        self.sock.close()
+
+
+class Parts:
+    """Splits children off the guest, one at a time, and connects each part with its reverse deputy."""
+
+    def __init__(self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder, children: Children) -> None:
+        self._guest, self._keepers, self._resources, self._requests, self._children = guest, keepers, resources, requests, children
+        self._turn = asyncio.Lock()
+        self._split: _Split | None = None
+        self._reports: asyncio.Queue[Message | None] | None = None
+        self._relays: dict[int, Relay] = {}
+        children.on_scan = self._on_scan
+
+    @property
+    def exist(self) -> bool:
+        """Whether a part runs, or is being split off."""
+        return bool(self._relays) or self._split is not None
+
+    async def inspect(self, pid: int) -> ProcessFacts:
+        """Return the facts of child ``pid``, with the reasons against splitting it off. Changes nothing."""
+        async with self._turn:
+            try:
+                return (await self._ask(pid, dry_run=True)).facts
+            except MigError as e:
+                return dataclasses.replace(self._guest.facts, tree=[pid], tids=[pid], externals=[], reasons=e.reasons or [e.message])
+            finally:
+                self._reports = None
+
+    async def serve(self, order: split.Split, reply: Reply) -> None:
+        """Split a child off for the agent that asks, and serve the part until it has exited."""
+        s = _Split(order.pid, socket.socket(fileno=libc.pidfd_getfd(order.agent, order.fd)))
+        s.sock.setblocking(False)
+        listening = asyncio.ensure_future(s.listen())
+        try:
+            await reply(split.Accepted())
+            async with self._turn:
+                outcome = await self._split_off(s)
+            if outcome is not None:
+                await s.tell(outcome)
+            if outcome is not None and outcome.ok:
+                await self._follow(s)
+        finally:
+            listening.cancel()
+            await asyncio.wait([listening])
+            s.close()
+
+    # -- the split -------------------------------------------------------------------------------------------------------------
+
+    async def _split_off(self, s: _Split) -> home.Moved | None:
+        """Return the outcome, or None if the guest was lost before it was known."""
+        g = self._guest
+        if g.life.is_busy:
+            return _refusal(CannotMove(f"its guest {g.name} is just being moved", hint="wait for the move under way to end"))
+        g.post(MoveAdvanced(Move.RUNNING))
+        self._split, outcome = s, None
+        try:
+            outcome = await self._move(s)
+        except MigError as e:
+            outcome = _refusal(e)
+        except OSError as e:
+            outcome = _refusal(failure(f"process {s.pid} could not be split off {g.name}", e, "it runs on where it was"))
+        finally:
+            self._split = self._reports = None
+            s.close_lent()
+            if outcome is not None and not outcome.ok:
+                self._children.take_back(s.pid)
+                if s.link is not None:
+                    s.link[1].break_off()
+            else:
+                for m in self._children.give_away(s.pid, s.tree):
+                    await s.tell(m)
+            g.post(MoveAdvanced(Move.NONE))
+            await self._children.update()
+            await g.watchers.changed()
+        return outcome
+
+    async def _ask(self, pid: int, *, dry_run: bool) -> split.Part:
+        """Have the keeper inspect the child. Raises :class:`CannotMove`."""
+        g, k = self._guest, self._keepers.current
+        what, whole = f"process {pid} cannot be split off {g.name}; nothing was touched", f"move the whole guest: migrate {g.pid} NODE"
+        if self._requests.is_checkpointed:
+            raise CannotMove(what, reasons=["its guest has checkpoints, which must contain all of its processes"], hint=whole)
+        if k is None or g.life.is_over or g.life.condition not in (Condition.RUNNING, Condition.STOPPED):
+            raise CannotMove(what, reasons=[f"its guest is {g.life.condition.value}"], hint="mosps shows its state")
+        if g.row.where == g.node.name:
+            raise CannotMove(what, reasons=["its guest runs at home"], hint=f"first move the whole guest: migrate {g.pid} NODE")
+        if problem := binaries.problem(_PROGRAM):
+            raise CannotMove(what, reasons=[f"{problem}: {installation.remedy('helpers')} on {g.node.name}"])
+        self._reports = asyncio.Queue()
+        await k.send(split.AskPart(pid=pid, program=os.path.realpath(paths.libexec() / _PROGRAM), dry_run=dry_run))
+        try:
+            answer = await asyncio.wait_for(self._next_report(), timeouts.AGENT())
+        except TimeoutError:
+            raise CannotMove(what, reasons=[f"{g.row.where} does not answer, or runs an older version"], hint=whole) from None
+        if not isinstance(answer, split.Part):
+            raise CannotMove(what, reasons=["its guest has ended"])
+        if answer.facts.reasons and not dry_run:
+            raise CannotMove(what, reasons=answer.facts.reasons, hint=whole)
+        return answer
+
+    async def _next_report(self) -> Message | None:
+        """Return the keeper's next message about the split, or None if the guest has ended or is lost."""
+        assert self._reports is not None
+        report = asyncio.ensure_future(self._reports.get())
+        ended = asyncio.ensure_future(self._guest.until(lambda life: life.state is not State.ACTIVE))
+        try:
+            await asyncio.wait([report, ended], return_when=asyncio.FIRST_COMPLETED)
+            return report.result() if report.done() else None
+        finally:
+            report.cancel()
+            ended.cancel()
+
+    async def _move(self, s: _Split) -> home.Moved | None:
+        g, part = self._guest, await self._ask(s.pid, dry_run=False)
+        if (link := self._children.link_of(s.pid)) is None:
+            raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
+        s.pidfd, s.tree = os.pidfd_open(s.pid), part.facts.tree
+        s.lent.append(os.dup(link.fileno()))
+        await s.tell(split.Offer(link=s.lent[0], facts=await self._facts_at_home(s, part), where=g.row.where))
+        if not isinstance(order := await s.news.get(), home.Move):
+            raise CannotMove(f"the agent of process {s.pid} has ended")
+        s.close_lent()
+        self._keepers.send(dataclasses.replace(order, part=s.pid))
+        watching = g.tasks.spawn(self._watch_agent(s))
+        try:
+            return await self._relay_reports(s)
+        finally:
+            watching.cancel()
+
+    async def _watch_agent(self, s: _Split) -> None:
+        """Pass the answer of the child's agent on to the keeper, and cancel the split if that agent exits."""
+        while await s.news.get() is not None:
+            self._keepers.send(home.Expired(misnamed=await self._misnamed()))
+        s.news.put_nowait(None)
+        self._keepers.send(split.CancelSplit())
+
+    async def _relay_reports(self, s: _Split) -> home.Moved | None:
+        g = self._guest
+        while True:
+            match report := await self._next_report():
+                case None | home.Moved():
+                    return report
+                case split.HoldPart():
+                    g.post(InputHeld(g.life.epoch))
+                    await self._children.lend(s.pid)
+                    g.tasks.spawn(self._send_held())
+                case split.SyncPart():
+                    g.tasks.spawn(self._sync(s))
+                case _:
+                    await s.tell(report)
+
+    async def _send_held(self) -> None:
+        self._keepers.send(home.Held(misnamed=await self._misnamed()))
+
+    async def _misnamed(self) -> list[str]:
+        return (await self._resources.files.ask(file_server.AskMisnamed(), file_server.Misnamed)).misnamed
+
+    async def _sync(self, s: _Split) -> None:
+        await self._resources.externals.synced()
+        await s.tell(split.SyncPart())
+
+    async def _facts_at_home(self, s: _Split, part: split.Part) -> ProcessFacts:
+        """Return the part's facts with our descriptors for all that it shares. A host's claims about its identity are not trusted."""
+        ours, me, externals = self._guest.facts, os.getpid(), self._resources.externals
+        ends = [self._terminal(e) if e.kind == "tty" else self._pipe(s, part, e) for e in part.facts.externals]
+        files = []
+        for index, f in zip(part.files, part.facts.shared_files, strict=True):
+            if index not in externals.files():
+                fd = (await self._resources.files.ask(file_server.AskDescription(index=index), file_server.ServiceFile)).fd
+                externals.add_file(index, libc.pidfd_getfd(self._resources.files.proc.pid, fd))
+            files.append(dataclasses.replace(f, pid=me, fd=externals.files()[index]))
+        return dataclasses.replace(
+            part.facts, pid=s.pid, uid=ours.uid, gid=ours.gid, uids=ours.uids, gids=ours.gids, groups=ours.groups, rights=ours.rights,
+            privileges=ours.privileges, externals=ends, shared_files=files,
+        )  # fmt: skip
+
+    def _terminal(self, e: External) -> External:
+        if not any(known.kind == "tty" and known.index == e.index for known in self._guest.facts.externals):
+            raise CannotMove(f"/dev/pts/{e.index} is no terminal of {self._guest.name}")
+        return dataclasses.replace(e, holders=[])
+
+    def _pipe(self, s: _Split, part: split.Part, e: External) -> External:
+        if e.id in part.relayed:
+            r, w = os.pipe2(os.O_CLOEXEC)
+            (s.outputs if e.dir == "w" else s.inputs)[e.id], fd = (r, w) if e.dir == "w" else (w, r)
+            os.fchown(fd, self._guest.facts.uid, self._guest.facts.gid)  # a part at home may open it through /dev/fd
+        elif (real := self._resources.externals.numbers().get(part.outputs.get(e.id, -1))) is not None and e.dir == "w":
+            if fcntl.fcntl(real, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+                raise CannotMove(f"{self._guest.name} does not write {e.key}")
+            fd = os.dup(real)
+        else:
+            fd = placeholder_pipe(e.dir)
+        s.lent.append(fd)
+        return dataclasses.replace(e, kind="pipe", key=f"pipe:[{os.fstat(fd).st_ino}]", holders=[[os.getpid(), fd]], shared=False)
+
+    # -- the keeper ------------------------------------------------------------------------------------------------------------
+
+    def on_message(self, k: KeeperLink, m: wire.Map) -> bool:
+        """Take the message if it is about the split in progress, and return whether it was."""
+        if self._reports is None or k is not self._keepers.current:
+            return False
+        about_move = (split.HoldPart, split.SyncPart, home.Progress, home.Doubt, home.Moved) if self._split is not None else ()
+        if (report := read(m, split.Part, *about_move)) is not None:
+            self._reports.put_nowait(report)
+        return report is not None
+
+    async def connect(self, connection: socket.socket, pid: int) -> None:
+        """Make the keeper's ``connection`` the external that carries the link of reverse deputy ``pid``."""
+        if (s := self._split) is None or s.pid != pid or s.link is not None:
+            connection.close()
+            return
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        number, end = self._resources.externals.adopt(theirs)
+        s.link = ours, end
+        with contextlib.suppress(OSError):  # the attached end notices
+            await wire.asend(connection, **home.Reached(id=number).to_map())
+        end.attach(connection)
+
+    def _on_scan(self, processes: Mapping[int, Process]) -> None:
+        for pid in self._relays.keys() & processes.keys():
+            self._relays[pid].on_scan(stopped=processes[pid].stopped)
+
+    # -- the part's life -------------------------------------------------------------------------------------------------------
+
+    async def _follow(self, s: _Split) -> None:
+        """Serve the reverse deputy until it has exited. If it was killed, so is the part; if the guest was, the part lives on."""
+        assert s.link is not None
+
+        def wake() -> None:
+            self._children.forward(ChildSignal(pid=s.pid, sig=int(signal.SIGCONT)))
+
+        async def signal_group(sig: int) -> None:
+            await s.tell(home.Signal(sig=sig, group=True))
+
+        relay = self._relays[s.pid] = Relay(s.link[0], s.outputs, s.inputs, s.signal, signal_group, wake)
+        repeating = self._guest.tasks.spawn(self._repeat(s, relay))
+        try:
+            await relay.run()
+        finally:
+            repeating.cancel()
+            if not relay.has_ended and self._guest.life.state in (State.ACTIVE, State.EXITING):
+                if not relay.has_group_survived:
+                    await signal_group(int(signal.SIGKILL))
+                s.signal(signal.SIGKILL)
+            del self._relays[s.pid]
+            await relay.close()
+
+    async def _repeat(self, s: _Split, relay: Relay) -> None:
+        """Repeat the part's stops and its exit in the parent's cell."""
+        while (m := await s.news.get()) is not None and not isinstance(m, split.Ended):
+            if isinstance(m, home.Stopped):
+                await relay.stop(m.sig)
+            else:
+                relay.resume()
+        ended = m or split.Ended(status=int(signal.SIGKILL))
+        relay.resume()
+        await relay.flush()
+        await relay.end(ended.status, has_survivors=ended.has_survivors)
+
+
+def _refusal(error: MigError) -> home.Moved:
+    return home.Moved(ok=False, error=error.to_wire())

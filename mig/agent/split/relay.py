@@ -1,0 +1,186 @@
+"""Serves one reverse deputy (``mig/deputy/reverse.c``): relays the pipes, signals, stops and exit status between a part and its parent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import select
+import signal
+import socket
+import termios
+from collections.abc import Awaitable, Callable
+
+from mig.deputy.link import HEAD
+from mig.tasks import Tasks
+
+_CHUNK = 65536
+_REST_OF_LINE_S = 0.05
+"""Seconds for which the start of a line waits for its end, after a read that may have cut it."""
+
+
+class Relay:
+    """The agent's end of a reverse deputy's link. It owns ``link``, and home's pipes ``outputs`` and ``inputs`` of the part, by number.
+
+    ``signal_part`` sends a signal to the part's first process, and ``signal_group`` to the others in its process group. ``wake`` sends
+    SIGCONT to the reverse deputy, which cannot read its link while it is stopped.
+    """
+
+    def __init__(
+        self, link: socket.socket, outputs: dict[int, int], inputs: dict[int, int], signal_part: Callable[[int], None],
+        signal_group: Callable[[int], Awaitable[None]], wake: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._link, self._outputs, self._inputs, self._signal_part, self._wake = link, outputs, inputs, signal_part, wake
+        self._signal_group = signal_group
+        self._answers: dict[int, asyncio.Queue[bytes]] = {i: asyncio.Queue() for i in (*outputs, *inputs)}
+        self._taken = dict.fromkeys(outputs, 0)
+        self._delivered = dict.fromkeys(outputs, 0)
+        self._pumps: dict[int, asyncio.Future[None]] = {}
+        self._progress, self._sending = asyncio.Event(), asyncio.Lock()
+        self._tasks = Tasks()
+        self._continues = 0
+        self._is_stopped = self._was_seen_stopped = False
+        self.has_ended = False
+        """Whether the reverse deputy was told to exit."""
+        self.has_group_survived = False
+        """Whether it was killed alone, and not with its process group."""
+        for fd in (link.fileno(), *outputs.values(), *inputs.values()):
+            os.set_blocking(fd, False)
+
+    async def run(self) -> None:
+        """Relay until the link closes."""
+        loop = asyncio.get_running_loop()
+        for number in self._answers:
+            self._pumps[number] = self._tasks.spawn(self._pump(number))
+        with contextlib.suppress(ConnectionError):
+            while len(packet := await loop.sock_recv(self._link, HEAD.size + _CHUNK)) >= HEAD.size:
+                op, a, b = HEAD.unpack_from(packet)
+                if op == b"S":
+                    self._on_signal(a, from_guest=bool(b))
+                elif op == b"G":
+                    if 0 < a < signal.NSIG:
+                        await self._signal_group(a)
+                elif op == b"K":
+                    self.has_group_survived = True
+                elif op == b"B" and a in self._outputs:
+                    self._pumps[a].cancel()
+                elif a in self._answers and self._answers[a].empty():
+                    self._answers[a].put_nowait(packet[HEAD.size :])
+
+    async def close(self) -> None:
+        """Close the link and all pipes."""
+        self._tasks.cancel()
+        await asyncio.gather(*self._pumps.values(), return_exceptions=True)  # they must have left the event loop's selector
+        for ends in (self._outputs, self._inputs):
+            while ends:
+                os.close(ends.popitem()[1])
+        self._link.close()
+
+    async def _send(self, op: bytes, a: int, b: int = 0, data: bytes = b"") -> None:
+        async with self._sending:
+            with contextlib.suppress(ConnectionError):  # run() notices
+                await asyncio.get_running_loop().sock_sendall(self._link, HEAD.pack(op, a, b) + data)
+
+    # -- pipes -----------------------------------------------------------------------------------------------------------------
+
+    async def _pump(self, number: int) -> None:
+        ends = self._outputs if number in self._outputs else self._inputs
+        try:
+            await (self._pump_output(number) if ends is self._outputs else self._pump_input(number))
+            await self._send(b"C", number)
+        finally:
+            os.close(ends.pop(number))
+            self._progress.set()
+
+    async def _pump_output(self, number: int) -> None:
+        fd, data, is_open = self._outputs[number], b"", True
+        while is_open or data:
+            whole = len(data)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_REST_OF_LINE_S if data else None):
+                    await _ready(fd, writable=False)
+                more = os.read(fd, _CHUNK - len(data))
+                self._taken[number] += len(more)
+                data, is_open = data + more, bool(more)
+                may_be_cut = len(data) >= select.PIPE_BUF and is_open
+                whole = data.rfind(b"\n", -select.PIPE_BUF) + 1 or len(data) if may_be_cut else len(data)
+            if whole:
+                await self._send(b"W", number, data=data[:whole])
+                await self._answers[number].get()
+                self._delivered[number] += whole
+                self._progress.set()
+                data = data[whole:]
+
+    async def _pump_input(self, number: int) -> None:
+        fd = self._inputs[number]
+        while True:
+            await self._send(b"R", number)
+            answer = asyncio.ensure_future(self._answers[number].get())
+            broken = asyncio.ensure_future(_ready(fd, writable=False))  # a write end is "readable" once it has no reader
+            try:
+                await asyncio.wait([answer, broken], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                answer.cancel()
+                broken.cancel()
+                await asyncio.wait([answer, broken])
+            if answer.cancelled() or not (data := answer.result()):
+                return
+            while data:
+                await _ready(fd, writable=True)
+                try:
+                    data = data[os.write(fd, data) :]
+                except BlockingIOError:
+                    continue
+                except BrokenPipeError:
+                    return
+
+    async def flush(self) -> None:
+        """Wait until the output that is in home's pipes now is in those of the parent's cell, or they have no reader."""
+        due = {i: self._taken[i] + int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), "little") for i, fd in self._outputs.items()}
+        while any(i in self._outputs and self._delivered[i] < count for i, count in due.items()):
+            self._progress.clear()
+            await self._progress.wait()
+
+    # -- signals, stops and the exit -------------------------------------------------------------------------------------------
+
+    def _on_signal(self, sig: int, *, from_guest: bool) -> None:
+        if sig == signal.SIGCONT:
+            self._continues += 1
+            self._is_stopped = False
+        if from_guest and 0 < sig < signal.NSIG and not self.has_ended:
+            self._signal_part(sig)
+
+    def on_scan(self, *, stopped: bool) -> None:
+        """Handle the reverse deputy's state in a process scan, which is how a SIGSTOP to it becomes known."""
+        is_news, self._was_seen_stopped = stopped != self._was_seen_stopped, stopped
+        if is_news and stopped != self._is_stopped and not self.has_ended:
+            self._is_stopped = stopped
+            self._signal_part(signal.SIGSTOP if stopped else signal.SIGCONT)
+
+    async def stop(self, sig: int) -> None:
+        """Stop the reverse deputy with the signal that has stopped the part."""
+        if not self._is_stopped:
+            self._is_stopped = True
+            await self._send(b"Z", sig, self._continues)
+
+    def resume(self) -> None:
+        """Continue the reverse deputy, because the part has continued or exited."""
+        if self._is_stopped:
+            self._is_stopped = False
+            self._wake()
+
+    async def end(self, status: int, *, has_survivors: bool) -> None:
+        """Make the reverse deputy exit with this wait status. With ``has_survivors`` a child of it goes on relaying the pipes."""
+        self.has_ended = True
+        await self._send(b"X", status, has_survivors and bool(self._outputs or self._inputs))
+
+
+async def _ready(fd: int, *, writable: bool) -> None:
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    add, remove = (loop.add_writer, loop.remove_writer) if writable else (loop.add_reader, loop.remove_reader)
+    add(fd, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        remove(fd)

@@ -1,0 +1,70 @@
+"""Answers the agent's questions and orders about splitting a child off the keeper's guest."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import time
+from collections.abc import Callable
+
+from mig import timeouts
+from mig.cell.host_source import Host
+from mig.cell.resources.services import Connect
+from mig.cell.split.source import PLAN, SplitSource
+from mig.cell.split.survey import Survey
+from mig.errors import CannotMove, MigError
+from mig.messages import home
+from mig.messages.split import AskPart, Part
+from mig.migration.machine import Outcome
+from mig.migration.runner import Runner, as_error
+from mig.os_errors import explain_exception
+
+log = logging.getLogger(__name__)
+
+
+class Splitter:
+    """Splits children off ``keeper``'s guest, one at a time. ``obstacle`` returns why none can be split off now, or ""."""
+
+    def __init__(self, keeper: Host, connect: Connect, obstacle: Callable[[], str]) -> None:
+        self._keeper, self._connect, self._obstacle = keeper, connect, obstacle
+        self._survey: Survey | None = None
+
+    async def describe(self, asked: AskPart) -> None:
+        """Inspect a child, and send the result to the agent."""
+        keeper, self._survey = self._keeper, None
+        try:
+            if why := self._obstacle():
+                raise CannotMove(why)
+            survey = Survey(keeper, asked)
+            part = await survey.describe(dry_run=asked.dry_run)
+            self._survey = survey
+        except (MigError, OSError) as e:
+            part = Part(facts=dataclasses.replace(keeper.facts, reasons=[explain_exception(e).message]))
+        await keeper.tell_agent(part)
+
+    async def split(
+        self, order: home.Move, progress: Callable[[str], None], doubt: Callable[[str], None], started: Callable[[Runner], None]
+    ) -> home.Moved:
+        """Move the child that :meth:`describe` has inspected last, and return the outcome. ``started`` gets the runner of the move."""
+        survey, self._survey = self._survey, None
+        if survey is None or survey.pid != order.part:
+            raise CannotMove(f"process {order.part} was not inspected")
+        timeouts.adopt_peer_factor(order.to.patience)
+        name, node, began = f"{survey.facts.comm} ({survey.pid})", self._keeper.node.name, time.monotonic()
+        source = SplitSource(survey, order, self._connect)
+        started(runner := Runner(source, list(PLAN), progress=progress, doubt=doubt))
+        result = await runner.run(order.timeout, stretch=order.stretch)
+        has_arrived = result.outcome is Outcome.ARRIVED
+        try:
+            await source.settled(result.outcome)
+        except Exception as e:  # the outcome stands
+            log.exception("the split of %s was not concluded", name)
+            if has_arrived:
+                why = f"{name} was killed, because nothing could take its place on {node}: {explain_exception(e).message}"
+                return home.Moved(ok=False, error=MigError(why).to_wire())
+        finally:
+            await source.close()
+        if not has_arrived:
+            return home.Moved(ok=False, error=as_error(result, f"{name} could not be moved to {order.to.name}", node).to_wire())
+        log.info("%s was split off to %s in %.2f s", name, order.to.name, time.monotonic() - began)
+        return home.Moved(ok=True, result={**result.times(), **source.moved()})

@@ -1,0 +1,85 @@
+"""Agents and keeper, about splitting a child off its guest.
+
+The child's new agent sends ``split`` to the control socket of the guest's agent, and then talks to it over a socket of their own. The
+guest's agent passes the move on to its keeper, which is the source. Both connections also carry ``move``, ``progress``, ``doubt`` and
+``moved`` of :mod:`mig.messages.home`; the agents' carries ``stopped``, ``continued``, ``signal`` and ``child signal`` too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from mig.messages.home import Expired, Held
+from mig.messages.message import Message
+from mig.model import ProcessFacts
+from mig.records import record
+
+
+@record(frozen=True, kw_only=True)
+class Accepted(Message, op="split accepted", by="the guest's agent"):
+    """The guest's agent has taken its end of the socket."""
+
+
+@record(frozen=True, kw_only=True)
+class Split(Message, op="split", by="the child's agent", answered=(Accepted,)):
+    """Prepare to split child ``pid`` off. ``fd`` is a descriptor of process ``agent``: the socket for all further messages."""
+
+    pid: int
+    agent: int
+    fd: int
+
+
+@record(frozen=True, kw_only=True)
+class Part(Message, op="part", by="the keeper"):
+    """The facts of a child and its descendants, and what connects them to the rest of the guest."""
+
+    facts: ProcessFacts
+    outputs: dict[int, int] = field(default_factory=dict)
+    """For each of its pipes that leads to home, the ID of that external of the guest."""
+    relayed: list[int] = field(default_factory=list)
+    """Its pipes that lead to the rest of the guest. All others are empty and have no writer."""
+    files: list[int] = field(default_factory=list)
+    """For each of its shared files, the index among those of the guest."""
+
+
+@record(frozen=True, kw_only=True)
+class AskPart(Message, op="part?", by="the guest's agent", answered=(Part,)):
+    """Inspect child ``pid`` for a split."""
+
+    pid: int
+    program: str
+    """The path of the reverse deputy's program at home."""
+    dry_run: bool = False
+
+
+@record(frozen=True, kw_only=True)
+class Offer(Message, op="offer part", by="the guest's agent"):
+    """The child can be split off. Its externals and shared files name descriptors of the guest's agent."""
+
+    facts: ProcessFacts
+    where: str
+    link: int
+    """The agent's descriptor of the link to the child's deputy."""
+
+
+@record(frozen=True, kw_only=True)
+class HoldPart(Message, op="hold part", by="the keeper", answered=(Held,)):
+    """The child is about to be frozen, so signals must wait."""
+
+
+@record(frozen=True, kw_only=True)
+class SyncPart(Message, op="sync part", by="the keeper, and the guest's agent", answered=(Expired,)):
+    """The child is frozen. Deliver its output, and invalidate what the destination has cached of home's files."""
+
+
+@record(frozen=True, kw_only=True)
+class CancelSplit(Message, op="cancel split", by="the guest's agent"):
+    """The child's agent is gone. Abort the split unless it is committed."""
+
+
+@record(frozen=True, kw_only=True)
+class Ended(Message, op="part ended", by="the child's agent"):
+    """The child has exited with this wait status, and its output is delivered."""
+
+    status: int
+    has_survivors: bool = False

@@ -1,0 +1,125 @@
+"""A child of a guest becomes a guest of its own, and its pipes, files, signals, stops and exit status stay as they were."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+import pytest
+
+from tests.faults.conftest import nothing_left
+from tests.support.lab.helpers import migrate, where
+from tests.support.lab.split import child, parent, wait_until_listed
+
+pytestmark = pytest.mark.thorough
+
+COUNTS = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])"
+COUNT = "sum(1 for _ in iter(lambda: signal.sigtimedwait([signal.SIGRTMIN], 0), None))"
+
+
+def test_signals_stops_and_the_exit_status_reach_the_parent(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do(COUNTS)
+        pid = child(lab, s)
+        migrate(lab, pid, "n3")
+        assert (where(lab, s.pid), where(lab, pid)) == ("n2", "n3")
+        assert s.ask(f"ask({pid}, '[os.getpid(), os.getppid()]')") == [pid, s.pid]
+        s.move("home")
+        s.do(f"os.kill({pid}, signal.SIGRTMIN)")
+        lab.run("n1", f"kill -RTMIN -- -{s.ask('os.getpgid(0)')}", 1000, check=True)
+        assert s.ask(f"ask({pid}, '[signal.sigwait([signal.SIGRTMIN]) for _ in range(2)]')") == [signal.SIGRTMIN] * 2
+        for stop, resume in ((f"os.kill({pid}, signal.SIGSTOP)", "parent"), (f"tell({pid}, 'os.kill(os.getpid(), 19)')", "home")):
+            s.do(stop)
+            assert s.ask(f"wait({pid}, os.WUNTRACED)") == "stopped by SIGSTOP"
+            lab.wait_for(lambda: [r["state"] for r in lab.guests("n1") if r["pid"] == pid] == ["stopped"], "the part is stopped")
+            lab.wait_for(lambda: lab.run("n1", f"ps -o stat= -p {pid}").stdout.startswith("T"), "its deputy is stopped")
+            s.do(f"os.kill({pid}, signal.SIGCONT)") if resume == "parent" else lab.signal("n1", pid, signal.SIGCONT)
+            assert s.ask(f"wait({pid}, os.WCONTINUED)") == "continued"
+            lab.wait_for(lambda: [r["state"] for r in lab.guests("n1") if r["pid"] == pid] == ["running"], "the part runs")
+        assert s.ask(f"hear({pid})") is None
+        assert s.ask(f"ask({pid}, {COUNT!r})") == 0, "each signal has arrived once"
+        s.do(f"tell({pid}, 'os._exit(42)')")
+        assert s.ask(f"wait({pid}), CHILDREN[{pid}][1].read()") == ("status 42", "")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+def test_parts_share_a_pipe_and_a_file_position_with_their_parent(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do("name = f'/tmp/split-{os.getpid()}'; out = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC); r, w = os.pipe()")
+        s.do("lines = lambda who, n: [b'%d %06d %s\\n' % (who, i, b'x' * (i % 97)) for i in range(n)]")
+        s.do("def write(fd, who, n): return sum(os.write(fd, line) for line in lines(who, n))")
+        s.do("write(out, 0, 5)")
+        away, stays = (child(lab, s, "os.close(r)") for _ in range(2))
+        migrate(lab, away, "n3")
+        s.do("os.close(w)")
+        for who, pid in enumerate((away, stays), 1):
+            s.do(f"tell({pid}, '[write(out, {who}, 300), write(w, {who}, 8000), os.close(w)]')")
+        s.do("piped = os.fdopen(r, 'rb').readlines()")
+        assert s.ask("[[x for x in piped if x.startswith(b'%d ' % who)] == lines(who, 8000) for who in (1, 2)], len(piped)") == (
+            [True, True], 16000,
+        )  # fmt: skip
+        s.move("n3")
+        s.do(f"write(out, 3, 5); hear({away}); ask({away}, 'write(out, 4, 5)'); write(out, 5, 5); written = open(name, 'rb').readlines()")
+        assert s.ask("written[:5] == lines(0, 5), written[-15:] == lines(3, 5) + lines(4, 5) + lines(5, 5)") == (True, True)
+        assert s.ask("sorted(written[5:-15]) == lines(1, 300) + lines(2, 300)")
+        s.do(f"os.unlink(name); os.kill({away}, signal.SIGKILL); os.kill({stays}, signal.SIGKILL)")
+        assert s.ask(f"wait({away}), wait({stays})") == ("status -9", "status -9")
+        lab.wait_for(lambda: not lab.alive("n1", away), "the part is killed")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+def test_a_refusal_changes_nothing_and_its_remedy_works(lab: Any) -> None:
+    with parent(lab) as s:
+        pid = s.ask("(p := subprocess.Popen(['sleep', '600'])).pid")  # it inherits the servant's input
+        wait_until_listed(lab, pid)
+        for options in ("--dry-run", ""):
+            r = lab.run("n1", f"migrate {options} {pid} n3", 1000)
+            assert r.returncode == 3 and "start it with </dev/null" in r.stdout + r.stderr, r
+        assert f"migrate {s.pid} NODE" in r.stderr
+        lab.wait_for(lambda: not where(lab, pid), "the agent for the part has exited")
+        lab.signal("n1", pid, signal.SIGTERM)
+        assert s.ask("p.wait()") == -signal.SIGTERM, "its deputy still forwards signals"
+        s.do("script = 'mosrun -N n3 sh -c \"echo \\\\$$; mosps; exit 7\" </dev/null'")
+        status, said = s.ask("subprocess.getstatusoutput(script + '; exit $?')")
+        pid, *rows = said.splitlines()
+        assert status == 7 and [row.split()[3] for row in rows if row.split()[0] == pid] == ["n3"], said
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+@pytest.mark.long
+def test_descendants_move_with_a_part_and_outlive_it(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do("r, w = os.pipe()")
+        late = "import signal as s; s.pthread_sigmask(0, [s.SIGUSR1]); print(flush=True); s.sigwait([s.SIGUSR1]); print('late')"
+        pid = child(lab, s, f"os.close(r); p = subprocess.Popen(['python3', '-S', '-c', {late!r}], stdout=w)")
+        s.do("os.close(w); os.read(r, 1)")
+        grandchild = s.ask(f"ask({pid}, 'p.pid')")
+        migrate(lab, pid, "n3")
+        lab.wait_for(lambda: any(r["pid"] == pid and grandchild in dict(r["children"]) for r in lab.ask("n1", "guests")["guests"]))
+        s.do(f"tell({pid}, 'os._exit(3)')")
+        assert s.ask(f"wait({pid})") == "status 3"
+        lab.signal("n1", grandchild, signal.SIGUSR1)
+        assert s.ask("os.fdopen(r).read()") == "late\n"
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kill", "sig"), [("killpg", signal.SIGTERM), ("killpg", signal.SIGKILL), ("kill", signal.SIGKILL)])
+def test_only_a_signal_to_the_group_reaches_the_descendants_of_a_part(lab: Any, kill: str, sig: int) -> None:
+    with parent(lab) as s:
+        pid = child(lab, s, "os.setsid(); p = subprocess.Popen(['sleep', '600'])")
+        grandchild = s.ask(f"ask({pid}, 'p.pid')")
+        migrate(lab, pid, "n3")
+        lab.wait_for(lambda: any(r["pid"] == pid and grandchild in dict(r["children"]) for r in lab.ask("n1", "guests")["guests"]))
+        s.move("n3")
+        s.do(f"os.{kill}({pid}, {sig:d})")
+        assert s.ask(f"wait({pid})") == f"status -{sig:d}"
+        if kill == "kill":
+            lab.wait_for(lambda: any(grandchild in r["survivors"] for r in lab.ask("n1", "guests")["guests"]), "it outlives the part")
+            lab.signal("n1", grandchild, signal.SIGTERM)
+        assert s.end() == 0
+    nothing_left(lab)

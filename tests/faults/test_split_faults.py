@@ -1,0 +1,138 @@
+"""Faults in and after a split: at most one copy of each process runs, the parent learns what became of its child, nothing is left."""
+
+from __future__ import annotations
+
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import Faults, nothing_left
+from tests.support.lab.helpers import Servant, migrate, node_of, where
+from tests.support.lab.split import child, parent
+
+BEFORE_COMMIT = [("n3", "before_prepare"), ("n2", "before_freeze"), ("n2", "after_freeze"), ("n2", "after_dump"), ("n2", "mid_transfer")]
+BEFORE_COMMIT += [("n3", "before_restore"), ("n3", "at_barrier"), ("n2", "before_commit")]
+SOME = [("n2", "at_cut"), ("n3", "at_barrier")]
+NAME = f"part-{os.getpid()}"
+COUNTER = f"import itertools; count = itertools.count(); ctypes.CDLL(None).prctl(15, {NAME.encode()!r})"
+
+
+def copies(lab: LabUnderTest) -> list[str]:
+    """Return the node of each process that runs the child's program; deputies run another."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        try:
+            if Path(f"/proc/{pid}/comm").read_text().strip() == NAME and "python" in os.readlink(f"/proc/{pid}/exe"):
+                found.append(node_of(lab, pid))
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+    return found
+
+
+def helper(lab: LabUnderTest, node: str, pid: int) -> int:
+    """Return the PID of a guest's agent, or on a host of its keeper."""
+    return int(lab.wait_for(lambda: next((r["helper"] for r in lab.ask(node, "guests", all=True)["guests"] if r["pid"] == pid), 0)))
+
+
+def runs_once(lab: LabUnderTest, s: Servant, pid: int, node: str, count: int) -> None:
+    assert s.ask(f"ask({pid}, 'next(count)')") == count
+    lab.wait_for(lambda: copies(lab) == [node], f"one copy, on {node}")
+
+
+def ends(lab: LabUnderTest, s: Servant, pid: int) -> None:
+    lab.signal("n1", pid, signal.SIGTERM)
+    assert s.ask(f"wait({pid})") == "status -15"
+    assert s.end() == 0
+    nothing_left(lab)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("points", [SOME, pytest.param(BEFORE_COMMIT, marks=pytest.mark.long)])
+def test_a_failure_before_the_commit_changes_nothing(lab: LabUnderTest, faults: Faults, points: list[tuple[str, str]]) -> None:
+    with parent(lab) as s:
+        pid = child(lab, s, COUNTER)
+        for count, (node, point) in enumerate(points):
+            faults.set(node, point, "fail")
+            r = lab.run("n1", ["migrate", str(pid), "n3"], 1000)
+            faults.clear(node, point)
+            assert faults.hit(node, point) and r.returncode == 4 and "still running on n2" in r.stderr, (point, r.stderr)
+            runs_once(lab, s, pid, "n2", count)
+        migrate(lab, pid, "n3")
+        runs_once(lab, s, pid, "n3", len(points))
+        s.move("home")
+        ends(lab, s, pid)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("point", "node"), [("after_dump", "n2"), ("after_dump", "n3"), ("before_replaced", "n3")])
+def test_a_signal_during_the_split_arrives_once(lab: LabUnderTest, faults: Faults, point: str, node: str) -> None:
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, f"{COUNTER}; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])")
+        faults.set("n2", point, "hang")
+        if node == "n2":
+            faults.set("n2", "before_commit", "fail")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait("n2", point)
+        lab.signal("n1", pid, signal.SIGRTMIN)
+        s.do(f"os.kill({pid}, signal.SIGRTMIN)")
+        faults.clear("n2", point)
+        assert moved.result().returncode == (4 if node == "n2" else 0), moved.result().stderr
+        assert s.ask(f"ask({pid}, '[signal.sigwait([signal.SIGRTMIN]) for _ in range(2)]')") == [signal.SIGRTMIN] * 2
+        runs_once(lab, s, pid, node, 0)
+        assert s.ask(f"ask({pid}, 'len(signal.sigpending())')") == 0
+        ends(lab, s, pid)
+
+
+@pytest.mark.long
+def test_the_child_stays_if_its_new_agent_dies_before_the_commit(lab: LabUnderTest, faults: Faults) -> None:
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, COUNTER)
+        faults.set("n2", "after_dump", "hang")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait("n2", "after_dump")
+        lab.signal("n1", helper(lab, "n1", pid), signal.SIGKILL)
+        assert moved.result().returncode == 4
+        runs_once(lab, s, pid, "n2", 0)
+        faults.clear("n2", "after_dump")
+        ends(lab, s, pid)
+
+
+@pytest.mark.long
+def test_a_child_that_cannot_be_replaced_is_killed_and_reported(lab: LabUnderTest, faults: Faults) -> None:
+    with parent(lab) as s:
+        pid = child(lab, s, COUNTER)
+        faults.set("n2", "before_replaced", "fail")
+        r = lab.run("n1", ["migrate", str(pid), "n3"], 1000)
+        assert r.returncode == 4 and "was killed" in r.stderr, r
+        assert s.ask(f"wait({pid})") == "status -9"
+        lab.wait_for(lambda: not copies(lab) and not lab.alive("n1", pid), "no copy is left")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["part", "parent"])
+def test_the_loss_of_one_cell_is_an_exit_for_the_other(lab: LabUnderTest, lost: str) -> None:
+    with parent(lab) as s:
+        pid = child(lab, s, COUNTER)
+        migrate(lab, pid, "n3")
+        if lost == "parent":
+            s.do(f"tell({pid}, 'open(f\"/tmp/{NAME}\", \"w\").close() or signal.pause()')")
+            lab.wait_for(lab.path("n1", f"/tmp/{NAME}").exists, "the part waits")
+        node = "n3" if lost == "part" else "n2"
+        lab.signal(node, helper(lab, node, pid if lost == "part" else s.pid), signal.SIGKILL)
+        if lost == "part":
+            assert s.ask(f"wait({pid}), CHILDREN[{pid}][1].read()") == ("status -9", "")
+            assert s.end() == 0
+        else:
+            assert s.wait() == 128 + signal.SIGKILL
+            lab.wait_for(lambda: not where(lab, s.pid), "the parent's agent has exited")
+            migrate(lab, pid, "home")
+            lab.wait_for(lambda: copies(lab) == ["n1"], "the part lives on")
+            lab.path("n1", f"/tmp/{NAME}").unlink()
+            lab.signal("n1", pid, signal.SIGTERM)
+    nothing_left(lab)
