@@ -28,6 +28,7 @@ class OpenFile:
     close: Callable[[int, bool], None] = close
     duplicated: bool = False
     salt: int = 0  # changes the owners of its record locks: mig.homefs.special.databases
+    is_renumbered: bool = False  # the guest opened it under another device number
     generated: bool = False  # a kernel or daemon makes up its contents at each read: its size says nothing
     no_flush: bool = False  # the host reports only its last close: mig.homefs.special.code_files
 

@@ -19,7 +19,7 @@ from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
-from mig.homefs.coherence.mappings import Ask, SharedMappings
+from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
@@ -30,8 +30,10 @@ from mig.homefs.locks.table import LockTable
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
+from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
+from mig.homefs.special.o_path import OPathLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.homefs.special.watches import WatchLayer
@@ -63,6 +65,8 @@ class SharedState(Protocol):
     descriptions: Descriptions
     services: ServiceFiles
     own_pipes: set[Key]
+    database_origins: Origins
+    listener: Listener
     undo_log: UndoLog
     access_log: AccessLog
     ask: Ask
@@ -88,16 +92,18 @@ class Mount:
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
+        warn = partial(server.listener.warn, unreliable=False)
         self.operations = Operations(
             self.nodes, self.handles, self.locks, self.mapped, server.synthetic, server.sharing, server.invalidate, server.is_cached,
-            self.in_order, self.proxies,
+            self.in_order, self.proxies, server.database_origins, warn,
         )  # fmt: skip
         self.undo_layer = UndoLayer(self.operations, server.undo_log, server.sharing.exclusive_generation)
         self._access_layer, self._access_log = AccessLogLayer(self.nodes, server.access_log), server.access_log
         self._positions = SharedPositions(self.operations, server.descriptions.by_index, server.ask_caller)
         self._copies = CopyLayer(self.operations, self._positions.is_bound)
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
-        self._home_only = HomeOnlyLayer(self.operations, server.ask_caller)
+        self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
+        self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -116,7 +122,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self.operations.table))
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:

@@ -25,7 +25,7 @@ from mig.homefs.locks.table import LockTable
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
 from mig.homefs.special.code_files import is_code
-from mig.homefs.special.databases import Databases
+from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import openers, syscalls
@@ -84,12 +84,15 @@ class Operations:
         kept: Callable[[Key], bool],
         in_order: InOrder,
         offered: SocketProxies,
+        origins: Origins,
+        warn: Callable[[str], None],
     ) -> None:
         self.nodes, self.handles, self.locks, self._mapped, self._synthetic = nodes, handles, locks, mapped, synthetic
         self._sharing, self._invalidate, self._is_cached, self.in_order = sharing, drop, kept, in_order
         self._ahead: dict[int, Version | None] = {}
         self._proxies = offered
-        self.databases = Databases()
+        self.databases = Databases(origins, warn)
+        self.warn = warn  # tells the guest's user
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.table: dict[int, Callable[[Request], bytes | int | Deferred]] = {
@@ -355,6 +358,7 @@ class Operations:
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
+        opened.is_renumbered = r.uid == 0 and self.databases.renumbered
         return p.OPEN_OUT.pack(self.handles.add(opened), reply | p.FOPEN_NOFLUSH * no_flush, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:

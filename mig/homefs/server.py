@@ -99,7 +99,9 @@ class HomeServer:
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
         self.names = SavedSockets()
-        self.guest_locks = GuestLocks()
+        self.listener = listener = listener or NullListener()
+        self.guest_locks = GuestLocks(listener.warn)
+        self.database_origins: databases.Origins = {}
         self.validity = validity or CacheTimeouts()
         self.host_cache = Policy()
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -118,7 +120,6 @@ class HomeServer:
         self._fenced: set[str] = set()
         """Names of fenced mounts, which may not reconnect."""
         self.changes = DirectoryWatcher(self.mounts)
-        listener = listener or NullListener()
         self.unwritten = WritebackErrors(listener.unwritten)
         self.sharing = SharingTracker(self.invalidate, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened)
         self._strangers = Strangers()
@@ -262,6 +263,12 @@ class HomeServer:
         """Return the guest's unlinked files that a process at home holds too (:mod:`mig.homefs.special.unlinked`)."""
         self._drop_dumped()
         return [o for m in self.mounts() for o in unlinked.shared(m.handles, m.nodes, self.sharing, self.validity.hidden)]
+
+    def note_databases(self) -> list[str]:
+        """Record under which device number the frozen guest has opened its SQLite databases, and return those opened on a host."""
+        for m in self.mounts():
+            m.operations.databases.record(m.handles)
+        return databases.opened_on_a_host(self.database_origins)
 
     def split_databases(self) -> list[str]:
         """Return the SQLite databases that the guest has open under two lock owners (:mod:`mig.homefs.special.databases`)."""

@@ -22,10 +22,11 @@ from typing import Protocol
 
 from mig import timeouts
 from mig.homefs.guest import Key
-from mig.homefs.locks.ranges import WHOLE, without
+from mig.homefs.locks.ranges import WHOLE, conflict, without
 from mig.kernel import filelocks, libc
 from mig.kernel import syscalls as sc
 from mig.kernel.filelocks import LAST, Lock
+from mig.kernel.lock_watch import LockWatch
 
 FLOCK = {sc.F_RDLCK: fcntl.LOCK_SH, sc.F_WRLCK: fcntl.LOCK_EX, sc.F_UNLCK: fcntl.LOCK_UN}
 
@@ -92,6 +93,12 @@ class OldLocks:
         return lost
 
 
+class Warn(Protocol):
+    """A callback that warns the guest's user; ``unreliable`` also turns the guest's exit status 0 into an error."""
+
+    def __call__(self, text: str, *, unreliable: bool) -> None: ...
+
+
 class MountLocks(Protocol):
     """The locks of one mount of the guest."""
 
@@ -107,7 +114,9 @@ class GuestLocks:
     holding it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn) -> None:
+        self.warn = warn
+        self._watches: list[tuple[Key, LockWatch]] = []
         self.lock = threading.RLock()
         self.originals: frozenset[int] = frozenset()
         """Processes at home whose record locks the guest's copy is promised."""
@@ -146,6 +155,17 @@ class GuestLocks:
             self.originals = frozenset(pids)
             self._ours |= self.originals
             self._old = list(_of_processes(pids)) if locked else []
+            self._watches = list(_watch_write_locks(pids)) if locked else []
+
+    def before_release(self, key: Key, start: int = 0, end: int = LAST) -> None:
+        """End the watches on a range that the guest is about to unlock or downgrade.  The caller must hold :attr:`lock`."""
+        self._finish([(k, w) for k, w in self._watches if k == key and conflict(w.locks, sc.F_RDLCK, start, end)])
+
+    def _finish(self, watches: list[tuple[Key, LockWatch]]) -> None:
+        for entry in watches:
+            self._watches.remove(entry)
+            if breach := entry[1].finish():
+                self.warn(breach, unreliable=True)
 
     def from_mount(self) -> None:
         """Begin a move from a host by recording the locks of the guest's mounts.
@@ -154,6 +174,7 @@ class GuestLocks:
         stored or its host died, and the locks recorded earlier are used.
         """
         with self.lock:
+            self._finish(self._watches[:])
             before, left = [replace(o, heir=None, promised=[]) for o in self._old if o.fd >= 0], self._left
             self._old, self._left, self.originals = [], [], frozenset()
             for m in self._mounts:
@@ -209,11 +230,14 @@ class GuestLocks:
             deadline = time.monotonic() + timeouts.LOCK_HOLDER()
             while (lost := sum(o.take_again() for o in self._old if o.fd >= 0)) and time.monotonic() < deadline:
                 time.sleep(0.01)
+            if lost:
+                self.warn(f"other processes took {lost} of its file locks during a move that failed", unreliable=True)
             self._end()
             self.free()
             return lost
 
     def _end(self) -> None:
+        self._finish(self._watches[:])
         _close(self._old)
         self._old, self.originals = [], frozenset()
 
@@ -296,6 +320,12 @@ def last(start: int, length: int) -> int:
 def held(fd: int) -> list[Lock]:
     """Return the record locks that the kernel lists for the description ``fd``."""
     return filelocks.held("self", fd).get("OFDLCK", [])
+
+
+def _watch_write_locks(pids: Iterable[int]) -> Iterator[tuple[Key, LockWatch]]:
+    for pid in pids:
+        for fd, locks in filelocks.records(pid).items():
+            yield libc.identity(f"/proc/{pid}/fd/{fd}"), LockWatch(pid, fd, locks, [pid])
 
 
 def _of_processes(pids: Iterable[int]) -> Iterator[OldLocks]:

@@ -73,7 +73,10 @@ class RecordLocks:
         kind, start, end = a.lock
         if a.who not in self.owners and kind == sc.F_UNLCK:
             return
+        self._check_renumbered(a)
         o = self._owner(a)
+        if kind != sc.F_WRLCK:
+            self._guest.before_release(o.key, start, end)
         self._cancel_promised(o)
         try:
             self._take(o, a)
@@ -164,6 +167,18 @@ class RecordLocks:
 
     # -- inside ----------------------------------------------------------------------------------------------------------------------
 
+    def _check_renumbered(self, a: LockRequest) -> None:
+        """Warn if a process locks a range a second time, through a descriptor that shows another device number than the first did.
+
+        Libraries (Java's FileLock, databases) exclude the users within a process by device and inode, and have missed this one.
+        """
+        o, new = self.owners.get(a.who), self._handles.file(a.fh)
+        if o is None or a.lock[0] == sc.F_UNLCK or new.is_renumbered or not conflict(o.held, *a.lock):
+            return
+        if (old := self._handles.files.get(o.fh)) is not None and old.is_renumbered:
+            what = f"it has locked {os.readlink(f'/proc/self/fd/{new.fd}')} twice, through descriptors from before and after a move"
+            self._guest.warn(f"{what}, and may take them for two files because the device number has changed", unreliable=False)
+
     def _owner(self, a: LockRequest) -> LockOwner:
         o = self.owners.get(a.who)
         if o is None:
@@ -216,6 +231,7 @@ class RecordLocks:
                 o.release(self._guest)
 
     def _unlock_all(self, o: LockOwner) -> None:
+        self._guest.before_release(o.key)
         self._cancel_promised(o)
         o.held = []
         if o.wanted:

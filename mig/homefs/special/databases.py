@@ -9,34 +9,83 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Callable
 
+from mig.homefs import protocol as p
 from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.node import Node
 
 _HEADER = b"SQLite format 3\0"
 _SALT = 0x5A17 << 48
+_HOME, _UNKNOWN = 0, -1
+Origins = dict[Key, tuple[int, str]]
+"""For each database that the guest had open at its last dump: the device number under which it was opened, and its path."""
 
 
 class Databases:
-    """The detector of reopened SQLite databases on one mount.  ``renumbered``: the device number of the guest's files has changed."""
+    """The detector of reopened SQLite databases on one mount.  All mounts of a guest share ``origins``; ``warn`` tells its user."""
 
-    def __init__(self) -> None:
-        self.renumbered = False
-        self._restored: set[Key] = set()
+    def __init__(self, origins: Origins, warn: Callable[[str], None]) -> None:
+        self._origins, self._warn = origins, warn
+        self._device, self.renumbered, self._from_home = _UNKNOWN, False, False
+        self._restored: dict[Key, int] = {}  # the origin of each file that the guest has brought along
+        self._recorded: set[Key] = set()
+        self._is_running = False
+
+    def arrive(self, device: int, *, renumbered: bool, from_home: bool) -> None:
+        """Note this mount's device number (0 from an older keeper), whether the guest had another, and whether that was home's."""
+        self._device, self.renumbered, self._from_home = device or _UNKNOWN, renumbered, from_home
 
     def salt(self, node: Node, fd: int, flags: int, uid: int) -> int:
         """Return the value to XOR into the lock owners of a file that ``uid`` has just opened, usually 0.  Uid 0 is CRIU restoring open
         files.
         """
-        if not self.renumbered or flags & os.O_ACCMODE == os.O_WRONLY:
+        if not _may_be_connection(flags):
             return 0
         if uid == 0:
-            self._restored.add(node.key)
-        elif node.key in self._restored:
-            with contextlib.suppress(OSError):  # the guest will meet the same error
-                return _SALT * (node.name.endswith(b"-shm") or os.pread(fd, len(_HEADER), 0) == _HEADER)
+            if not (self._is_running and node.handles > 1):  # else it is CRIU that dumps a file of the guest
+                self._restored.setdefault(node.key, self._origins.get(node.key, (_HOME if self._from_home else _UNKNOWN, ""))[0])
+            return 0
+        self._is_running = True
+        origin = self._restored.get(node.key)
+        if origin is None or (origin == self._device and not self.renumbered) or not _is_database(node.name, fd):
+            return 0
+        if origin != _UNKNOWN or self.renumbered:
+            return _SALT
+        if node.handles > 1:  # the file server was restarted, and no longer knows
+            what = f"it has opened the SQLite database {os.readlink(f'/proc/self/fd/{fd}')} beside a connection from before its restart"
+            self._warn(f"{what}, and the two may not exclude each other")
         return 0
+
+    def record(self, handles: HandleTable) -> None:
+        """Update the origins from the open files of the frozen guest."""
+        found: Origins = {}
+        for f in sorted(handles.files.copy().values(), key=lambda f: not f.salt):  # a restored connection counts last
+            with contextlib.suppress(OSError):  # released meanwhile
+                path = os.readlink(f"/proc/self/fd/{f.fd}")
+                if _may_be_connection(f.flags) and not f.generated and _is_database(os.fsencode(path), f.fd):
+                    found[f.key] = self._device if f.salt else self._restored.get(f.key, self._device), path
+        for key in self._recorded | self._restored.keys():
+            self._origins.pop(key, None)
+        self._origins.update(found)
+        self._recorded = set(found)
+
+
+def opened_on_a_host(origins: Origins) -> list[str]:
+    """Return the databases whose connections know another device number than home's."""
+    return [path for device, path in origins.values() if device != _HOME and not path.endswith("-shm")]
+
+
+def _may_be_connection(flags: int) -> bool:
+    return flags & os.O_ACCMODE != os.O_WRONLY and flags & p.ONLY_MAPPED != p.ONLY_MAPPED
+
+
+def _is_database(name: bytes, fd: int) -> bool:
+    try:
+        return name.endswith(b"-shm") or os.pread(fd, len(_HEADER), 0) == _HEADER
+    except OSError:
+        return False  # the guest will meet the same error
 
 
 def split_owners(handles: HandleTable) -> list[str]:

@@ -15,6 +15,7 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import LOCKED_DIRECTORY, OPENS_PIPE, WILL_LOCK, AskCaller
+from mig.homefs.guest import Key
 from mig.homefs.node import Node
 from mig.homefs.operations import Deferred, Operations, Request
 
@@ -29,8 +30,9 @@ _LOCALE = b"LC_MESSAGES"
 class HomeOnlyLayer:
     """The layer of a mount's dispatch table that detects the use of named pipes and directory locks."""
 
-    def __init__(self, operations: Operations, ask: AskCaller) -> None:
-        self._o, self._ask = operations, ask
+    def __init__(self, operations: Operations, ask: AskCaller, on_own_pipe: Callable[[Key, list[str]], None]) -> None:
+        """``on_own_pipe`` gets each pipe that the guest may use without coming home, and paths that lead to it."""
+        self._o, self._ask, self._on_own_pipe = operations, ask, on_own_pipe
         self._polls = False
         self._lock = threading.Lock()
 
@@ -45,15 +47,20 @@ class HomeOnlyLayer:
 
     def _mknod(self, r: Request, inner: Do) -> bytes | int | Deferred:
         if (node := self._pipe(reply := inner(r))) is not None:
-            self._o.nodes.own_pipes.add(node.key)
+            self._own(node)
         return reply
+
+    def _own(self, node: Node) -> None:
+        self._o.nodes.own_pipes.add(node.key)
+        link = f"/proc/{os.getpid()}/fd/{node.fd}"
+        self._on_own_pipe(node.key, [link, os.readlink(f"/proc/self/fd/{node.fd}")])
 
     def _lookup(self, r: Request, inner: Do) -> bytes | int | Deferred:
         node = self._pipe(reply := inner(r))
-        if node is None or node.key in self._o.nodes.own_pipes or not self._o.keeper_answers:
+        if node is None or not self._o.keeper_answers:
             return reply
-        if r.uid == 0:  # CRIU restores one that the guest had for itself
-            self._o.nodes.own_pipes.add(node.key)
+        if r.uid == 0 or node.key in self._o.nodes.own_pipes:  # CRIU restores one that the guest had for itself
+            self._own(node)
             return reply
         assert isinstance(reply, bytes)
         return Deferred(partial(self._after, OPENS_PIPE, r.pid, node), reply)
