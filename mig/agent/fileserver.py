@@ -88,7 +88,7 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             misnamed = server.misnamed()  # first, because expiring forgets which file the host has cached under each name
             return f.Expired(complete=server.expire(heard=heard), misnamed=misnamed)
         case f.AskOriginals():
-            return f.Originals(files=server.originals())
+            return f.Originals(files=server.originals(), databases=server.note_databases())
         case f.AskReplaced():
             return f.Misnamed(misnamed=server.replaced())
         case f.AskMisnamed():

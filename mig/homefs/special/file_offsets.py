@@ -152,6 +152,10 @@ class Cursor:
     runs: dict[int, tuple[int, bool]] = field(default_factory=dict)
     """By thread: where its last request ended, and whether that used the position."""
     random: int = 0
+    has_diverged: bool = False
+    """Whether the guest has used the position while home's differed from the host's, which is what lseek(2) tells the guest."""
+    has_jumped: bool = False
+    """Whether the guest has sought to an offset that it may have calculated from the host's."""
     asking: dict[int, threading.Event] = field(default_factory=dict)
     """By thread: set when its latest deferred request is done. The pieces of a large O_DIRECT write come at once, and keep their order."""
 
@@ -173,6 +177,8 @@ class Cursor:
         since.
         """
         d = self.description
+        rewinds = offset == 0 != self.position
+        self.has_diverged |= not rewinds and d.tell() != self.position
         if offset == self.position and not d.seeks:
             return
         if 0 <= self.read_from < offset < self.position and not d.seeks:  # it returns what it read ahead, as the shell's read does
@@ -181,6 +187,7 @@ class Cursor:
                 raise OSError(errno.EIO, "the file position is in use")
             d.seek(d.tell() - (self.position - offset))
         else:
+            self.has_jumped |= not rewinds
             d.seek(offset)
             d.seeks = d.readable
         self.position, self.read_from = offset, -1
@@ -217,7 +224,8 @@ class SharedPositions:
             return inner(r)
         first, second = ioctls.ARGUMENTS.unpack_from(r.body, ioctls.IN.size)
         if command == ioctls.HELLO:
-            self._o.keeper_answers, self._o.databases.renumbered = True, bool(first)
+            self._o.keeper_answers = True
+            self._o.databases.arrive(second, renumbered=bool(first & ioctls.RENUMBERED), from_home=bool(first & ioctls.FROM_HOME))
             first = len(self._descriptions)
         elif command == ioctls.SHARE:
             if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:
@@ -233,14 +241,17 @@ class SharedPositions:
             first, second = self._settle(self._cursors[fh], first)
         return ioctls.OUT.pack(0, 0, 0, 0) + ioctls.ARGUMENTS.pack(first, second)
 
-    @staticmethod
-    def _settle(c: Cursor, offset: int) -> tuple[int, bool]:
-        """Apply the last ``offset`` of a frozen or exited guest.  Returns the position at home, and whether others use it."""
+    def _settle(self, c: Cursor, offset: int) -> tuple[int, int]:
+        """Apply the last ``offset`` of a frozen or exited guest.  Returns the position at home, and the flags of :func:`ioctls.settle`."""
         d = c.description
         with d.lock:
             if offset != c.position:
                 c.follow(offset)
-            return offset if d.seeks else d.tell(), d.contended or d.others_moved()
+            if c.has_diverged and c.has_jumped:
+                c.has_jumped = False
+                self._o.warn(ioctls.describe_missed_seek(d.name))
+            flags = ioctls.CONTENDED * (d.contended or d.others_moved()) | ioctls.DIVERGED * c.has_diverged
+            return offset if d.seeks else d.tell(), flags
 
     def _transfer(self, r: Request, inner: Do, *, reads: bool) -> bytes | int | Deferred:
         fh, offset, _, flags, *_ = p.READ_IN.unpack_from(r.body)
