@@ -189,6 +189,7 @@ def main() -> None:
     parser.add_argument("--control-fd", required=True, type=int, metavar="N")
     parser.add_argument("--ask-fd", type=int, metavar="N")
     parser.add_argument("--barrier-fd", type=int, metavar="N", help="the socket to the agent's relay (mig.homefs.coherence.barrier)")
+    parser.add_argument("--relay-fd", type=int, metavar="N", help="the control socket of the agent's relay (default: start one)")
     parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the guest's deputy")
     parser.add_argument("--root", default="/", help="the tree that is served")
     parser.add_argument("--partial", action="store_true", help="only a part of that tree is there (mig.guard.files.partial)")
@@ -219,7 +220,9 @@ def main() -> None:
     )  # fmt: skip
     if args.barrier_fd is not None:
         server.start_barrier(socket.socket(fileno=args.barrier_fd))
-    if not args.bare:
+    if args.relay_fd is not None:
+        links.borrow(socket.socket(fileno=args.relay_fd))
+    elif not args.bare:
         links.start()
     control = socket.socket(fileno=args.control_fd)
     control.set_inheritable(False)

@@ -8,6 +8,7 @@
  *             socket and one end of a unix stream socketpair, whose other end the owner uses as the connection. The first HEADER bytes
  *             there are the handshake report: the peer's certificate digest, or the error. The owner decides whether to trust the peer.
  *             EOF is forwarded in both directions. The command's number identifies the connection from now on.
+ *   'D'       As 'S', from the owner's file server, which shares N. Its data does not pass the barrier, which waits for that data.
  *   'F'       The idle connection with that number carries FUSE messages from now on, from /dev/fuse (the first descriptor) instead of
  *             the socket. The second descriptor, an eventfd, is signaled when that ends. A third is the shared memory of cache.c.
  *   'T', 'N'  Likewise for IP packets, from a TUN device (one descriptor) or from a netfilter queue. A queue comes with raw sockets for
@@ -549,7 +550,7 @@ static int handle_command(void)
 	if (given != 2)
 		return 1;
 	struct conn *c = calloc(1, sizeof *c);
-	if (!c || !tls_begin(c, order.what == 'S') || !resize_buffer(&c->up, BUFFER) || !resize_buffer(&c->back, BUFFER)) {
+	if (!c || !tls_begin(c, order.what == 'S' || order.what == 'D') || !resize_buffer(&c->up, BUFFER) || !resize_buffer(&c->back, BUFFER)) {
 		if (c) {
 			tls_free(c);
 			free(c->up.data);

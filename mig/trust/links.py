@@ -38,7 +38,7 @@ HEADER = 1 + _DIGEST + _TEXT
 """The size in bytes of the relay's handshake report."""
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
-_BARRIER, _HOLD = b"B", b"H"
+_BARRIER, _HOLD, _FILE_SERVER = b"B", b"H", b"D"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -96,6 +96,8 @@ _ending: list[subprocess.Popen[bytes]] = []
 _lasting: dict[int, _Lasting] = {}
 _barrier: socket.socket | None = None
 """The socket of :func:`set_barrier`, kept for a relay that replaces a killed one."""
+_borrowed: socket.socket | None = None
+"""The control socket of :func:`borrow`."""
 _lock = threading.Lock()
 _store: store.Store | None = None
 _addresses: Addresses | None = None
@@ -121,6 +123,18 @@ def start() -> None:
     """Start the relay now, so that the first connection does not wait for it (10 ms); idempotent."""
     with _lock:
         _running()
+
+
+def lend() -> int | None:
+    """Return the descriptor with which a file server can :func:`borrow` our relay, or None if none runs. Do not close it."""
+    with _lock:
+        return _relay.control.fileno() if _relay is not None and _relay.alive() else None
+
+
+def borrow(control: socket.socket) -> None:
+    """Have the agent's relay serve the connections that this file server accepts. If that relay dies, we start our own."""
+    global _borrowed
+    _borrowed = control
 
 
 def stop() -> None:
@@ -202,6 +216,11 @@ def _hand_over(conn: socket.socket, role: bytes) -> socket.socket:
     order = _ORDER.pack(_number(ours), role)
     try:
         with _lock, conn, theirs:
+            if _borrowed is not None and role == _SERVER:
+                with contextlib.suppress(ConnectionError):  # it has died
+                    lent = _ORDER.pack(_number(ours), _FILE_SERVER)
+                    socket.send_fds(_borrowed, [lent], [conn.fileno(), theirs.fileno()])  # atomic: a packet
+                    return ours
             try:
                 socket.send_fds(_running().control, [order], [conn.fileno(), theirs.fileno()])
             except ConnectionError:  # it died a moment ago

@@ -49,6 +49,8 @@ class FileServerLink:
         questions.setblocking(False)
         try:
             fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno(), "--barrier-fd": tickets.fileno()}
+            if (relay := links.lend()) is not None:
+                fds["--relay-fd"] = relay
             args = [str(x) for option in [*fds.items(), ("--stand-in", deputy_pid)] for x in option]
             args += ["--root", root, "--partial"] if root else []
             proc = spawn.start("mig.agent.fileserver", "--listen", addr, *args, fds=fds.values())
