@@ -11,7 +11,8 @@ import tty
 
 def lines() -> int:
     while line := sys.stdin.readline():
-        print("got", repr(line.rstrip("\n")), flush=True)
+        sys.stdout.write("got " + repr(line.rstrip("\n")) + "\n")  # one write, so that no echo comes in between
+        sys.stdout.flush()
     print("end", flush=True)
     return 7
 
