@@ -18,7 +18,7 @@ def main() -> int:
     """Run the ``omdiscd`` command and return its exit status."""
     args = parser().parse_args()
     try:
-        if args.print_config or args.print_unit or args.check_config:
+        if args.print_config or args.print_unit or args.print_sleep_unit or args.check_config:
             status = _print(args)
             sys.stdout.flush()
             return status
@@ -51,6 +51,7 @@ def parser() -> argparse.ArgumentParser:
     )
     p.add_argument("--print-config", action="store_true", help="print a configuration file with every key, its default and what it means")
     p.add_argument("--print-unit", action="store_true", help="print a systemd unit that runs this omdiscd")
+    p.add_argument("--print-sleep-unit", action="store_true", help="print a systemd unit that sends the guests away before a suspend")
     p.add_argument("--debug", action="store_true", help="log debug messages too")
     p.add_argument("--version", action="version", version=f"omdiscd {mig.__version__}")
     return p
@@ -60,13 +61,13 @@ def _print(args: argparse.Namespace) -> int:
     from mig.config import load_all
     from mig.config_file import commented, in_force
     from mig.trust import keys
-    from omdiscd.service import unit
+    from omdiscd.service import SLEEP_UNIT, UNIT, unit
 
     codecs.register_error("toml", _escaped)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="toml")
-    if args.print_config or args.print_unit:
-        print(commented() if args.print_config else unit(), end="")
+    if args.print_config or args.print_unit or args.print_sleep_unit:
+        print(commented() if args.print_config else unit(UNIT if args.print_unit else SLEEP_UNIT), end="")
         return 0
     print(in_force(load_all(args.config)), end="")
     if os.geteuid() == 0:

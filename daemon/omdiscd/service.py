@@ -59,11 +59,31 @@ KeyringMode=private
 WantedBy=multi-user.target
 """
 
+SLEEP_UNIT = """\
+# Made by: omdiscd --print-sleep-unit > /etc/systemd/system/omdiscd-sleep.service
+[Unit]
+Description=send openMosix guests away before a suspend
+Documentation=man:omdiscd(8)
+Before=sleep.target
+StopWhenUnneeded=yes
+ConditionPathExists=/run/mig/control.sock
 
-def unit() -> str:
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+# Whatever happens, the machine goes to sleep, and ExecStop runs when it wakes.  A laptop may be in its bag by then, so the wait is short.
+ExecStart=-/usr/bin/timeout 120 {directory}/mosctl expel --for sleep
+ExecStop=-{directory}/mosctl noblock --for sleep
+
+[Install]
+WantedBy=sleep.target
+"""
+
+
+def unit(template: str = UNIT) -> str:
     """Return the text of a systemd unit for the omdiscd executable that is running."""
     program = os.path.abspath(sys.argv[0])
-    return UNIT.format(program=program, directory=os.path.dirname(program))
+    return template.format(program=program, directory=os.path.dirname(program))
 
 
 def notify(text: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -83,3 +84,16 @@ def test_a_job_with_checkpoints_at_home_outlives_the_shutdown_that_signals_it(ow
     lab.kill("n1")
     lab.start("n1")
     lab.wait_for(lambda: lab.events("n1", kind="recover", outcome="stored"), "it goes on after the boot")
+
+
+@pytest.mark.thorough
+def test_guests_leave_before_a_suspend_and_may_return_after_it(own_lab: Callable[..., LabUnderTest]) -> None:
+    """A service stands in for systemd-suspend.service, and is tied to sleep.target as that is."""
+    lab, machine = booted(own_lab)
+    machine.sh("omdiscd --print-sleep-unit > /etc/systemd/system/omdiscd-sleep.service && systemctl -q enable omdiscd-sleep")
+    pid = guest(lab, f"exec {COUNT} 0.05 7 /tmp/end", lambda pid: counted(lab, pid))
+    asleep = "systemd-run -q --wait -P -p Requires=sleep.target -p After=sleep.target $(command -v mosctl) pool --json"
+    pool = json.loads(machine.sh(asleep))
+    assert not pool["accepting"] and not pool["guests"]
+    lab.wait_for(lambda: where(lab, pid, "n2") == "n2", "it is at home")
+    lab.wait_for(lambda: machine.pool().get("accepting"), "it accepts guests again")

@@ -64,6 +64,7 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
     assert (tree / "usr/lib/systemd/system/omdiscd.service.wants/omdiscd-criu.service").is_file()
     assert (tree / "usr/lib/systemd/system/omdiscd.service.wants/omdiscd-criu-update.timer").is_file()
     assert "mosctl setup --update\n" in (tree / "usr/lib/systemd/system/omdiscd-criu-update.service").read_text()
+    assert "/usr/bin/mosctl expel --for sleep" in (tree / "usr/lib/systemd/system/sleep.target.wants/omdiscd-sleep.service").read_text()
     assert (tree / "DEBIAN/conffiles").read_text() == "/etc/mig/omdiscd.toml\n"
 
 

@@ -8,7 +8,7 @@ import shutil
 import tomllib
 from pathlib import Path
 
-from omdiscd.service import UNIT
+from omdiscd.service import SLEEP_UNIT, UNIT
 from omtools.setup import helpers, starter
 from omtools.web import install
 
@@ -74,9 +74,11 @@ def _helpers(into: Path) -> None:
 
 
 def _units(into: Path) -> None:
-    """Stage omdiscd's service and the units that it wants, which check CRIU after a kernel change and keep it updated."""
-    unit = UNIT.format(program="/usr/bin/omdiscd", directory="/usr/bin")
-    _write(into / "omdiscd.service", re.sub(r"\A#.*\n", "", unit))
+    """Stage omdiscd's service, the unit for a suspend, and those that check CRIU after a kernel change and keep it updated."""
+    for name, template in (("omdiscd.service", UNIT), ("omdiscd-sleep.service", SLEEP_UNIT)):
+        _write(into / name, re.sub(r"\A#.*\n", "", template.format(program="/usr/bin/omdiscd", directory="/usr/bin")))
+    (into / "sleep.target.wants").mkdir()
+    (into / "sleep.target.wants/omdiscd-sleep.service").symlink_to("../omdiscd-sleep.service")
     wanted = ("omdiscd-criu.service", "omdiscd-criu-update.timer")
     for name in (*wanted, "omdiscd-criu-update.service"):
         shutil.copyfile(control.SCRIPTS / name, into / name)

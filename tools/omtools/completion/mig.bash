@@ -57,7 +57,7 @@ declare -gA _mig_options=(
     ['moslab heal']='-h --help'
     ['moslab status']='-h --help --json'
     ['moslab down']='-h --help'
-    [omdiscd]='-h --help -i -n -c --check-config --print-config --print-unit --debug --version'
+    [omdiscd]='-h --help -i -n -c --check-config --print-config --print-unit --print-sleep-unit --debug --version'
 )
 declare -gA _mig_valued=(
     [migrate]='--timeout=none --mode=words:auto,pre-copy,pre-copy-only,post-copy,full --limit=none'

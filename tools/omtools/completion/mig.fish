@@ -342,5 +342,6 @@ complete -c omdiscd -s c -r -F -d 'configuration file (default: /etc/mig/omdiscd
 complete -c omdiscd -l check-config -d 'print the configuration in effect and the file that sets each value; exit with status 2 if it is invalid'
 complete -c omdiscd -l print-config -d 'print a configuration file with every key, its default and what it means'
 complete -c omdiscd -l print-unit -d 'print a systemd unit that runs this omdiscd'
+complete -c omdiscd -l print-sleep-unit -d 'print a systemd unit that sends the guests away before a suspend'
 complete -c omdiscd -l debug -d 'log debug messages too'
 complete -c omdiscd -l version -d 'show program\'s version number and exit'

@@ -483,6 +483,7 @@ _mig_omdiscd() {
         '--check-config[print the configuration in effect and the file that sets each value; exit with status 2 if it is invalid]' \
         '--print-config[print a configuration file with every key, its default and what it means]' \
         '--print-unit[print a systemd unit that runs this omdiscd]' \
+        '--print-sleep-unit[print a systemd unit that sends the guests away before a suspend]' \
         '--debug[log debug messages too]' \
         '--version[show program'\''s version number and exit]'
 }
