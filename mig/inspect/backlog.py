@@ -1,14 +1,19 @@
 """Check a frozen tree for unaccepted Unix socket connections that CRIU cannot dump.
 
 CRIU can recreate such a connection if both ends belong to the tree, both are open, and no data has been sent; sent data is in a queue
-that can only be read after accept(2). Servers accept quickly, so a freeze that finds such a connection is retried.
+that can only be read after accept(2). Servers accept quickly, so a freeze that finds such a connection is retried. One that is never
+accepted is found before the move begins.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 
+from mig import timeouts
 from mig.inspect.sockets import UnixDiag
 
 
@@ -30,6 +35,17 @@ def not_now(diag: UnixDiag, pids: Iterable[int]) -> str:
             return "a connection by a unix socket that was closed before it was accepted"
         elif any(diag.unread(ino) for ino in clients):
             return "data on a connection by a unix socket that is not accepted yet"
+    return ""
+
+
+async def lasting(root: int, members: Callable[[], Iterable[int]]) -> str:
+    """Wait until :func:`not_now` has no objection to the running tree of ``root``, and return "". Return the objection on timeout."""
+    deadline = time.monotonic() + timeouts.BETWEEN()
+    with contextlib.closing(UnixDiag(root)) as diag, contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+        while diag.unaccepted() and (what := not_now(diag, members())):
+            if time.monotonic() > deadline:
+                return what
+            await asyncio.sleep(0.005)
     return ""
 
 

@@ -159,6 +159,9 @@ class SourceBase:
 
         ``request`` is the home agent's part of the prepare message. ``used`` lists the parts of mapped files to prefetch.
         """
+        if what := await backlog.lasting(self.pid, self.members):
+            hint = "move it when that connection has been accepted"
+            raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved now", reasons=[f"it has {what}"], hint=hint)
         memory = await self.carrier.prepare()
         ours = SourcesPart(facts=self.facts, used=used, memory_source=dataclasses.asdict(memory) if memory else {})
         await self.dest.ask_for_cell(request | ours.to_map())

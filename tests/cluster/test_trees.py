@@ -200,7 +200,7 @@ while os.read(accept, 1):
 
 @pytest.mark.thorough
 def test_a_connection_that_waits_to_be_accepted(lab: Any) -> None:
-    """It goes along as long as nothing was sent on it; what was sent cannot be read by anybody but who accepts, so the move is given up."""
+    """It goes along as long as nothing was sent on it; what was sent cannot be read by anybody but who accepts, so the move is refused."""
     with servant(lab) as s:
         s.do(UNHURRIED)
         s.do("first, second = connected(), connected()")
@@ -208,9 +208,7 @@ def test_a_connection_that_waits_to_be_accepted(lab: Any) -> None:
         s.move("n3")
         s.do("first.send(b'early')")
         r = lab.run("n1", ["migrate", str(s.pid), "home"])
-        assert r.returncode == 4 and "data on a connection by a unix socket that is not accepted yet; still running on n3" in r.stderr, (
-            r.stderr
-        )
+        assert r.returncode == 3 and "data on a connection by a unix socket that is not accepted yet" in r.stderr, r.stderr
         s.do("os.write(go, b'x')")
         assert s.ask("first.recv(100)") == b"EARLY"
         s.move("home")
@@ -218,7 +216,7 @@ def test_a_connection_that_waits_to_be_accepted(lab: Any) -> None:
         assert s.ask("say(first, b'old'), say(second, b'new')") == (b"OLD", b"NEW")
         s.do("third = connected(); third.close()")
         r = lab.run("n1", ["migrate", str(s.pid), "n2"])
-        assert r.returncode == 4 and "closed before it was accepted; still running on n1" in r.stderr, r.stderr
+        assert r.returncode == 3 and "closed before it was accepted" in r.stderr, r.stderr
         s.do("os.write(go, b'x')")
         lab.wait_for(lambda: lab.run("n1", ["migrate", str(s.pid), "n2"]).returncode == 0, "it can go when that is accepted")
         assert s.ask("say(first, b'old'), say(second, b'new')") == (b"OLD", b"NEW")
@@ -245,7 +243,7 @@ def test_a_connection_that_a_stranger_has_not_accepted(lab: Any) -> None:
     with servant(lab) as s:
         s.do(f"c = socket.socket(socket.AF_UNIX); c.connect({name!r})")
         r = lab.run("n1", ["migrate", str(s.pid), "n2"])
-        assert r.returncode == 4 and "outside of its tree has not accepted yet; still running on n1" in r.stderr, r.stderr
+        assert r.returncode == 3 and "outside of its tree has not accepted yet" in r.stderr, r.stderr
         lab.signal("n1", stranger, 10)
         assert s.ask("c.recv(100)") == b"hello"
 
