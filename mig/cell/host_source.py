@@ -47,7 +47,7 @@ from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
-from mig.network import internal, transient_states
+from mig.network import internal, reuseport, transient_states
 from mig.network import sockets as inet
 from mig.semaphores.cell import CellSemaphores
 from mig.tasks import all_of
@@ -415,6 +415,8 @@ class HostSource(SourceBase):
         """Conclude the move. If the guest has arrived, keep the frozen original from affecting its locks and connections."""
         if outcome is Outcome.ARRIVED:
             await robust_locks.disown(self.group.procs(), self.carrier)
+            for loss in reuseport.lost_programs(self.inet):
+                await self.keeper.tell_agent(home.Notice(kind="network", text=loss))
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
             await release_locks.hand_over_all(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import socket
 import struct
 import time
@@ -66,6 +67,16 @@ def put(s: socket.socket, datagrams: Sequence[Datagram], pid: int) -> None:
                 if time.monotonic() > deadline:
                     raise OSError(errno.ETIMEDOUT, f"an unread datagram from {sender[0]} did not reach UDP port {port} again")
                 time.sleep(_POLL_S)
+
+
+def send_again(sender: tuple[str, int], to: tuple[str, int], data: bytes) -> None:
+    """Make a datagram from ``sender`` arrive once more at ``to``. Raises ``OSError``, also if that is not a unicast address of ours."""
+    family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
+    if ipaddress.ip_address(to[0]).is_multicast:
+        raise OSError(errno.EADDRNOTAVAIL, "other machines would get it twice")
+    with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:  # without SO_BROADCAST
+        raw.bind((to[0], 0))
+        raw.sendto(_packet(family, sender, to, data), (to[0], 0))
 
 
 @contextlib.contextmanager

@@ -23,9 +23,22 @@ from mig.kernel.netlink import Message
 from mig.messages.home import PortsUsed, Stored
 from mig.messages.migration import HomesNetwork, Taken
 from mig.model import ProcessFacts
-from mig.network import addresses, external_contact, home_names, oversized, policy, portset, rules, sender, sockets, wiring
+from mig.network import (
+    addresses,
+    datagrams,
+    external_contact,
+    home_names,
+    oversized,
+    policy,
+    portset,
+    reuseport,
+    rules,
+    sender,
+    sockets,
+    wiring,
+)
 from mig.network.guest_ports import GuestPorts
-from mig.network.ports import Local, Question, about
+from mig.network.ports import Local, Question, about, transport
 from mig.network.queue import ACCEPT, DROP, REPEAT, Packet, Queue
 from mig.network.rules import FAMILIES, Connection, conns, of_connection, of_port
 from mig.network.wiring import Wiring
@@ -89,8 +102,8 @@ class HomeNetwork:
         self._ports = GuestPorts(paths.RUN / "ports", self._as_sender, root, owner.network_failed)
         self._kept = self._ports.kept
         self._oversized = oversized.Collector(owner.deliver)
-        self._in_rules: tuple[int, list[bytes]] = 0, []
-        """The leased and the reserved ports, as they are currently in the packet rules."""
+        self._in_rules: tuple[int, list[bytes], set[int]] = 0, [], set()
+        """The leased, the reserved and the shared ports, as they are currently in the packet rules."""
         self._present = 0
         """The epoch of the guest's current cell."""
         self._offered = self._gated = False
@@ -182,11 +195,12 @@ class HomeNetwork:
     def _sync(self) -> None:
         """Update the packet rules, the port list for users and the current cell, in this order."""
         if self._wires is not None:
-            table, (held, kept) = self._wires.table, self._in_rules
-            self._in_rules = now_held, now_kept = self._ports.held, self._kept.keys()
+            table, (held, kept, shared) = self._wires.table, self._in_rules
+            self._in_rules = now_held, now_kept, now_shared = self._ports.held, self._kept.keys(), self._kept.shared()
             self._wires.change(
                 *(table.replace_ranges("own", portset.ranges(now_held)) if now_held != held else ()),
                 *([table.empty("ports"), *table.add("ports", now_kept)] if now_kept != kept else ()),
+                *([table.empty("shared"), *table.add("shared", [of_port("udp", p) for p in now_shared])] if now_shared != shared else ()),
             )
             if now_kept != kept:
                 self._owner.keeps(self._kept.listed())
@@ -396,7 +410,7 @@ class HomeNetwork:
         """Hand the guest's connections and their queued packets back to home's own network stack."""
         assert self._wires is not None
         self._wires.change(*self._connections([]))
-        self._wires.guest.release(ACCEPT)
+        self._release(self._wires.guest, ACCEPT)
 
     def arrived(self, epoch: int, *, home: bool) -> None:
         """Complete a move: the guest runs in the cell of ``epoch``. A remote cell without a tunnel has not used the network yet."""
@@ -463,16 +477,37 @@ class HomeNetwork:
         self._cancel_opening()
         self._gated = False
         self._wires.change(self._wires.table.empty("gate"))
-        self._wires.wait.release(verdict)
+        self._release(self._wires.wait, verdict)
         waiting, self._waiting = self._waiting, {}
         for packet in (p for some in waiting.values() for p in some):
             self._wires.ask.judge(packet, verdict)
+
+    def _release(self, queue: Queue, verdict: int) -> None:
+        """Release a queue, and make up for the datagrams that the kernel has dropped from it."""
+        lost: list[int] = []
+
+        def replace(packet: Packet) -> None:
+            protocol, at = transport(packet.data)
+            if protocol == socket.IPPROTO_UDP:
+                _, local, remote = about(packet)
+                with contextlib.suppress(OSError):
+                    if packet.is_whole and not oversized.is_one(packet):
+                        datagrams.send_again(remote, local, packet.data[at + 8 :])
+                        return
+                lost.append(local[1])
+
+        queue.release(verdict, replace)
+        if lost:
+            why = "a firewall chain at home was removed while they waited for its move"
+            self._owner.network_failed(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
 
     def _keep_ports(self) -> None:
         """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections
         here.
         """
         assert self._wires is not None
+        for loss in reuseport.lost_programs(self._its):
+            self._owner.network_failed(loss)
         for s in self._its.values():
             self._kept.adopt(s)
         self._its = {}
@@ -490,7 +525,7 @@ class HomeNetwork:
         chain = table.chain(late.chain), table.rule(late.chain, self._wires.put(late.queue.number))
         named = [m for f, keys in late.keys.items() for m in (*table.add(conns(f), keys), *table.add(rules.late(f), keys, late.chain))]
         self._wires.change(*chain, *named)
-        self._wires.guest.release(REPEAT)  # some of theirs may wait there by now
+        self._release(self._wires.guest, REPEAT)  # some of theirs may wait there by now
         self._wires.read(self._tunnels[self._epoch], late.queue)
         self._wires.pause(self._tunnels[self._epoch], False)
 
@@ -511,12 +546,12 @@ class HomeNetwork:
         assert self._wires is not None
         for packet in self._wires.ask.take():
             protocol, local, remote = about(packet)
-            question = Question(protocol, local)
+            question, is_shared = Question(protocol, local), local[1] in self._in_rules[2]
             if packet.leaves:
                 self._wires.ask.judge(packet, REPEAT if self._reserve_source_port(protocol, local, remote) else DROP)
             elif not self._epoch or not self._may(local):
                 self._wires.ask.judge(packet, ACCEPT)
-            elif protocol == "udp" and oversized.is_one(packet) and (kept := self._kept.sockets(question)):
+            elif protocol == "udp" and (is_shared or oversized.is_one(packet)) and (kept := self._kept.sockets(question)):
                 if self._gated:
                     self._waiting.setdefault(question, []).append(packet)
                 else:

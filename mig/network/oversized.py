@@ -1,7 +1,8 @@
 """Deliver datagrams that a netfilter queue would truncate: those of nearly 64 KiB, and IPv6 fragments that arrive on loopback.
 
 Such a datagram is passed on to the socket that reserves the guest's port at home. The agent reads it there and sends it to the keeper,
-so it may arrive after smaller ones that were sent later.
+so it may arrive after smaller ones that were sent later. A broadcast to a port that the guest shares takes the same way, so that the
+other sockets get it too.
 """
 
 from __future__ import annotations

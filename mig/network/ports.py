@@ -162,6 +162,10 @@ class ReservedPorts:
         """Return the ports at which the guest accepts connections or datagrams."""
         return {p.address[1] for p in self._all if p.protocol == protocol and (p.listens or protocol == "udp")}
 
+    def shared(self) -> set[int]:
+        """Return the UDP ports that other programs may have too."""
+        return {p.address[1] for p, s in self._all.items() if p.protocol == "udp" and _is_shareable(p, s)}
+
     def keys(self) -> list[bytes]:
         """Return the guest's receiving ports as keys for the packet rules."""
         return sorted(of_port(protocol, port) for protocol in ("tcp", "udp") for port in self.ports(protocol))
@@ -218,11 +222,14 @@ def _addresses(place: Endpoint, s: socket.socket) -> list[str]:
     return ["0.0.0.0", "::"] if both else [place.address[0]]
 
 
+def _is_shareable(place: Endpoint, s: socket.socket) -> bool:
+    options = (socket.SO_REUSEPORT, socket.SO_REUSEADDR) if place.protocol == "udp" else (socket.SO_REUSEPORT,)
+    return any(s.getsockopt(socket.SOL_SOCKET, option) for option in options)
+
+
 def _alone(place: Endpoint, s: socket.socket) -> list[str]:
     """Return a placeholder's entries for :meth:`ReservedPorts.alone`: none if the port is shareable, and for IPv6 only loopback."""
     protocol, (_, port), _ = place
-    shared = s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT) or (
-        protocol == "udp" and s.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
-    )
+    shared = _is_shareable(place, s)
     named = {"0.0.0.0": "", "::": "::1:", "::1": "::1:"}
     return [] if shared else [f"{protocol} {named.get(a, a + ':')}{port}" for a in _addresses(place, s) if a in named or ":" not in a]

@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from mig.kernel.netlink import ACK, NETFILTER, REQUEST, Netlink, attribute, attributes, number, packed
 from mig.network import nft
@@ -23,6 +24,8 @@ _BUFFER = 64 << 20
 _MOST_PACKETS = 16384
 _UNSEGMENTED = 4
 """NFQA_CFG_F_GSO"""
+_HEADER, _PAYLOAD, _TRUNCATED, _INFO, _COALESCED = 1, 10, 13, 14, 2
+"""Attributes of a queued packet, and a flag in ``_INFO``."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,8 @@ class Packet:
     id: int
     leaves: bool
     data: bytes
+    is_whole: bool = True
+    """False if ``data`` is truncated, or several segments."""
 
 
 class Queue:
@@ -74,27 +79,44 @@ class Queue:
         out = []
         with contextlib.suppress(BlockingIOError):
             while message := self.sock.recv(1 << 17):
-                head = data = b""
-                for kind, value in attributes(message[20:]):
-                    head, data = (value, data) if kind == 1 else (head, value) if kind == 10 else (head, data)
-                if data:
-                    out.append(Packet(int.from_bytes(head[:4], "big"), head[6] == 3, data))
+                if (packet := _parse(message)).data:
+                    out.append(packet)
         return out
 
     def judge(self, packet: Packet, verdict: int) -> None:
         """Issue the verdict for one packet."""
         self._send_verdict(_VERDICT, self.number, verdict, packet.id)
 
-    def release(self, verdict: int) -> None:
-        """Issue one verdict for all queued packets. Nothing else may read the queue meanwhile."""
+    def release(self, verdict: int, replace: Callable[[Packet], None] = lambda _: None) -> None:
+        """Issue one verdict for all queued packets. Nothing else may read the queue meanwhile.
+
+        The kernel empties all queues whenever any base chain of any firewall is removed. ``replace`` is first called with each packet
+        that was dropped in this way, except in the queue for streams, which TCP retransmits.
+        """
         last: dict[int, int] = {}  # the kernel compares ids modulo 2^32, so no fixed id stands for all packets
+        seen: list[Packet] = []
+        buffer = memoryview(bytearray(1 << 17))
         with contextlib.suppress(BlockingIOError):
-            while message := self.sock.recv(32):
-                kind, queue, packet = struct.unpack_from("=4xH", message)[0], *struct.unpack_from(">H4xI", message, 18)
+            while size := self.sock.recv_into(buffer):
+                kind, queue, packet = struct.unpack_from("=4xH", buffer)[0], *struct.unpack_from(">H4xI", buffer, 18)
                 if kind == _PACKET:
                     last[queue] = packet
+                    seen += [_parse(bytes(buffer[:size]))] if queue == self.datagrams and verdict != DROP else []
+        while seen and (dropped := self._dropped(seen)):
+            self._send_verdict(_VERDICT_BATCH, self.datagrams, DROP, dropped[-1].id)  # if the count was wrong, none may arrive twice
+            for one in dropped:
+                replace(one)
+            seen = seen[len(dropped) :]
         for queue, packet in last.items():
             self._send_verdict(_VERDICT_BATCH, queue, verdict, packet)
+
+    def _dropped(self, seen: list[Packet]) -> list[Packet]:
+        """Return those of ``seen`` that are older than all that the kernel still holds."""
+        for line in Path("/proc/thread-self/net/netfilter/nfnetlink_queue").read_bytes().splitlines():
+            queue, _, count, _, _, _, _, newest, *_ = map(int, line.split())
+            if queue == self.datagrams:
+                return [p for p in seen if (newest - p.id) % (1 << 32) >= count]
+        return []
 
     def _send_verdict(self, kind: int, queue: int, verdict: int, packet: int) -> None:
         self.sock.sendall(packed([(kind, REQUEST, _body(queue, attribute(2, struct.pack(">II", verdict, packet))))]))
@@ -102,6 +124,13 @@ class Queue:
     def close(self) -> None:
         """Close the queue, which drops the packets in it; idempotent."""
         self._link.close()
+
+
+def _parse(message: bytes) -> Packet:
+    fields = dict(attributes(message[20:]))
+    head, flags = fields.get(_HEADER, bytes(7)), int.from_bytes(fields.get(_INFO, b""), "big")
+    is_whole = _TRUNCATED not in fields and not flags & _COALESCED
+    return Packet(int.from_bytes(head[:4], "big"), head[6:7] == b"\3", fields.get(_PAYLOAD, b""), is_whole)
 
 
 def _body(queue: int, *fields: bytes) -> bytes:

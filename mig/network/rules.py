@@ -3,6 +3,7 @@
 Incoming packets are classified at the point where home's own sockets would get them, after home's firewall, in this order:
 
 * To a port of the guest during a move (``gate``): queued until the guest has arrived.
+* A broadcast or multicast to a UDP port that the guest may share (``shared``): to all sockets at home, and on from the guest's placeholder.
 * Of a closed connection whose remaining data a previous cell still sends (``late``): to that cell.
 * Of a connection that has moved (``conns``), or for a placeholder socket that reserves a port (by its mark): to the guest.
 * For any other socket at home: to home, so that no host can take over what home has.
@@ -133,7 +134,7 @@ def of_connection(c: Connection) -> bytes:
 
 
 def of_port(protocol: str, n: int) -> bytes:
-    """The key of a port in the sets ``gate`` and ``ports``."""
+    """The key of a port in the sets ``gate``, ``ports`` and ``shared``."""
     return key(bytes([PROTOCOLS[protocol]]), port(n))
 
 
@@ -165,7 +166,7 @@ def all_of(t: Table, n: Numbers) -> list[Message]:
         fields, types = (1, f.size, 2, f.size, 2), (12, f.type, 13, f.type, 13)
         made += [t.set(conns(f), 1 + 2 * i, fields, types), t.set(late(f), 2 + 2 * i, fields, types, map=True)]
     made += [t.set("gate", 5, (1, 2), (12, 13)), t.set("ports", 6, (1, 2), (12, 13)), t.set("pings", 7, (2,), (13,), forgets=_PING_S)]
-    made += [t.set("spoken", 8, (2,), (13,), forgets=_SPOKEN_S), t.port_ranges("own", 9)]
+    made += [t.set("spoken", 8, (2,), (13,), forgets=_SPOKEN_S), t.port_ranges("own", 9), t.set("shared", 10, (1, 2), (12, 13))]
     # A chain must exist before the rules that jump to it.
     for name, end in (("guest", n.guest), ("wait", n.wait), ("ask", n.ask)):
         made += [t.chain(name), *(_datagrams(t, n) if name == "guest" else ()), t.rule(name, end)]
@@ -178,8 +179,14 @@ def _datagrams(t: Table, n: Numbers) -> list[Message]:
         t.rule("guest", *udp, meta(MARK), _its_mark(n), address_type(2), compare(EQ, _MULTICAST), verdict(ACCEPT)),  # looped in the cell
         t.rule("guest", *udp, payload(TRANSPORT, 4, 2), compare(GTE, port(OVERSIZED)), n.ask),
         t.rule("guest", *udp, *_fragment6(), n.ask),
+        t.rule("guest", *_to_all(), n.ask),
         t.rule("guest", *udp, n.datagrams),
     ]
+
+
+def _to_all() -> tuple[bytes, ...]:
+    """Match a broadcast or multicast to a shared port."""
+    return meta(L4PROTO), compare(EQ, _UDP), *_port(), among("shared"), address_type(2), compare(NE, _LOCAL)
 
 
 def _fragment6() -> tuple[bytes, ...]:
@@ -245,6 +252,7 @@ def _arriving(t: Table, n: Numbers) -> list[Message]:
             t.rule(chain, *_fragment6(), payload(NETWORK, _V6.header + 2, 2), masked(b"\xff\xf8"), compare(NE, bytes(2)), accept),
             t.rule(chain, *SYN, *_port(), among("gate"), verdict(GOTO, "wait")),
             t.rule(chain, meta(L4PROTO), compare(EQ, _UDP), *_port(), among("gate"), verdict(GOTO, "wait")),
+            t.rule(chain, *_to_all(), to_guest if chain == "into" else accept),
         ]
         for f in FAMILIES:
             connection = meta(NFPROTO), compare(EQ, f.number), *_connection(f, leaves=False)

@@ -1,0 +1,81 @@
+"""Datagrams reach a guest as they would at home, or its user is told."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.cluster.conftest import LabUnderTest
+from tests.faults.conftest import HOME, Faults
+from tests.support.lab.helpers import migrate, servant
+
+pytestmark = pytest.mark.thorough
+
+UDP = """
+import ctypes, struct
+def udp(port, *options):
+    s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    for option in (socket.SO_BROADCAST, *options):
+        s.setsockopt(socket.SOL_SOCKET, option, 1)
+    s.bind(('', port))
+    return s
+def until_end(s):
+    return list(iter(lambda: s.recv(99), b'end'))
+def steered(port):
+    group = [udp(port, socket.SO_REUSEPORT) for _ in range(2)]
+    code = ctypes.create_string_buffer(struct.pack('HBBI', 6, 0, 0, 1))
+    group[0].setsockopt(socket.SOL_SOCKET, 51, struct.pack('HP', 1, ctypes.addressof(code)))
+    return group
+"""
+
+
+def told(lab: LabUnderTest, pid: int) -> list[str]:
+    return [e["reason"] for e in lab.events(HOME, kind="network", pid=pid)]
+
+
+def test_waiting_datagrams_outlive_the_removal_of_a_chain(lab: LabUnderTest, faults: Faults) -> None:
+    everybody = f"{lab.lab.node(HOME).addr.rpartition('.')[0]}.255"
+    with servant(lab, 1000) as guest, servant(lab, 1000) as sender, ThreadPoolExecutor(1) as other:
+        guest.do(UDP + "d = udp(7701)")
+        sender.do(UDP + "s = udp(0)")
+        for source, to in ((HOME, "n2"), ("n2", "home")):
+            faults.set(source, "after_freeze", "hang")
+            move = other.submit(migrate, lab, guest.pid, to)
+            faults.wait(source, "after_freeze")
+            sender.do("for word in b'one', b'two': s.sendto(word, ('127.0.0.1', 7701))")
+            if source == HOME:
+                sender.do(f"s.sendto(b'all', ('{everybody}', 7701))")
+            lab.run(HOME, "nft 'add table ip other; add chain ip other in { type filter hook input priority 0; }'", check=True)
+            lab.run(HOME, "nft delete table ip other", check=True)
+            sender.do("s.sendto(b'three', ('127.0.0.1', 7701))")
+            faults.clear(source, "after_freeze")
+            move.result()
+            sender.do("s.sendto(b'end', ('127.0.0.1', 7701))")
+            assert guest.ask("until_end(d)") == [b"one", b"two", b"three"]
+        (reason,) = told(lab, guest.pid)
+        assert "1 UDP packet(s) for port 7701 are lost" in reason
+
+
+def test_a_broadcast_reaches_all_who_share_the_port(lab: LabUnderTest) -> None:
+    """The kernel prefers the socket that was bound last: that is the guest's at one port, and home's at the other."""
+    everybody = f"{lab.lab.node(HOME).addr.rpartition('.')[0]}.255"
+    with servant(lab, 1000) as guest, servant(lab, 1000) as at_home:
+        guest.do(UDP + "first = udp(7702, socket.SO_REUSEADDR)")
+        at_home.do(UDP + "s, first, second = udp(0), udp(7702, socket.SO_REUSEADDR), udp(7703, socket.SO_REUSEADDR)")
+        guest.do("second = udp(7703, socket.SO_REUSEADDR)")
+        migrate(lab, guest.pid, "n2")
+        at_home.do(f"[s.sendto(word, ('{everybody}', port)) for port in (7702, 7703) for word in (b'one', b'two', b'end')]")
+        for who in (guest, at_home):
+            who.do("first.settimeout(60); second.settimeout(60)")
+            assert who.ask("until_end(first), until_end(second)") == ([b"one", b"two"],) * 2
+
+
+def test_the_loss_of_a_reuseport_program_is_reported(lab: LabUnderTest) -> None:
+    with servant(lab, 1000) as guest:
+        guest.do(UDP + "plain, at_home = [udp(7704, socket.SO_REUSEPORT) for _ in range(2)], steered(7705)")
+        migrate(lab, guest.pid, "n2")
+        guest.do("on_host = steered(7706)")
+        migrate(lab, guest.pid, "n3")
+        lab.wait_for(lambda: len(told(lab, guest.pid)) > 1, "both are reported")
+        assert [reason.partition(" port ")[2][:4] for reason in told(lab, guest.pid)] == ["7705", "7706"]
