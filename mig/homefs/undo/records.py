@@ -37,6 +37,7 @@ HEAD = Struct("=IQ")  # bytes of the tuple, xxh3 of it
 SLOT = Struct("=QQIIIII")  # Seen
 OTHERS = Struct("=I")  # the last field of SLOT
 UNCHANGED_AT, SHARED_AT = SLOT.size, SLOT.size + 1  # a byte each: the rest of Seen, which is set without a lock
+RIGHTS_AT = SLOT.size + 2  # a byte: 1 if the guest has tried to change the file's mode, owner or extended attributes
 CONTENTS, CHANGE, XATTRS = Struct("=7Q"), Struct("=6Q"), Struct("=Q")  # Contents, and its two parts
 LOCAL, REMOTE = 1, 2
 CLOSED, GRANTED, UNKNOWN = 1, 2, -1

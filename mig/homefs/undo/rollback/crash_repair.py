@@ -3,7 +3,7 @@
 The log may end in torn records, or in records whose changes never started.  The last logged namespace changes may be missing on disk;
 file systems keep their order.  The recorded state of the guest's files is some seconds old.  Later changes are attributed to the guest,
 unless another process may have written to the file (:mod:`mig.homefs.undo.writer.other_writers`); such a file must have exactly the
-contents that the guest is known to have left.
+contents that the guest is known to have left.  A new mode or owner is the guest's only if it has recorded that it changes them.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from mig.homefs.undo.rollback.dir_paths import Directory
 from mig.homefs.undo.rollback.history import NOTHING, History, Name, Step, has_result, path_of, without_failed
 from mig.homefs.undo.writer import write_ordering
 from mig.homefs.undo.writer.generation import GIVEN_UP, directory_of, is_intact, numbers_in, read_seen, read_sums, remove_generation
+
+_SET_ID = stat.S_ISUID | stat.S_ISGID  # a write clears them
 
 
 @dataclass
@@ -100,6 +102,8 @@ class _Repair:
         self._torn, self._again = torn, progress.came_back(directory)
         self._earlier, self._devices = progress.undone(directory), Devices()
         self._directory = os.fsencode(directory)
+        self._same_rights: set[tuple[int, int]] = set()
+        """The generations and slots of files whose mode and owner the guest has not changed."""
         self._begun = progress.begun(directory) is not None
         self._unsettled = range(max(g.settled for g in torn) - r.COARSE_NS, failed)
 
@@ -214,6 +218,7 @@ class _Repair:
         slots, first = dict[Key, tuple[_Torn, int]](), list[tuple[_Torn, r.Found]]()
         all_slots = dict[Key, list[tuple[_Torn, int]]]()
         overwritten = {(g.number, record.slot) for g in self._torn for record in g.records if isinstance(record, r.Old)}
+        self._same_rights = self._with_same_rights(history)
         for g, _, step in self._steps(history):
             match step.record:
                 case r.Found(slot=slot, key=key) as found:
@@ -242,13 +247,23 @@ class _Repair:
             if found.key not in at_rest or (g.number, found.slot) in overwritten:
                 g.slots[found.slot * r.SLOT_SIZE + r.UNCHANGED_AT] = 0  # a request may have succeeded since that was on the disk
 
+    def _with_same_rights(self, history: History) -> set[tuple[int, int]]:
+        steps = [(g, step.record) for g, _, step in self._steps(history) if isinstance(step.record, r.Found | r.New)]
+        own = {f.key for g, f in steps if isinstance(f, r.New) or any(g.slots[(at := f.slot * r.SLOT_SIZE + r.RIGHTS_AT) : at + 1])}
+        return {(g.number, f.slot) for g, f in steps if f.key not in own}
+
     def _take(self, g: _Torn, slot: int, ctime: int, mtime: int, links: int, mode: int, uid: int, gid: int) -> None:
         """Record these attributes as the state that the guest left, if their timestamps allow that."""
         later = [r.begun(other.head) for other in self._torn if other.number > g.number]
-        done = r.Seen.at(g.slots, slot).done
+        done = (was := r.Seen.at(g.slots, slot)).done
         if later and later[0] < mtime <= ctime and not r.is_directory(mode):
             return  # written after the next mark, by somebody of whom that generation knows nothing
         if ctime in self._unsettled or ctime <= done:
+            is_fixed = (g.number, slot) in self._same_rights and was.mode
+            if is_fixed and (was.mode & ~_SET_ID, was.uid, was.gid) != (mode & ~_SET_ID, uid, gid):
+                mode, uid, gid = was.mode, was.uid, was.gid
+                if not r.is_directory(mode):  # a directory keeps another's attributes
+                    r.OTHERS.pack_into(g.slots, slot * r.SLOT_SIZE + r.SLOT.size - r.OTHERS.size, 1)
             _left(g, slot, max(ctime, done), links, mode, uid, gid)
 
 

@@ -370,7 +370,13 @@ class UndoLog:
             self._others(noting, file)
 
     def check_attributes(self, file: File, fd: int) -> None:
-        """Detect attribute changes by other processes before the guest's own change masks them."""
+        """Detect attribute changes by other processes before the guest's own change masks them, and record that it makes one."""
+        if (noting := self._active) is not None and not (file.new or file.seen[r.RIGHTS_AT]):
+            file.seen[r.RIGHTS_AT] = 1  # after a power failure, a new mode without this is another's
+            try:
+                noting.sync_seen()
+            except OSError as e:
+                self.failed(e)
         if (noting := self._active) is not None and file.attributes[0] and not file.others:
             st = os.stat(fd)
             if (st.st_mode, st.st_uid, st.st_gid) != file.attributes or file.contents.xattrs not in (0, r.xattr_digest(files.xattrs(fd))):

@@ -183,6 +183,17 @@ def test_a_write_just_before_a_power_failure(s: Scene, other: str) -> None:
     s.refuses(power=True)
 
 
+@pytest.mark.parametrize("who", ["job", "other"])
+def test_a_chmod_just_before_a_power_failure(s: Scene, who: str) -> None:
+    before = s.f.stat().st_mode
+    s.write(b"job", 98)
+    os.chmod(s.f if who == "other" else f"{s.job}/f", 0o600)
+    if who == "other":
+        s.refuses(power=True)
+    else:
+        assert s.undo(power=True) == [] and s.f.stat().st_mode == before
+
+
 def test_a_write_before_a_power_failure_with_two_marks(s: Scene) -> None:
     s.write(b"job", 98)
     s.mark(2)
