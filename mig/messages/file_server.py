@@ -326,6 +326,8 @@ class TrackFiles(Message, op="track files", by="the agent", answered=(Tracking, 
     """Paths that the guest is known to use."""
     untracked: bool = False
     """Whether the guest ran before tracking began."""
+    removed: list[bytes] | None = None
+    """Paths that a boot has removed, and that the guest must not miss without a report."""
 
 
 @record(frozen=True, kw_only=True)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from mig.checkpoints.disk import CheckpointDir
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Faults, faults
 from tests.support.faults.checkpointed_job import restart_home, safe_checkpoints
@@ -121,3 +123,46 @@ def test_an_input_is_replaced_in_the_middle_of_the_restart(lab: LabUnderTest, fa
     faults.clear("n2", "before_restore")
     job.go("a")
     assert job.result() == "old\n"
+
+
+def manifest(lab: LabUnderTest, number: int) -> list[dict[str, Any]]:
+    (directory,) = lab.path(HOME, "/var/lib/mig/checkpoints").iterdir()
+    return CheckpointDir(directory).state(number).files or []
+
+
+@pytest.mark.thorough
+def test_large_inputs_are_compared_by_all_their_contents(lab: LabUnderTest) -> None:
+    """None has a copy. Two are changed between their samples and keep their times; the job itself has renamed the third."""
+    text = "exec 3< open 4< renamed\nstep a\nhead -c 1 later; mv renamed other\nstep b\n"
+    job = Script(lab, "sampled", text, "-N", "n2", setup="truncate -s 65M open later renamed")
+    job.at("a")
+    job.save()
+    lab.wait_for(lambda: all(f["whole"] for f in manifest(lab, job.save()) if f["size"] == 65 << 20), "they are hashed")
+    job.go("a")
+    job.at("b")
+    job.sh("for f in open later; do touch -r $f time; printf x | dd of=$f bs=1M seek=9 conv=notrunc; touch -r time $f; done")
+    job.kill_host()
+    lab.wait_for(lambda: any(lab.events(HOME, kind=kind, pid=job.pid) for kind in ("lost", "recover")), "home has decided")
+    assert not lab.events(HOME, kind="recover", outcome="stored", pid=job.pid)
+    why = job.stopped("lost", "lost")
+    assert [name for name in ("open", "later", "renamed") if f"{job.directory}/{name} " in why] == ["open", "later"]
+    job.go("b")
+    assert job.recover("--force").returncode == 0
+
+
+@pytest.mark.thorough
+def test_it_is_told_when_it_misses_a_file_that_the_boot_has_removed(own_lab: Callable[..., LabUnderTest]) -> None:
+    lab = own_lab("--set", "auto=none")
+    text = "step a\ncat /tmp/never-there\nstep b\ncat /tmp/optional > result; : > done\n"
+    job = Script(lab, "untouched", text, "-h", setup="echo setting > /tmp/optional")
+    job.at("a")
+    job.save()
+    restart_home(lab)
+    lab.wait_for(lambda: lab.events(HOME, kind="move", outcome="arrived"), "it runs")
+    job.go("a")
+    job.at("b")
+    job.go("b")
+    (end,) = lab.wait_for(lambda: lab.events(HOME, kind="end"), "it ends")
+    assert end["status"] in (74, 74 << 8)
+    (event,) = lab.events(HOME, kind="error")
+    assert "it looked for /tmp/optional" in event["error"]

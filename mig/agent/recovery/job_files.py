@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 from typing import Any
 
 from mig import timeouts
 from mig.agent.resources.resources import Resources
 from mig.checkpoints.disk import CheckpointDir, Damaged, State
-from mig.checkpoints.files import ACCESSES, COPIES, accesses, scratch
+from mig.checkpoints.files import ACCESSES, COPIES, accesses, removed, scratch
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import USED, Entry
 from mig.checkpoints.files.verify import Inputs
@@ -31,6 +30,7 @@ class JobFiles:
         self._untracked = True
         """Whether the job ran before its file server began to track it."""
         self._introduced = False
+        self._large: set[tuple[int, int]] = set()
         self._synced: set[bytes] = set()
         self._inputs: Inputs | None = None
 
@@ -88,9 +88,11 @@ class JobFiles:
         """Have the file server, which may be a new one, track the job from this checkpoint on. Return the log records that it could not
         write.
         """
-        paths = [e.path for e in map(Entry.from_map, state.files or ()) if e.use & USED]
+        entries = [Entry.from_map(m) for m in state.files or ()]
+        paths = [e.path for e in entries if e.use & USED]
+        gone = [] if self._kept.about().root else await asyncio.to_thread(removed.missing, entries)
         self._introduced, self._untracked = state.files is not None, state.files is None
-        return await self._track(number=number, paths=paths, began=int(self._kept.about().began * 1e9))
+        return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
 
     def check(
         self, kept: CheckpointDir, number: int, state: State, *, unwritten: bytes = b"", booted: bool = False, force: bool = False
@@ -100,7 +102,7 @@ class JobFiles:
         if booted and not root:
             lost = scratch.restore([Entry.from_map(m) for m in state.files or ()], Copies(kept.directory / COPIES), user)
         self._inputs = Inputs(kept, number, state, user, root, unwritten)
-        verdict = self._inputs.check()
+        verdict, self._large = self._inputs.check(), self._inputs.large
         if reasons := verdict.fatal + ([] if force else lost + verdict.changed):
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []
             hint = f"put them back as they were, then: mosctl recover {kept.name}"
@@ -109,7 +111,7 @@ class JobFiles:
 
     def on_adopted(self) -> None:
         """Drop the logs of reads, because a new process has adopted the checkpoint."""
-        accesses.forget(self._kept.directory / ACCESSES, math.inf)
+        accesses.forget_reads(self._kept.directory / ACCESSES, self._large)
 
     @property
     def old(self) -> dict[str, str]:
@@ -118,6 +120,11 @@ class JobFiles:
         """
         old = self._inputs.verdict.old if self._inputs is not None else {}
         return {path: str(self._kept.directory / COPIES / os.path.basename(copy)) for path, copy in old.items()}
+
+    @property
+    def sampled(self) -> list[str]:
+        """The large inputs that :meth:`check` could compare only by samples."""
+        return self._inputs.verdict.sampled if self._inputs is not None else []
 
     async def are_unchanged(self) -> bool:
         """Return whether the job's inputs are unchanged since :meth:`check`; the job may have waited long for a node."""

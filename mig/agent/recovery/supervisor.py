@@ -266,7 +266,12 @@ class Supervisor:
 
     def _describe_old_files(self) -> str:
         old = self._checkpoints.files.old
-        return f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
+        text = f"; it keeps its old {', '.join(old)}, replaced since" if old else ""
+        if sampled := self._checkpoints.files.sampled:
+            doubt = f"its replica of {', '.join(sampled)} was compared with the checkpoint only by size, time and samples"
+            self._exit_report.warn(doubt, unreliable=False)
+            text += f"; {doubt}"
+        return text
 
     async def _store(self, fenced_at: float) -> RestartPoint:
         """Make a stored guest of the last checkpoint, and return no earlier than ``fenced_at``, when the old copy's lease has expired.

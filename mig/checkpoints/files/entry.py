@@ -18,8 +18,10 @@ READ, WRITTEN, APPENDED, USED = 1, 2, 4, 8
 """Bits of :attr:`Entry.use`: the file is open for reading; for writing at an offset; for appending; it is in /tmp and the job has used
 it.  No bit is set for a file that only lies beside such files.
 """
+LISTING = 16
+"""The ``use`` of an entry that stands for the other names in a directory (:mod:`mig.checkpoints.files.removed`)."""
 SMALL = 4 << 20
-"""Bytes up to which every file is hashed as a whole.  Larger ones are if they are copied; else samples and mtime stand for the contents."""
+"""Bytes up to which every file is hashed at once.  A larger one has only samples until it is copied, or hashed in the background."""
 _CHUNK, _SAMPLE = 1 << 20, 64 << 10
 
 
@@ -45,6 +47,21 @@ class Entry(Mapped):
         """Return an entry with the attributes ``st`` and no digest."""
         ctime = st.st_ctime_ns if abs(time.time_ns() - st.st_ctime_ns) > SETTLE_NS else 0
         return cls(path, st.st_mode, st.st_uid, st.st_dev, st.st_ino, st.st_size, st.st_mtime_ns, ctime, use)
+
+    @classmethod
+    def settled(cls, path: bytes, fd: int, use: int = 0) -> Entry:
+        """Return an entry for the file ``fd``.  If it is large and has just changed, first wait until its ctime can tell a later change."""
+        st = os.fstat(fd)
+        if st.st_size > SMALL and 0 <= (age := time.time_ns() - st.st_ctime_ns) <= SETTLE_NS:
+            time.sleep((SETTLE_NS - age) / 1e9 + 1e-3)
+            st = os.fstat(fd)
+        return cls.of(path, st, use)
+
+    def is_certain(self, fd: int) -> bool:
+        """Whether a match with the file ``fd`` proves that all its contents are the same, rather than only samples."""
+        st = os.stat(fd)
+        is_untouched = (st.st_ino, st.st_size, st.st_mtime_ns, st.st_ctime_ns) == self.version[1:]
+        return self.whole or is_untouched or not stat.S_ISREG(self.mode) or not self.digest
 
     @property
     def name(self) -> str:

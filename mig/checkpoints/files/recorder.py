@@ -9,10 +9,11 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from mig.checkpoints.files import ACCESSES, COPIES
+from mig.checkpoints.files import ACCESSES, COPIES, removed
 from mig.checkpoints.files.copies import Copies
 from mig.checkpoints.files.entry import APPENDED, READ, SMALL, USED, WRITTEN, Entry, digest
 from mig.checkpoints.files.tracker import Tracker
@@ -31,6 +32,8 @@ LARGEST_INPUT = 64 << 20
 """Largest input file to copy; CRIU cannot restore a larger one as a deleted file (:data:`mig.criu.options.GHOST_LIMIT`)."""
 MOST_USED, MOST_NEAR = 5000, 1000
 """Maximum names in /tmp to list: those that the job has used, and others in the same directories."""
+_HASHING_S = 3.0
+"""Seconds for which a checkpoint waits for the digests of large files, while the guest runs."""
 _PATH = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -50,11 +53,13 @@ class Recorder:
 
     def __init__(self, server: HomeServer) -> None:
         self._server = server
-        self._tracker = Tracker(os.readlink(b"/proc/self/fd/%d" % server.root_fd))
+        report = partial(server.listener.warn, unreliable=True)
+        self._tracker = Tracker(os.readlink(b"/proc/self/fd/%d" % server.root_fd), lambda: self._user, report)
         inner = server.parts
         server.parts = lambda _, mount: _Tracked(self, mount, inner(server, mount) if inner else None)
         self._tracks_since = 0
         self._began = 0
+        self._is_frozen = False
         self._known: dict[tuple[int, ...], Entry] = {}
 
     def track(self, m: TrackFiles) -> bytes:
@@ -64,6 +69,9 @@ class Recorder:
             for mount in self._server.mounts():
                 mount.switch(notes=mount.undo_layer.on)
         self._began = m.began or self._began
+        self._is_frozen = m.number is not None and m.paths is None
+        if m.removed is not None:
+            self._tracker.removed.paths = set(m.removed)
         if m.number is not None:
             self._tracker.log.open(Path(m.directory) / ACCESSES, m.number)
             self._tracker.begin_generation()
@@ -112,6 +120,9 @@ class Recorder:
         held = self._held()
         with acting_as(self._user):
             scratch, uncovered = self._scratch()
+            if not self._tracker.root:
+                directories = [path for path, e in scratch.items() if stat.S_ISDIR(e.mode)]
+                uncovered += [*removed.listings(directories, scratch, self._user.uid), *self._tracker.removed.entries()]
         entries = scratch | {path: e for path, (e, _) in held.items()}
         room, self._known = {True: BUDGET, False: BUDGET}, {}
         for e in sorted(entries.values(), key=lambda e: (not e.use, e.size)):
@@ -121,11 +132,15 @@ class Recorder:
             e.use |= scratch[e.path].use if volatile else 0
             copy = e.size <= room[volatile] and (volatile or (e.use == READ and e.size <= LARGEST_INPUT))
             room[volatile] -= e.size * copy
-            if e.ctime and (before := known.get(e.version)) and (not copy or copies.has(before)):
+            if e.ctime and (before := known.get(e.version)) and before.whole and (not copy or copies.has(before)):
                 e.digest, e.whole = before.digest, before.whole
             else:
                 self._read(e, held[e.path][1] if e.path in held else None, copies if copy else None)
             self._known[e.version] = e
+        self._tracker.unhashed |= {(e.dev, e.ino) for e in entries.values() if e.digest and not e.whole}
+        if not self._is_frozen:
+            self._tracker.hasher.wait(_HASHING_S)
+        self._is_frozen = False
         return sorted([*entries.values(), *uncovered], key=lambda e: e.path)
 
     def _held(self) -> dict[bytes, tuple[Entry, int]]:
@@ -134,16 +149,16 @@ class Recorder:
         found = []
         for f in [f for mount in self._server.mounts() for f in list(mount.operations.handles.files.values()) if not f.generated]:
             with contextlib.suppress(OSError):  # closed just now
-                (path, named), st = self._tracker.path(f.fd), os.fstat(f.fd)
-                if (st.st_dev, st.st_ino) == f.key and stat.S_ISREG(st.st_mode):
-                    found.append((named, path, st, f))
-        for named, path, st, f in sorted(found, key=lambda x: not x[0]):  # a file without a name counts only if no other has that name
+                path, named = self._tracker.path(f.fd)
+                if ((now := Entry.settled(path, f.fd)).dev, now.ino) == f.key and stat.S_ISREG(now.mode):
+                    found.append((named, path, now, f))
+        for named, path, now, f in sorted(found, key=lambda x: not x[0]):  # a file without a name counts only if no other has that name
             if named:
                 self._tracker.add(path)
             access = f.flags & os.O_ACCMODE
             use = (READ if access != os.O_WRONLY else 0) | (0 if access == os.O_RDONLY else APPENDED if f.flags & os.O_APPEND else WRITTEN)
             if named or (use == READ and not is_volatile(path)):  # replaced between the dump and now, if the images have it by name
-                e, _ = out.setdefault(path, (Entry.of(path, st), f.fd))
+                e, _ = out.setdefault(path, (now, f.fd))
                 e.use |= use if (e.dev, e.ino) == f.key else 0
         return out
 
@@ -196,6 +211,8 @@ class Recorder:
                 read.digest = digest(fd, e.size, whole=read.whole)
             if (st := os.fstat(fd)).st_mtime_ns == e.mtime or st.st_size > e.size:  # else what was read may be of two versions
                 e.digest, e.whole = read.digest, read.whole
+                if not e.whole:
+                    self._tracker.hasher.complete(e, fd)
 
 
 def _lstat(path: bytes) -> os.stat_result | None:

@@ -8,7 +8,7 @@ import stat
 from collections.abc import Sequence
 
 from mig.checkpoints.files.copies import Copies
-from mig.checkpoints.files.entry import USED, Entry, chunks
+from mig.checkpoints.files.entry import LISTING, USED, Entry, chunks
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
@@ -26,7 +26,7 @@ def restore(manifest: Sequence[Entry], copies: Copies, user: User) -> list[str]:
     problems: list[str] = []
     made: dict[tuple[int, int], Entry] = {}
     barred: tuple[bytes, ...] = ()
-    for e in sorted((e for e in manifest if is_volatile(e.path)), key=lambda e: e.path):
+    for e in sorted((e for e in manifest if is_volatile(e.path) and e.use != LISTING), key=lambda e: e.path):
         if e.path.startswith(barred) or (stat.S_ISREG(e.mode) and e.use and not e.use & USED):  # the latter had no name any more
             continue
         try:

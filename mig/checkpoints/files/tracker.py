@@ -11,9 +11,12 @@ from functools import partial
 
 from mig.checkpoints.files.accesses import Writer
 from mig.checkpoints.files.entry import SMALL, Entry, digest
+from mig.checkpoints.files.hasher import Hasher
+from mig.checkpoints.files.removed import RemovedFiles
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.operations import Deferred, Operations, Request
+from mig.homefs.undo.rollback.rights import User
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.kernel import syscalls
 
@@ -30,11 +33,18 @@ _Note = Callable[[Operations, Request, int, bytes], None]
 
 
 class Tracker:
-    """The access tracker of one guest, shared by all its mounts.  ``root`` is the directory that is served."""
+    """The access tracker of one guest, shared by all its mounts.  ``root`` is the directory that is served.
 
-    def __init__(self, root: bytes) -> None:
+    ``user`` returns the guest's user.  ``report`` gets a message when the guest's result is in doubt.
+    """
+
+    def __init__(self, root: bytes, user: Callable[[], User], report: Callable[[str], None]) -> None:
         self.root = root.rstrip(b"/")
         self.log = Writer()
+        self.hasher = Hasher(user, self._hashed)
+        self.removed = RemovedFiles(report)
+        self.unhashed: set[tuple[int, int]] = set()
+        """The files in recent manifests that have no digest of their whole contents."""
         self._scratch: set[bytes] = set()
         self._lock = threading.Lock()
         self._read: set[tuple[int, ...]] = set()
@@ -96,12 +106,25 @@ class Tracker:
             self._change(o.handles.file(p.U64.unpack_from(q.body)[0]).key)
             return write(q)
 
-        return table | {op: then(op, note) for op, note in notes.items()} | {p.WRITE: written}
+        lookup = table[p.LOOKUP]
+
+        def looked_up(q: Request) -> bytes | int | Deferred:
+            if self.removed.paths and (q.uid or is_root):
+                self.removed.looked_up(self._child(o, q.node, p.name_at(q.body, 0)))
+            return lookup(q)
+
+        return table | {op: then(op, note) for op, note in notes.items()} | {p.WRITE: written, p.LOOKUP: looked_up}
+
+    def _hashed(self, e: Entry, whole: bytes) -> None:
+        if self.log.on:
+            self.log.add("hashed", e.version, whole)
 
     def _change(self, key: tuple[int, int]) -> None:
         if key not in self._changed and self.log.on:
             self._changed.add(key)
             self.log.add("changed", *key)
+            if key in self.unhashed:  # nothing else could explain its new ctime after a power failure
+                self.log.sync()
 
     def _wrote(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
         self._change(o.nodes.get(node).key)
@@ -115,7 +138,9 @@ class Tracker:
         self.add(self._child(o, node, p.name_at(q.body, p.CREATE_IN.size)))
 
     def _listed(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
-        self.add(self.path(o.nodes.get(node).fd)[0])
+        self.add(path := self.path(o.nodes.get(node).fd)[0])
+        if self.removed.paths:
+            self.removed.listed(path)
 
     def _opened(self, o: Operations, q: Request, node: int, reply: bytes) -> None:
         if not reply or (f := o.handles.files.get(p.U64.unpack_from(reply)[0])) is None:
@@ -139,13 +164,16 @@ class Tracker:
             self._log_read(path, source.fileno())
 
     def _log_read(self, path: bytes, fd: int) -> None:
-        e = Entry.of(path, os.fstat(fd))
-        if stat.S_ISREG(e.mode) and (e.dev, e.ino) not in self._read:
+        st = os.fstat(fd)
+        if stat.S_ISREG(st.st_mode) and (st.st_dev, st.st_ino) not in self._read:
+            e = Entry.settled(path, fd)
             e.whole = e.size <= SMALL
             try:
                 e.digest = digest(fd, e.size, whole=e.whole)
             except OSError:  # the guest gets that error when it reads; size and mtime remain to be compared
                 e.whole = False
+            if e.digest and not e.whole:
+                self.hasher.complete(e, fd)
             self._read.add((e.dev, e.ino))
             self.log.add("read", e.to_map())
 

@@ -22,6 +22,7 @@ from mig.kernel import syscalls
 
 _OF_THE_CELL = ("/proc/", "/sys/", "/dev/", "/.cell/")
 _GONE, _CHANGED = "is not there any more", "was changed or replaced after the checkpoint"
+_UNCERTAIN = "may have changed: it was touched or replaced before all of it had been hashed"
 
 
 @dataclass
@@ -32,6 +33,8 @@ class Verdict:
     """Problems that make a restore impossible."""
     changed: list[str] = field(default_factory=list)
     """Changed inputs: the job can be restored, but might then work on two versions of a file."""
+    sampled: list[str] = field(default_factory=list)
+    """Large files of a guard's replica that could be compared only by size, mtime and samples."""
     old: dict[str, str] = field(default_factory=dict)
     """Open or mapped files that were replaced, each with the copy that the job continues with."""
 
@@ -45,8 +48,11 @@ class Inputs:
     def __init__(self, kept: CheckpointDir, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
         self._state, self._user, self._root = state, user, root
         self._copies = Copies(kept.directory / COPIES)
-        self._manifest = {os.fsdecode(e.path): e for e in map(Entry.from_map, state.files or ())}
         self._since = accesses.since(kept.directory / ACCESSES, number, unwritten)
+        entries = [Entry.from_map(m) for m in state.files or ()]
+        self.large = {(e.dev, e.ino) for e in entries if e.digest and not e.whole}
+        """The files for which the manifest has only samples, by device and inode."""
+        self._manifest = {os.fsdecode(e.path): self._since.completed(e) for e in entries}
         img = kept.images(number)
         self._open = {
             path: needs for path, needs in opened(img)
@@ -63,7 +69,7 @@ class Inputs:
         for path, needs in self._open.items():
             e = self._manifest.get(path)
             with self._found(path) as fd:
-                why = self._held(e, fd) if e and stat.S_ISREG(e.mode) else self._unlisted(needs, fd)
+                why = self._held(e, fd, verdict) if e and stat.S_ISREG(e.mode) else self._unlisted(needs, fd)
                 st = os.stat(fd) if fd >= 0 else None
             # A file that has only lost its name would have stayed open as it was, and a running program cannot be written to.
             lost_name = e is not None and (st is None or st.st_ino != e.ino or path in self._mapped)
@@ -72,10 +78,12 @@ class Inputs:
             elif why:
                 impossible = st is None or (path in self._mapped and (e is not None or st.st_size != self._mapped[path]))
                 (verdict.fatal if impossible else verdict.changed).append(f"{path} {why}")
-        for e in self._since.read:
+        for e in map(self._since.completed, self._since.read):
             with self._found(os.fsdecode(e.path)) as fd, acting_as(self._user):
                 if fd < 0 or not e.matches(fd):
                     verdict.changed.append(f"{e.name} {_GONE if fd < 0 else 'was changed or replaced'}, and the job had read it since")
+                elif not e.is_certain(fd):
+                    verdict.changed.append(f"{e.name} {_UNCERTAIN}")
         for path in verdict.old:  # what becomes of these names does not matter any more, and the restore uses them for a moment
             self._open.pop(path, None)
         self.verdict = verdict
@@ -86,7 +94,7 @@ class Inputs:
         before = self.verdict
         return self._versions().items() <= self._seen.items() or self.check() == before
 
-    def _held(self, e: Entry, fd: int) -> str:
+    def _held(self, e: Entry, fd: int, verdict: Verdict) -> str:
         if fd < 0:
             return _GONE
         same_inode = os.stat(fd).st_ino == e.ino
@@ -96,7 +104,12 @@ class Inputs:
             return ""  # no input; a log may be rotated
         with acting_as(self._user):
             may_grow = (same_inode or bool(self._root)) and os.fsdecode(e.path) not in self._mapped
-            return "" if e.matches(fd, may_grow=may_grow) else _CHANGED
+            if not e.matches(fd, may_grow=may_grow):
+                return _CHANGED
+        if e.is_certain(fd):
+            return ""
+        verdict.sampled += [e.name] if self._root else []
+        return "" if self._root else _UNCERTAIN
 
     def _unlisted(self, needs: int, fd: int) -> str:
         """Return the problem, or "", with a path that is not in the manifest: a directory, or a file of version 0.1, of which only the
