@@ -10,13 +10,13 @@ from typing import Any
 
 from mig import timeouts, wire
 from mig.control_socket import Reply
-from mig.messages import home
+from mig.messages import home, semaphores
 from mig.messages.children import ChildSignal
 from mig.messages.message import Message
 from mig.messages.watch import Looked
 from mig.trust import links
 
-INPUT = (home.Signal, ChildSignal, home.Datagram)
+INPUT = (home.Signal, ChildSignal, home.Datagram, semaphores.Exchanged, semaphores.Woken)
 """The messages that reach the guest itself. Only they pass the input barrier, because an invalidation may be waiting for the others."""
 
 

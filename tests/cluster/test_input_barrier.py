@@ -25,9 +25,10 @@ def reopen():
 """
 
 
-def test_stat_after_any_input_sees_what_home_did_before(lab: Any) -> None:
+@pytest.mark.parametrize("channels", ["pipe terminal signal tcp udp service eof", "semaphore"])
+def test_stat_after_any_input_sees_what_home_did_before(lab: Any, channels: str) -> None:
     top = "/tmp/input-barrier"
-    home = lab.spawn("n1", ["python3", str(GUESTS / "stat_after_input.py"), top], 1000)
+    home = lab.spawn("n1", ["python3", str(GUESTS / "stat_after_input.py"), top, *channels.split()], 1000)
     lab.wait_for(lambda: "\n" in lab.output("n1", home), "the PID of the guest")
     guest = int(lab.output("n1", home))
     migrate(lab, guest, "n2")

@@ -1,4 +1,4 @@
-"""``stat_after_input.py DIRECTORY``: a parent changes a name that its child has just looked at, and tells the child to look again.
+"""``stat_after_input.py DIRECTORY CHANNEL...``: a parent changes a name that its child has just looked at, and tells it to look again.
 
 The parent prints the child's PID, so that it can be moved, and begins when ``DIRECTORY/go`` exists.  It prints how often the child saw the
 old state, by channel and change.  A write just before each change makes the file server delay its next read of inotify.
@@ -7,6 +7,7 @@ old state, by channel and change.  A write just before each change makes the fil
 import collections
 import fcntl
 import itertools
+import multiprocessing
 import os
 import signal
 import socket
@@ -16,7 +17,8 @@ import time
 import tty
 
 ROUNDS = 4
-CHANNELS = ("pipe", "terminal", "signal", "tcp", "udp", "service", "eof")
+CHANNELS = sys.argv[2:]
+SEMAPHORE = multiprocessing.Semaphore(0) if "semaphore" in CHANNELS else None
 
 
 def wait_for(path):
@@ -65,6 +67,7 @@ def child(orders, answers, port):
     hear = {
         "pipe": lambda: os.read(orders, 1), "terminal": lambda: os.read(0, 1), "signal": lambda: signal.sigwait([signal.SIGUSR1]),
         "tcp": lambda: tcp.recv(1), "udp": lambda: udp.recv(1), "service": lambda: service.recv(1), "eof": lambda: closing.recv(1),
+        "semaphore": lambda: SEMAPHORE.acquire(),
     }  # fmt: skip
     for number, (_, channel, _) in CASES:
         closing = connect_service() if channel == "eof" else None
@@ -88,7 +91,7 @@ def parent(pid, orders, answers, terminal, listener):
     tell = {
         "pipe": lambda: os.write(orders, b"!"), "terminal": lambda: os.write(terminal, b"!"),
         "signal": lambda: os.kill(pid, signal.SIGUSR1), "tcp": lambda: tcp.send(b"!"), "udp": lambda: udp.sendto(b"!", peer),
-        "service": lambda: service.send(b"!"), "eof": lambda: closing.close(),
+        "service": lambda: service.send(b"!"), "eof": lambda: closing.close(), "semaphore": lambda: SEMAPHORE.release(),
     }  # fmt: skip
     wrong = collections.Counter()
     for number, (_, channel, change) in CASES:
