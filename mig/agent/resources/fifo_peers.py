@@ -63,6 +63,8 @@ class FifoPeers:
                     self._pipes[key] = _Pipe(fd)
                 else:
                     os.close(fd)
+        if self._is_away():
+            self._watch()
         if self._tasks is None:
             self._tasks = Tasks()
             self._tasks.spawn(lasting(self._run))
@@ -98,8 +100,8 @@ class FifoPeers:
     def _watch(self) -> None:
         try:
             self._watcher = self._watcher or inotify.Watcher()
-            for p in self._pipes.values():
-                if p.watch < 0:
+            for key, p in self._pipes.items():
+                if p.watch < 0 and not self._is_held(key):
                     self._may_be_open = True
                     p.watch = self._watcher.add(f"/proc/self/fd/{p.fd}", inotify.IN_OPEN | inotify.IN_CLOSE_WRITE)
         except OSError as e:

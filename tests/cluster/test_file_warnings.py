@@ -1,0 +1,112 @@
+"""Uses of files that a host cannot make right end in a refusal, a warning or an error, never in silence."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.lab.helpers import servant, where
+
+pytestmark = pytest.mark.thorough
+
+CONNECT = "import sqlite3; connect = lambda: sqlite3.connect('db', timeout=0, isolation_level=None)"
+
+
+@pytest.fixture
+def cwd(lab: Any) -> Iterator[str]:
+    """An empty directory of user 1000 on n1."""
+    path = str(lab.run("n1", "mktemp -d", 1000, check=True).stdout.strip())
+    yield path
+    lab.run("n1", ["rm", "-rf", path], 1000, check=True)
+
+
+def test_a_short_lock_on_a_directory_is_reported(lab: Any, cwd: str) -> None:
+    job = "import fcntl, os, sys; fcntl.flock(os.open(sys.argv[1], os.O_RDONLY | os.O_CREAT * (sys.argv[1] != '.')), fcntl.LOCK_EX)"
+    directory, file = (lab.run("n1", ["mosrun", "-q", "-N", "n2", "python3", "-Sc", job, name], 1000, cwd=cwd) for name in (".", "file"))
+    assert directory.returncode == 0 and "locked a directory on n2" in directory.stderr
+    assert (file.returncode, file.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(("whence", "warned"), [("SEEK_SET", True), ("SEEK_CUR", False)])
+def test_a_seek_to_its_own_offset_in_a_shared_position_is_reported(lab: Any, cwd: str, whence: str, warned: bool) -> None:
+    wait = "while not os.path.exists('read'): time.sleep(0.02)"
+    job = f"import os, time\nos.mknod('there')\n{wait}\nos.lseek(0, 0, os.{whence}); os.read(0, 9)"
+    other = "until [ -e there ]; do sleep 0.02; done; cat; touch read; wait $!"
+    r = lab.run("n1", f'echo data > in; {{ mosrun -q -N n2 python3 -Sc "{job}" <&0 & {other}; }} < in', 1000, cwd=cwd)
+    assert (r.returncode, r.stdout) == (0, "data\n")
+    assert (f"its position in {cwd}/in" in r.stderr) == warned, r.stderr
+
+
+@pytest.mark.parametrize(
+    ("script", "status"),
+    [
+        (["n2", "one = connect()", "n3", "home", "two = connect()"], os.EX_IOERR),
+        (["n2", "one = connect()", "home", "one.close(); one = connect(); two = connect()"], 0),
+        (["one = connect()", "n2", "home", "two = connect()"], 0),
+    ],
+)
+def test_sqlite_connections_that_do_not_exclude_each_other_at_home_are_reported(lab: Any, cwd: str, script: list[str], status: int) -> None:
+    with servant(lab, cwd=cwd) as s:
+        s.do(f"{CONNECT}; one = connect(); one.execute('create table t (n)'); one.close()")
+        for step in script:
+            s.do(step) if " " in step else s.move(step)
+        assert s.end() == status
+
+
+@pytest.mark.parametrize(
+    ("guest", "home", "result"), [("open('pipe').read()", "printf data > pipe", ("data", "")), ("put('data')", "cat pipe", (4, "data"))]
+)
+def test_a_named_pipe_made_on_a_host_reaches_a_peer_at_home(lab: Any, cwd: str, guest: str, home: str, result: tuple[object, str]) -> None:
+    with servant(lab, cwd=cwd) as s:
+        s.move("n2")
+        s.do("os.mkfifo('pipe')\ndef put(text):\n    with open('pipe', 'w') as f: return f.write(text)")
+        s.begin(guest)
+        at_home = lab.run("n1", ["timeout", "40", "sh", "-c", home], 1000, cwd=cwd, check=True)
+        assert (s.answer(), at_home.stdout) == result
+        lab.wait_for(lambda: where(lab, s.pid) == "n1", "it is at home")
+        assert s.end() == 0
+
+
+def test_data_that_a_program_at_home_leaves_in_such_a_pipe_is_reported_as_lost(lab: Any, cwd: str) -> None:
+    point = lab.path("n1", "/run/mig/faults/before_prepare")
+    with servant(lab, cwd=cwd) as s, servant(lab, cwd=cwd) as other:
+        s.move("n2")
+        point.write_text("fail")
+        s.do("os.mkfifo('pipe'); fd = os.open('pipe', os.O_RDWR)")
+        other.do("fd = os.open('pipe', os.O_RDWR)")
+        lab.wait_for(lambda: any("named pipe" in e["reason"] for e in lab.events("n1", kind="move", pid=s.pid)), "it tries to come home")
+        other.do("os.write(fd, b'data'); os.close(fd)")
+        assert s.end() == os.EX_IOERR
+        point.unlink()
+
+
+def test_a_checkpoint_is_refused_while_home_holds_an_unlinked_file_of_the_guest(lab: Any, cwd: str) -> None:
+    with servant(lab, cwd=cwd) as s, servant(lab, cwd=cwd) as other:
+        s.move("n2")
+        s.do("f = open('file', 'w')")
+        other.do("f = open('file'); os.unlink('file')")
+        refused = lab.run("n1", ["migrate", str(s.pid), "--checkpoint"], 1000)
+        assert refused.returncode and f"it shares the deleted file {cwd}/file" in refused.stderr
+        other.do("f.close()")
+        lab.run("n1", ["migrate", str(s.pid), "--checkpoint"], 1000, check=True)
+        assert s.end() == 0
+
+
+def test_fstat_of_an_o_path_descriptor_survives_a_rename_at_home(lab: Any, cwd: str) -> None:
+    with servant(lab, cwd=cwd) as s, servant(lab, cwd=cwd) as other:
+        other.do("def replace(size):\n    with open('new', 'w') as f: f.truncate(size)\n    os.rename('new', 'file')\nreplace(0)")
+        s.move("n2")
+        for size in range(5):
+            s.do("fd = os.open('file', os.O_PATH)")
+            other.do(f"replace({size + 1})")
+            assert s.ask("os.access('missing', 0), os.fstat(fd).st_size, os.stat('file').st_size") == (False, size, size + 1)
+
+
+def test_a_move_that_changes_the_device_number_says_so(lab: Any) -> None:
+    with servant(lab) as s:
+        before = s.ask("os.stat('/').st_dev")
+        assert s.move("n2")["renumbered"] and s.ask("os.stat('/').st_dev") != before
+        assert any(f" {s.pid} " in line and "st_dev changed" in line for line in lab.run("n1", "mosctl events", 1000).stdout.splitlines())

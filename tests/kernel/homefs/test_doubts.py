@@ -1,0 +1,123 @@
+"""The file server keeps SQLite's connections apart over any number of moves, and reports a lock that another process got in a handover."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from mig import wire
+from mig.homefs.client import pending
+from mig.kernel import libc, procfs
+from mig.kernel.ready import readable
+from tests.support.kernel.homefs_host import Home, Host, home, host
+from tests.support.kernel.homefs_locks import eventually
+
+__all__ = ["home", "host"]
+
+pytestmark = pytest.mark.thorough
+
+RESTORED = """
+from mig.homefs import ioctls
+fcntl.ioctl(os.open(".", os.O_RDONLY), ioctls.HELLO, bytearray(ioctls.ARGUMENTS.pack({flags}, 300)))
+first = os.open("db", os.O_RDWR)
+say("restored"); sys.stdin.readline()
+"""
+SECOND = """
+os.seteuid(1000)
+fcntl.lockf(first, fcntl.LOCK_EX)
+say(fails(fcntl.lockf, os.open("db", os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB))
+"""
+
+
+@pytest.fixture
+def asking() -> Iterator[Home]:
+    h = Home(asks=True)
+    try:
+        yield h
+    finally:
+        h.end()
+
+
+def doubts(home: Home) -> list[tuple[str, bool]]:
+    """The warnings that the server has sent so far, and whether each makes the result unreliable."""
+    said = []
+    while readable(home.questions.fileno(), seconds=0):
+        said.append(wire.recv(home.questions))
+    return [(m["text"], m["unreliable"]) for m in said if m["op"] == "doubt"]
+
+
+def test_a_connection_from_home_excludes_a_later_one_on_a_second_host_with_the_same_device_number(home: Home, host: Host) -> None:
+    home.run('open("db", "wb").write(b"SQLite format 3" + bytes(1)); os.chmod("db", 0o666)')
+    original = host.start(RESTORED.format(flags="3"))  # renumbered, from home
+    assert original.line() == "restored"
+    home.ask("originals?")
+    copy = home.host().start(RESTORED.format(flags="0") + SECOND)
+    assert copy.line() == "restored"
+    original.end()
+    copy.go_on()
+    assert copy.line() == "EAGAIN"
+    copy.end()
+
+
+@pytest.mark.parametrize("intrudes", [True, False])
+def test_a_short_read_lock_during_the_handover_is_reported(asking: Home, intrudes: bool) -> None:
+    asking.run('open("file", "wb").write(b"x" * 1000)')
+    lock = 'f = open("file", "r+b"); fcntl.lockf(f, fcntl.LOCK_{}, {}, {})\n'
+    wait = 'say("done"); sys.stdin.readline()\n'
+    original = asking.start(lock.format("EX", 10, 100) + wait + "fcntl.lockf(f, fcntl.LOCK_SH, 9, 101)\n" + wait)
+    assert original.line() == "done"
+    asking.ask("inherit", pids=[original.pid])
+    guest = asking.host().start(lock.format("EX", 10, 100) + wait)
+    assert guest.line() == "done"
+    original.go_on()
+    assert original.line() == "done"
+    asking.run(lock.format("SH", 2, 104 if intrudes else 110))
+    original.end()
+    guest.end()
+    asking.run(lock.format("EX", 10, 100))
+    asking.ask("arrived")
+    assert doubts(asking) == [(f"another process got a part of its write lock on {asking.here}/file during a move", True)] * intrudes
+
+
+def test_an_exit_can_wait_for_requests_that_no_process_waits_for(home: Home, host: Host) -> None:
+    """Before Linux 6.16 these include the write-back of a mapping. Here it is the RELEASE that follows munmap(2)."""
+    mapper = host.start("""
+        open("file", "wb").write(b"x" * 4096)
+        c = ctypes.CDLL(None); c.mmap.restype = ctypes.c_void_p
+        with open("file", "rb") as f:
+            at = c.mmap(None, 4096, mmap.PROT_READ, mmap.MAP_SHARED, f.fileno(), 0)
+        say("mapped"); sys.stdin.readline()
+        c.munmap(ctypes.c_void_p(at), 4096)
+        say("unmapped")
+    """)
+    assert mapper.line() == "mapped"
+
+    async def drain() -> None:
+        draining = asyncio.create_task(pending.drain(device))
+        await asyncio.sleep(0)
+        assert not draining.done()
+        os.kill(home.pid, signal.SIGCONT)
+        await draining
+
+    device = libc.identity(f"/proc/{host.pid}/root{host.root}")[0]
+    os.kill(home.pid, signal.SIGSTOP)
+    try:
+        eventually(lambda: {procfs.status(home.pid, tid).fields["State"][0] for tid in procfs.threads(home.pid)}, {"T"})
+        mapper.go_on()
+        assert mapper.line() == "unmapped"
+        asyncio.run(drain())
+    finally:
+        os.kill(home.pid, signal.SIGCONT)
+    mapper.end()
+
+
+@pytest.mark.parametrize("renumbered", [True, False])
+def test_a_second_lock_under_another_device_number_is_reported(asking: Home, renumbered: bool) -> None:
+    asking.run('open("db", "wb").write(b"any library"); os.chmod("db", 0o666)')
+    again = 'os.seteuid(1000); fcntl.lockf(first, fcntl.LOCK_EX); fcntl.lockf(os.open("db", os.O_RDWR), fcntl.LOCK_EX)'
+    asking.host().start(RESTORED.format(flags=3 * renumbered) + again).end()
+    assert [("/db twice" in text, unreliable) for text, unreliable in doubts(asking)] == [(True, False)] * renumbered
