@@ -513,10 +513,10 @@ class Keeper(DestinationKeeper):
         await self._serve_memory(source)
         self.over.set()
 
-    def _split_obstacle(self) -> str:
+    async def _split_obstacle(self) -> str:
         if self.facts.semaphores:
             return "its guest shares semaphores with processes at home"
-        if not self.memory.done:
+        if not self.memory.done and not await self.memory.wait(timeouts.AGENT() / 2):
             return "the memory of its guest is still arriving"
         return next((f"its guest has made {what}, which no other cell can use" for what in self.ipc.created()), "")
 

@@ -30,6 +30,8 @@ _MIN_DRAG = 0.1
 """Fraction of its time that a guest must lose to I/O with home to be a candidate although it is not CPU-bound."""
 _SETTLED = 5.0
 """Seconds after a guest's arrival during which its helpers' CPU time is attributed to the move, not to I/O."""
+_AFTER_SPLIT_S = 30.0
+"""Seconds after a split in which the guest does not move as a whole: the split's work looks like I/O, and at home it cannot split."""
 _PROBE_S = 180.0
 """Seconds at home after which a process's I/O forecast is ignored, so that a trial on a host measures the real cost."""
 
@@ -51,6 +53,7 @@ class Candidates:
         """The last known reasons why processes cannot move, by PID."""
         self._inspected_at: dict[int, float] = {}
         self._forecasts = Forecasts(sampler.table)
+        self._split_at: dict[int, float] = {}
         self._cooldowns: dict[tuple[int, int], Cooldown] = {}
 
     def forget(self) -> None:
@@ -58,12 +61,15 @@ class Candidates:
         now, alive = time.monotonic(), self.sampler.table.processes
         self._forecasts.update()
         self._cooldowns = {k: r for k, r in self._cooldowns.items() if k[0] in alive and alive[k[0]].start == k[1]}
+        self._split_at = {p: t for p, t in self._split_at.items() if now - t < _AFTER_SPLIT_S}
         self._inspected_at = {p: t for p, t in self._inspected_at.items() if p in alive and now - t < _CACHE_S}
         self.reasons = {p: r for p, r in self.reasons.items() if p in self._inspected_at}
 
     def moved(self, pid: int, start: int) -> None:
         """Start the cooldown of a process that has just been moved."""
         self._cooldowns[pid, start] = Cooldown(time.monotonic() + self.config.rest_s)
+        if (root := self._guests_inside().get(pid, pid)) != pid:
+            self._split_at[root] = time.monotonic()
 
     def failed(self, pid: int, start: int, reasons: list[str]) -> None:
         """Record a failed move and lengthen the process's cooldown. ``reasons`` are obstacles to any move, not only to this one."""
@@ -83,13 +89,13 @@ class Candidates:
         parts = self._parts(inside)
         out = {c.pid: c for found in parts.values() for c in found}
         for p in processes.values():
-            root = processes.get(inside.get(p.pid, p.pid))  # a guest moves as one, whichever of its processes is busy
+            root = processes.get(inside.get(p.pid, p.pid))  # a guest counts as one, whichever of its processes is busy
             if root is None or root.pid in out or (p.runnable < CPU_BOUND and root.pid not in inside and not idle):
                 continue
             c = self.one(root.pid, root.comm)
             if not (idle or p.runnable >= CPU_BOUND or c.threads >= CPU_BOUND or self._is_drawn_home(c)):
                 continue
-            is_splitting = bool(parts.get(root.pid)) and not idle and not self._is_drawn_home(c)
+            is_splitting = not idle and (root.pid in self._split_at or (bool(parts.get(root.pid)) and not self._is_drawn_home(c)))
             if not is_splitting and root.pid not in self.reasons and not self.excluded(root, root.pid in inside):
                 out[root.pid] = c
         return list(out.values())

@@ -89,8 +89,9 @@ class ChildDeputies:
         return bool(self.processes.keys() - self._children.keys() - self._lent.keys() - self._killed - self._retry_at.keys())
 
     def shown(self) -> list[tuple[int, str]]:
-        """Return the PID and name of each deputy."""
-        return sorted((child.pid, os.fsdecode(child.process.comm[:15])) for child in self._children.values())
+        """Return the PID and name of each deputy. A lent one counts, or omdiscd would kill it if the split's agent died."""
+        everyone = [*self._children.values(), *(lent[0] for lent in self._lent.values() if lent is not None)]
+        return sorted((child.pid, os.fsdecode(child.process.comm[:15])) for child in everyone)
 
     def covered(self) -> list[int]:
         """Return the processes whose deputy is in the right process group."""

@@ -130,6 +130,8 @@ class Parts:
     async def _split_off(self, s: _Split) -> home.Moved | None:
         """Return the outcome, or None if the guest was lost before it was known."""
         g = self._guest
+        with contextlib.suppress(TimeoutError):  # a guest may ask for a split as soon as it runs, before its own move is concluded
+            await asyncio.wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
         if g.life.is_busy:
             return _refusal(CannotMove(f"its guest {g.name} is just being moved", hint="wait for the move under way to end"))
         g.post(MoveAdvanced(Move.RUNNING))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from mig import timeouts
 from mig.cell.host_source import Host
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 class Splitter:
     """Splits children off ``keeper``'s guest, one at a time. ``obstacle`` returns why none can be split off now, or ""."""
 
-    def __init__(self, keeper: Host, connect: Connect, obstacle: Callable[[], str]) -> None:
+    def __init__(self, keeper: Host, connect: Connect, obstacle: Callable[[], Awaitable[str]]) -> None:
         self._keeper, self._connect, self._obstacle = keeper, connect, obstacle
         self._survey: Survey | None = None
 
@@ -33,7 +33,7 @@ class Splitter:
         """Inspect a child, and send the result to the agent."""
         keeper, self._survey = self._keeper, None
         try:
-            if why := self._obstacle():
+            if why := await self._obstacle():
                 raise CannotMove(why)
             survey = Survey(keeper, asked)
             part = await survey.describe(dry_run=asked.dry_run)
