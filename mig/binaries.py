@@ -16,6 +16,7 @@ SOURCES = {
     "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h"),
     "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
     "mig-cell": ("cell/namespaces/program.c",),
+    "mig-homefs-pump": ("homefs/client/pump.c",),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),

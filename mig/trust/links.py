@@ -240,7 +240,7 @@ def carry_fuse(ours: socket.socket, device: int, down: int, generations: int) ->
     """Make the relay copy FUSE messages between ``device`` and the connection behind ``ours``; return the connection's number.
 
     No data may be in flight. The eventfd ``down`` is signaled when the forwarding ends: on unmount, disconnection, :func:`end` or our
-    exit. ``generations``: see :class:`mig.homefs.client.pump.Generations`. The caller may close all descriptors. Blocks briefly. Raises
+    exit. ``generations``: see :func:`mig.homefs.client.pump.generations`. The caller may close all descriptors. Blocks briefly. Raises
     ``OSError`` if the connection has ended.
     """
     return _carry(ours, _ORDER.pack(_number(ours), _FUSE), [device, down, generations])

@@ -116,7 +116,8 @@ def test_setup_puts_in_place_what_is_missing(installed: Path) -> None:
         assert done.returncode == (done.stdout != "nothing is missing\n")
         return done.stdout
 
-    assert "compiled helpers: deputy, deputy-reverse, deputy-spawn, mig-cell, mospam, mosrun, shim.so, pages.so, relay" in missing()
+    names = "deputy, deputy-reverse, deputy-spawn, mig-cell, mig-homefs-pump, mospam, mosrun, shim.so, pages.so, relay"
+    assert f"compiled helpers: {names}" in missing()
     remedy = f"(run `{mosctl} setup`)"
     assert f"FAIL relay: {libexec}/relay is missing {remedy}" in run(mosctl, "doctor").stdout
     refused = run(mosctl, "setup", user=65534)

@@ -118,12 +118,11 @@ class FuseMount:
                 devices.append(clone)
                 fcntl.ioctl(clone, FUSE_DEV_IOC_CLONE, devices[0].to_bytes(4, "little"))
             self._numbers = [*devices]
-            with contextlib.closing(pump.Generations()) as generations:
-                notified = self.mountpoint, generations
-                self.pids.append(pump.spawn(devices[0], notify, self.down, notified=notified, held=self._held, clones=devices[1:]))
+            with pump.generations() as generations:
+                self.pids.append(pump.spawn_notified(self.mountpoint, devices, notify, self.down, self._held, generations))
                 for device, connection in zip(devices, connections, strict=True):
                     if connection.family == socket.AF_UNIX:  # our end of an encrypted connection, whose relay forwards the messages
-                        self._carried.append(links.carry_fuse(connection, device, self.down, generations.fd))
+                        self._carried.append(links.carry_fuse(connection, device, self.down, generations))
                     else:
                         self.pids.append(pump.spawn(device, connection, self.down))
         except (OSError, EOFError) as e:

@@ -1,70 +1,71 @@
 """Pumps: processes on the host that forward whole FUSE messages between /dev/fuse and a connection without interpreting them.
 
-Each connection has its own process, to avoid a shared interpreter lock, and its own clone of the device.  A pump keeps reading replies
-while its send buffer is full, because the server may be blocked sending them.
+Notifications have a pump in C (``pump.c``). Requests pass the relay, and need a pump only on an unencrypted connection. Each such pump has
+its own clone of the device, and keeps reading replies while its send buffer is full, because the server may be blocked sending them.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import mmap
 import os
 import select
 import signal
 import socket
-import threading
-from collections.abc import Iterable
+from collections.abc import Iterator, Sequence
 
+from mig import binaries, installation, paths
 from mig.homefs import protocol as p
 from mig.kernel import libc
-from mig.kernel.ready import readable
+from mig.kernel.fullio import write_all
 
+NAME = "mig-homefs-pump"
 _GONE = (errno.ENODEV, errno.ECONNABORTED)
 """Errors of /dev/fuse that mean the file system was unmounted or aborted."""
 _UNWANTED = (errno.ENOENT, errno.EINVAL)
 """Harmless errors of writing to /dev/fuse: the request was interrupted, or the node is not cached."""
-_LOOK_S = 4.0
-_GRACE_S = 1.0
-"""Seconds allowed for the guest to receive its own SIGKILL after the pump's parent was killed."""
 
 
 class _Ended(Exception):
     """The mount or the connection is gone."""
 
 
-class Generations:
-    """Shared memory, open as ``fd``, in which the notification pump counts each node's invalidations for the relay's cache."""
-
-    def __init__(self) -> None:
-        self.fd = os.memfd_create("mig-generations")
-        try:
-            os.ftruncate(self.fd, size := p.U64.size + p.GENERATIONS * p.U32.size)
-            self._memory = mmap.mmap(self.fd, size)
-        except OSError:
-            os.close(self.fd)
-            raise
-        self._memory[: p.U64.size] = os.urandom(p.U64.size)  # identifies the mount
-
-    def increment(self, node: int) -> None:
-        """Make the relay's cached replies for ``node`` invalid."""
-        with memoryview(self._memory)[p.U64.size :].cast("I") as counters:  # struct.pack_into would store a zero first
-            counters[node % p.GENERATIONS] = (counters[node % p.GENERATIONS] + 1) & 0xFFFFFFFF
-
-    def close(self) -> None:
-        """Release this process's mapping and descriptor."""
-        self._memory.close()
-        os.close(self.fd)
+@contextlib.contextmanager
+def generations() -> Iterator[int]:
+    """Yield a descriptor of new shared memory, in which the notification pump counts each node's invalidations for the relay's cache."""
+    fd = os.memfd_create("mig-generations")
+    try:
+        write_all(fd, os.urandom(p.U64.size))  # identifies the mount
+        os.ftruncate(fd, p.U64.size + p.GENERATIONS * p.U32.size)
+        yield fd
+    finally:
+        os.close(fd)
 
 
-def spawn(
-    fuse: int, sock: socket.socket, down: int, *, notified: tuple[str, Generations] | None = None, held: int = -1,
-    clones: Iterable[int] = (),
-) -> int:  # fmt: skip
-    """Fork a pump between the device ``fuse`` and ``sock``, and return its PID.
+def spawn_notified(mountpoint: str, devices: Sequence[int], sock: socket.socket, down: int, held: int, generations: int) -> int:
+    """Start the pump that forwards notifications from ``sock`` to the first of ``devices``, and return its PID. Raises ``OSError``.
+
+    It aborts the mount and exits when the connection, the mount or this process ends, or when the eventfd ``down`` is signalled, which it
+    does itself too. Once the eventfd ``held`` is signalled, it waits for our death first. All ``devices`` stay open in it, under the same
+    numbers.
+    """
+    if problem := binaries.problem(NAME):
+        raise OSError(f"{problem}: {installation.remedy('helpers')}")
+    owner = os.pidfd_open(os.getpid())
+    try:
+        fds = [devices[0], sock.fileno(), down, held, owner, generations, *devices[1:]]
+        inherit = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in fds]
+        argv, fatal = [NAME, mountpoint, *map(str, fds)], (signal.SIGTERM, signal.SIGHUP)
+        return os.posix_spawn(paths.libexec() / NAME, argv, {}, file_actions=inherit, setsigmask=(), setsigdef=fatal)
+    finally:
+        os.close(owner)
+
+
+def spawn(fuse: int, sock: socket.socket, down: int) -> int:
+    """Fork a pump for requests between the device ``fuse`` and the unencrypted connection ``sock``, and return its PID.
 
     The pump exits when the connection, the mount or its parent ends, or when the eventfd ``down`` is signalled; it then signals ``down``
-    itself.  With ``notified`` it forwards the notifications of that mount point and aborts the mount on exit; once the eventfd ``held``
-    is signalled, it does so only after its parent has died.  ``clones`` of the device stay open in the pump for the parent to take.
+    itself.
     """
     parent = os.getpid()
     pid = os.fork()
@@ -72,15 +73,10 @@ def spawn(
         return pid
     status = 1
     try:
-        if notified:
-            up = os.pidfd_open(parent)
-            _become_plain(fuse, sock.fileno(), down, up, held, *clones)
-            _carry_notifications(fuse, sock, down, _Parent(parent, up), held, *notified)
-        else:
-            libc.pdeathsig()
-            if os.getppid() == parent:
-                _become_plain(fuse, sock.fileno(), down)
-                _carry(fuse, sock, down)
+        libc.pdeathsig()
+        if os.getppid() == parent:
+            _become_plain(fuse, sock.fileno(), down)
+            _carry(fuse, sock, down)
         status = 0
     except (_Ended, OSError):
         status = 0  # the other side is gone, which is how pumps end
@@ -105,7 +101,7 @@ def _become_plain(*keep: int) -> None:
             os.closerange(low, fd)
         low = fd + 1
     libc.close_range(low)
-    libc.set_name("mig-homefs-pump")
+    libc.set_name(NAME)
 
 
 def _read_request(fuse: int, buffer: memoryview) -> int:
@@ -212,50 +208,6 @@ def _send(sock: socket.socket, data: memoryview) -> memoryview:
         return data
 
 
-class _Parent:
-    """The pump's parent, which owns the mount.
-
-    If it is killed while a thread waits for an unresponsive home, it cannot exit until the mount is aborted, and its pidfd does not
-    become readable.
-    """
-
-    def __init__(self, pid: int, end: int) -> None:
-        self.end = end
-        self._stat = f"/proc/{pid}/stat"
-
-    def is_over(self, seconds: float) -> bool:
-        """Wait up to ``seconds`` for the parent to exit, and return whether it is dead."""
-        return bool(readable(self.end, seconds=seconds)) or self._is_dead()
-
-    def _is_dead(self) -> bool:
-        try:
-            with open(self._stat, "rb") as f:
-                return f.read().rpartition(b")")[2].split()[0] in (b"Z", b"X")
-        except (FileNotFoundError, ProcessLookupError):
-            return True
-
-
-def _carry_notifications(
-    fuse: int, sock: socket.socket, down: int, parent: _Parent, held: int, where: str, generations: Generations
-) -> None:
-    """Forward notifications in a thread, and abort the mount when it is down or the parent has died.
-
-    That thread can hang: to invalidate a page, the kernel waits for a pending read of it.  Once the other pumps are gone, only the abort
-    ends that wait, because this descriptor keeps the FUSE connection alive.
-    """
-    threading.Thread(target=_notify, args=(fuse, sock, down, generations), daemon=True).start()
-    poll = select.poll()
-    poll.register(down, select.POLLIN)
-    poll.register(parent.end, select.POLLIN)
-    while not poll.poll(_LOOK_S * 1000) and not parent.is_over(0):
-        pass
-    if readable(held, seconds=0):
-        while not parent.is_over(_LOOK_S):
-            pass
-        readable(parent.end, seconds=_GRACE_S)
-    abort(where)
-
-
 def abort(where: str) -> None:
     """Abort the mount at ``where``, which fails all pending and future accesses."""
     try:
@@ -263,24 +215,3 @@ def abort(where: str) -> None:
     except OSError as e:
         if e.errno not in (errno.EBUSY, errno.EINVAL, errno.ENOENT):  # it stays where it is used; not mounted any more
             raise
-
-
-def _notify(fuse: int, sock: socket.socket, down: int, generations: Generations) -> None:
-    """Write notifications to the kernel, and acknowledge each barrier once those before it are processed.
-
-    Notifications need their own connection: to invalidate an entry the kernel takes the directory's lock, whose holder may be waiting
-    for a reply queued behind the notification.
-    """
-    answers = _Answers(sock)
-    try:
-        while True:
-            for message in answers.take():
-                _, code, unique = p.OUT_HEADER.unpack_from(message)
-                if code == p.NOTIFY_BARRIER and unique == 0:
-                    sock.send(p.BARRIER_ACK)
-                    continue
-                if code == p.NOTIFY_INVAL_INODE:
-                    generations.increment(p.U64.unpack_from(message, p.OUT_HEADER.size)[0])
-                _write_answer(fuse, message)
-    except (_Ended, OSError):
-        os.eventfd_write(down, 1)

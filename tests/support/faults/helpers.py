@@ -77,7 +77,7 @@ def _kind(pid: int) -> str:
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
-    return name if name in ("mig-relay", "mig-guardian", "mig-cell", "mig-foster", "mig-stand-in") else ""
+    return name if name in ("mig-relay", "mig-guardian", "mig-cell", "mig-foster", "mig-stand-in", "mig-homefs-pump") else ""
 
 
 def kill(lab: LabUnderTest, node: str, kind: str) -> None:

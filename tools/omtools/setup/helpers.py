@@ -1,5 +1,4 @@
-"""The C programs: the deputy, static and without libc; mig-cell; mospam, which PAM calls; mosrun; CRIU's shim, preloaded; the relay and
-what moves memory, linked with OpenSSL.
+"""Compiles the C programs and libraries that :mod:`mig.binaries` lists.
 
 ``python -m omtools.setup.helpers DIRECTORY`` compiles them into a directory, for who builds a package.
 """
@@ -24,6 +23,7 @@ _FLAGS: dict[str, tuple[str, ...]] = {
     "deputy-reverse": _NO_LIBC,
     "deputy-spawn": _NO_LIBC,
     "mig-cell": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
+    "mig-homefs-pump": ("-O2", "-Wall", "-Wextra", "-pthread", "-static", "-s"),
     "mospam": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "mosrun": ("-O2", "-Wall", "-Wextra", "-static", "-s"),
     "shim.so": ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Wno-builtin-declaration-mismatch"),
