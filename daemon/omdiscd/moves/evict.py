@@ -13,7 +13,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any
 
 from mig import paths, timeouts
@@ -22,7 +22,7 @@ from mig.economy.policy import order_for_start
 from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
 from mig.kernel import procfs
-from mig.memory.modes import LEAVING
+from mig.memory.modes import LEAVING, WORTH_PRECOPY
 from mig.messages.control import Gone
 from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.model import GuestState, NodeInfo
@@ -54,6 +54,15 @@ ADMINISTRATOR, SHUTDOWN, QUEUE = "administrator", "shutdown", "queue"
 _IN_TRANSITION = ("moving", "in-doubt", "settling", "holding")
 
 Listener = Callable[[Gone], None]
+
+
+def memory_mode(requesters: Collection[str], rss: int) -> str:
+    """Return how the ``rss`` bytes of an evicted guest are transferred. Pre-copy would keep a queue's job waiting for several rounds."""
+    if ADMINISTRATOR in requesters or SHUTDOWN in requesters:
+        return LEAVING
+    if QUEUE in requesters:
+        return "post-copy" if rss >= WORTH_PRECOPY else LEAVING  # either way the job waits until all memory has left
+    return "auto"
 
 
 class Evictor:
@@ -132,7 +141,7 @@ class Evictor:
             self._tasks.cancel()
 
     def _poll(self) -> None:
-        now = time.monotonic()
+        now, is_urgent = time.monotonic(), self.fast or QUEUE in self.wanted
         links = {k.state.host_pid: k for k in self.here() if k.state}
         self.stuck = {p: r for p, r in self.stuck.items() if p in links}
         self._tried = {p: t for p, t in self._tried.items() if p in links}
@@ -144,7 +153,7 @@ class Evictor:
             if not self.wanted:
                 if k.state.state == "frozen":
                     self._begin(pid, self._resume(k))
-            elif len(self._busy) < (AT_ONCE_FAST if self.fast else AT_ONCE) and now - self._tried.get(pid, -RETRY_S) >= RETRY_S:
+            elif len(self._busy) < (AT_ONCE_FAST if is_urgent else AT_ONCE) and now - self._tried.get(pid, -RETRY_S) >= RETRY_S:
                 self._tried[pid] = now
                 self._begin(pid, self._evict(k, k.state))
 
@@ -167,7 +176,7 @@ class Evictor:
             try:
                 subject = self.mover.subject(state.host_pid)
                 # a lock or a list of nodes keeps it from going just anywhere, never from going home
-                memory = LEAVING if store or self.wanted.keys() & {ADMINISTRATOR, SHUTDOWN, QUEUE} else "auto"
+                memory = LEAVING if store else memory_mode(self.wanted.keys(), state.rss)
                 reason = f"{why}; {'; '.join(failures)}: it is stored" if store else why
                 await self.mover.move(subject, to, reason=reason, auto=to.name != state.home, memory=memory, store=store)
             except BadInput as e:

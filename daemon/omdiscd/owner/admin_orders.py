@@ -21,7 +21,8 @@ from omdiscd.owner.blocks import Blocks
 
 Item = Callable[..., Awaitable[None]]
 
-_POLL_S = 0.2
+_POLL_S = 0.02
+"""Seconds between checks whether the last guest's keeper has gone. A queue's job may be waiting for that."""
 _HERE = "its administrator"
 
 
@@ -115,9 +116,9 @@ class AdminOrders:
             await item(left=self.evictor.running())
             while (
                 not news.empty()
-                or self._coming()
                 or self.evictor.busy
                 or any(k.state and k.state.host_pid not in frozen for k in self.evictor.here())
+                or self._coming()
             ):
                 try:
                     report = await asyncio.wait_for(news.get(), _POLL_S)
