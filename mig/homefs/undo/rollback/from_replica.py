@@ -114,7 +114,8 @@ def _accept_remote_files(directory: str, history: History, last_beat: int, settl
     for key, ctime in accepted.items() if not conflicts else ():
         generation, slot = slots[key]
         seen = history.left[key]._replace(busy=0, done=ctime)
-        for file, data in (("seen", r.SLOT.pack(*seen[:7])), ("sums", r.CONTENTS.pack(*r.Contents()))):
+        unshared = r.SLOT.pack(*seen[:7]) + bytes([seen.unchanged, 0])  # a second repair would ask for its checksum
+        for file, data in (("seen", unshared), ("sums", r.CONTENTS.pack(*r.Contents()))):
             with open(f"{directory_of(directory, generation)}/{file}", "r+b", buffering=0) as f:
                 pwrite_all(f.fileno(), data, slot * r.SLOT_SIZE)
     return conflicts

@@ -269,7 +269,7 @@ class _GenerationCopy:
         size = self.generation.slots * r.SLOT_SIZE
         slots = {name: pread_all(self._from[name], size - r.SLOT_SIZE, r.SLOT_SIZE) for name in self._slots}
         self.catch_up()
-        for name, new in slots.items():
+        for name, new in reversed(slots.items()):  # a slot of "seen" without its checksum would count as a conflict
             if new != (old := self._slots[name]):
                 for at in range(0, len(new), _PAGE):
                     if (page := new[at : at + _PAGE]) != old[at : at + _PAGE]:
