@@ -2,23 +2,42 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.lab.helpers import COUNT, GUESTS, PYTHON, migrate, numbers, where
-from tests.support.lab.slurm import Slurm, documented
+from tests.support.lab.shared_directory import SHARED, periodic
+from tests.support.lab.slurm import CONFINING, PLAIN, Slurm, documented, own_cgroups
 
 
 @pytest.fixture
-def slurm(own_lab: Any, tmp_path: Path) -> Slurm:
-    return Slurm(own_lab("--set", "auto=none"), tmp_path / "shared", documented("PreemptType="))
+def slurm(request: pytest.FixtureRequest, own_lab: Any, tmp_path: Path) -> Iterator[Slurm]:
+    lab, plugins = own_lab("--set", "auto=none"), getattr(request, "param", PLAIN)
+    with own_cgroups(lab) if plugins == CONFINING else contextlib.nullcontext():
+        yield Slurm(lab, tmp_path / "shared", plugins + documented("PreemptType="))
+
+
+both_trackers = pytest.mark.parametrize("slurm", [PLAIN, CONFINING], ids=["linuxproc", "cgroup"], indirect=True)
+with_cgroups = pytest.mark.parametrize("slurm", [CONFINING], ids=["cgroup"], indirect=True)
 
 
 def why_not(lab: Any, node: str) -> str:
     return str(lab.ask(node, "pool")["pool"]["why_not"])
+
+
+def test_a_guest_leaves_before_a_job_starts(slurm: Slurm) -> None:
+    lab = slurm.lab
+    guest = lab.spawn("n1", "exec sleep 1000")
+    lab.wait_for(lambda: lab.path("n1", f"/proc/{guest}/comm").read_text() == "sleep\n", "the guest's program")
+    migrate(lab, guest, "n2")
+    said = lab.run("n1", "srun -w n2 mosctl pool", 1000, cwd=SHARED, check=True).stdout
+    assert "reserved for slurm" in said and "0 guests run here" in said
+    lab.wait_for(lambda: where(lab, guest) in ("n1", "n3") and not why_not(lab, "n2"), "the guest runs elsewhere, and n2 is open again")
 
 
 @pytest.mark.thorough
@@ -61,6 +80,11 @@ def finish_elsewhere(slurm: Slurm, job: int, first: str) -> None:
     lab.wait_for(lambda: (slurm.shared / f"saved-{job}/checkpoint").exists() and slurm.field(job, "JobState") == "PENDING", "the requeue")
     assert not lab.ask(first, "checkpoints")["checkpoints"]
     lab.kill(first)
+    finish_requeued(slurm, job, first)
+
+
+def finish_requeued(slurm: Slurm, job: int, first: str) -> None:
+    lab = slurm.lab
     slurm.admin(f"scontrol update job={job} StartTime=now; scontrol update partition=low State=UP")
     lab.wait_for(lambda: "resumed from" in slurm.text(f"slurm-{job}.out") or slurm.field(job, "JobState") == "FAILED", "the resume")
     assert slurm.field(job, "JobState") == "RUNNING", slurm.text(f"slurm-{job}.out")
@@ -84,6 +108,7 @@ def test_a_job_outlives_its_time_limit_and_its_node(slurm: Slurm) -> None:
 
 
 @pytest.mark.long
+@both_trackers
 def test_a_preempted_job_continues_on_another_node(slurm: Slurm) -> None:
     job = submit_resumable(slurm, "-c", "2")
     first = slurm.field(job, "BatchHost")
@@ -94,6 +119,19 @@ def test_a_preempted_job_continues_on_another_node(slurm: Slurm) -> None:
     finish_elsewhere(slurm, job, first)
 
 
+@pytest.mark.thorough
+def test_a_job_outlives_a_crash_of_its_node(slurm: Slurm) -> None:
+    job = submit_resumable(slurm)
+    first = slurm.field(job, "BatchHost")
+    slurm.lab.wait_for(lambda: periodic(slurm.shared / f"saved-{job}") > 1, "its second checkpoint in the shared directory")
+    wait_for_progress(slurm)
+    slurm.lab.kill(first)
+    slurm.admin(f"scontrol update node={first} State=DOWN Reason=test")  # as Slurm does by itself after SlurmdTimeout
+    slurm.wait_for(job, "PENDING")
+    finish_requeued(slurm, job, first)
+
+
+LIMIT_MIB = 100
 TREE = """trap 'wait; exit 1' TERM
 sh -c 'trap "echo terminated >child; exit" TERM; echo $$ >child-pid; while :; do echo step >>log; sleep 0.05; done' 2>/dev/null &
 echo $$ >root-pid
@@ -102,7 +140,7 @@ until [ -e stop ]; do sleep 0.05; done; kill $!; exit 37"""
 
 def submit_and_move(slurm: Slurm) -> int:
     """Start a script with a child on n2, and move both to n1, which is not a node of Slurm."""
-    job = slurm.submit(TREE, "-w", "n2")
+    job = slurm.submit(TREE, "-w", "n2", f"--mem={LIMIT_MIB}")
     wait_for_progress(slurm)
     migrate(slurm.lab, int(slurm.lab.wait_for(lambda: slurm.text("root-pid"))), "n1", node="n2")
     return job
@@ -114,11 +152,18 @@ def states(slurm: Slurm) -> list[str]:
     return [state for state, command in rows if "slurm_script" in command or "child-pid" in command]
 
 
+def is_suspended(slurm: Slurm) -> bool:
+    """Return whether the job's shells on n1 are stopped, or frozen as their deputies are with proctrack/cgroup."""
+    is_frozen = "frozen 1" in slurm.admin("cat $(findmnt -rno TARGET -t cgroup2)/mig-cell-*/guest/cgroup.events")
+    return bool(now := states(slurm)) and (is_frozen or set(now) <= {"T", "D"})
+
+
 @pytest.mark.long
+@both_trackers
 def test_suspend_resume_and_the_exit_status_reach_a_moved_job(slurm: Slurm) -> None:
     job = submit_and_move(slurm)
     slurm.admin(f"scontrol suspend {job}")
-    slurm.lab.wait_for(lambda: (now := states(slurm)) and set(now) <= {"T", "D"}, "all its processes are stopped")
+    slurm.lab.wait_for(lambda: is_suspended(slurm), "all its processes are stopped or frozen")
     slurm.admin(f"scontrol resume {job}")
     wait_for_progress(slurm)
     (slurm.shared / "stop").touch()
@@ -128,9 +173,57 @@ def test_suspend_resume_and_the_exit_status_reach_a_moved_job(slurm: Slurm) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize(("command", "state"), [("scancel {}", "CANCELLED"), ("scontrol update job={} EndTime=now+5", "TIMEOUT")])
+@both_trackers
 def test_cancel_and_time_limit_reach_every_process_of_a_moved_job(slurm: Slurm, command: str, state: str) -> None:
     job = submit_and_move(slurm)
     slurm.admin(command.format(job))
     slurm.lab.wait_for(lambda: slurm.text("child") == "terminated\n", "the child's SIGTERM")
     slurm.wait_for(job, state)
+    slurm.lab.wait_for(lambda: not states(slurm), "nothing is left on the host")
+
+
+GREEDY = f"""echo $$ >root-pid
+until [ -e grow ]; do echo step >>log; sleep 0.05; done
+{PYTHON} -c 'memory = b"x" * ({2 * LIMIT_MIB} << 20)'
+echo $? >status"""
+
+
+@pytest.mark.long
+@with_cgroups
+@pytest.mark.parametrize("route", [["n1"], ["n1", "home"], ["n1", "n3"]], ids="-".join)
+def test_a_move_does_not_lift_the_memory_limit(slurm: Slurm, route: list[str]) -> None:
+    slurm.submit(GREEDY, "-w", "n2", f"--mem={LIMIT_MIB}")
+    wait_for_progress(slurm)
+    for to in route:
+        migrate(slurm.lab, int(slurm.text("root-pid")), to, node="n2")
+    (slurm.shared / "grow").touch()
+    assert slurm.lab.wait_for(lambda: slurm.text("status"), "the end of its child") == "137\n"
+
+
+@pytest.mark.long
+@with_cgroups
+def test_a_job_keeps_its_memory_limit_after_a_crash(slurm: Slurm) -> None:
+    (slurm.shared / "greedy").write_text(GREEDY)
+    job = slurm.submit("exec mosbatch run -A 5s saved sh greedy", "--requeue", "--open-mode=append", f"--mem={LIMIT_MIB}")
+    slurm.lab.wait_for(lambda: periodic(slurm.shared / "saved"), "its checkpoint in the shared directory")
+    slurm.lab.kill(first := slurm.field(job, "BatchHost"))
+    slurm.admin(f"scontrol update node={first} State=DOWN Reason=test")
+    slurm.wait_for(job, "PENDING")
+    slurm.admin(f"scontrol update job={job} StartTime=now")
+    slurm.lab.wait_for(lambda: "resumed from" in slurm.text(f"slurm-{job}.out"), "the resume")
+    (slurm.shared / "grow").touch()
+    assert slurm.lab.wait_for(lambda: slurm.text("status"), "the end of its child") == "137\n"
+
+
+@pytest.mark.long
+@with_cgroups
+def test_a_daemon_on_a_host_ends_with_its_job(slurm: Slurm) -> None:
+    """It has left its session, outlives the root of its guest, and ignores SIGTERM."""
+    daemon = "trap '' TERM; while :; do echo step >>log; sleep 0.05; done; : child-pid"
+    (slurm.shared / "daemon").write_text(f'setsid sh -c "{daemon}" &')
+    job = slurm.submit("mosrun -N n1 sh daemon; until [ -e stop ]; do sleep 0.05; done", "-w", "n2")
+    wait_for_progress(slurm)
+    assert states(slurm)
+    (slurm.shared / "stop").touch()
+    slurm.wait_for(job, "COMPLETED")
     slurm.lab.wait_for(lambda: not states(slurm), "nothing is left on the host")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from mig.checkpoints.export import sealed
 from mig.trust import keys
 from tests.support.lab.helpers import GUESTS, PYTHON, migrate, numbers
-from tests.support.lab.shared_directory import SHARED, share
+from tests.support.lab.shared_directory import SHARED, periodic, share
 
 TALLY = f"{PYTHON} {GUESTS}/tally.py log stop"
 
@@ -43,7 +44,7 @@ class Job:
         """Resume it on ``node``, and check that its results are those of one uninterrupted run."""
         resumed = self.lab.spawn(node, f"mosctl resume {options} saved; echo status $?", 1000, cwd=SHARED)
         self.lab.wait_for(lambda: "goes on" in (said := self.lab.output(node, resumed)) or "status" in said, "the resume")
-        assert "status" not in self.lab.output(node, resumed)
+        assert "status" not in self.lab.output(node, resumed), self.lab.output(node, resumed)
         self.wait_for_progress()
         (self.shared / "stop").touch()
         self.lab.wait_for(lambda: not self.lab.alive(node, resumed), "the job's exit")
@@ -76,6 +77,7 @@ def test_only_an_intact_checkpoint_resumes_and_only_for_its_owner(start: Callabl
     for wrong, said in [
         (intact[:middle] + bytes([intact[middle] ^ 1]) + intact[middle + 1 :], "damaged or modified"),
         (intact[:-21], "truncated"),
+        (intact + b"more", "damaged or modified"),
         (intact[:16] + b"00000000" + intact[24:], "lacks the cluster key"),
         (b"#!/bin/sh\n" * 10, "not an exported checkpoint"),
     ]:
@@ -206,3 +208,71 @@ def test_it_resumes_with_other_inodes_and_a_pid_that_is_taken(start: Callable[..
     job.lab.run("n2", leave_session, check=True)  # no process has the job's PID, but a session has it as its ID
     job.finish("n2")
     assert job.lab.path("n2", "/tmp/scratch").read_text() == "kept\n"
+
+
+BATCH = f"mosbatch run -A 5s --output out saved {TALLY}"
+
+
+def wait_for_export(job: Job, after: int) -> None:
+    job.lab.wait_for(lambda: periodic(job.file.parent) > after, "a periodic checkpoint in the directory")
+    job.wait_for_progress()
+
+
+@pytest.mark.long
+def test_a_batch_job_outlives_three_crashes(start: Callable[..., Job]) -> None:
+    """The second follows its resume at once, and the third a checkpoint of the resumed job."""
+    job = start(f"exec {BATCH}")
+    lab = job.lab
+    wait_for_export(job, 1)
+    lab.kill("n1")
+    for is_last in (False, True):
+        run = lab.spawn("n2", f"exec {BATCH}", 1000, cwd=SHARED)
+        lab.wait_for(lambda run=run: "resumed from" in lab.output("n2", run) or not lab.alive("n2", run), "the resume")
+        assert "were rolled back" in lab.output("n2", run) and lab.alive("n2", run), lab.output("n2", run)
+        job.wait_for_progress()
+        if is_last:
+            wait_for_export(job, 0)
+        lab.kill("n2")
+        lab.start("n2")
+        share(lab, job.shared, "n2")
+    job.finish("n2")
+    assert not list(job.file.parent.glob("*run-*"))
+
+
+@pytest.mark.long
+def test_a_batch_job_that_crashes_before_its_first_export_starts_with_its_old_files(start: Callable[..., Job]) -> None:
+    job = start(f"exec prlimit --fsize=100000:unlimited {BATCH}")  # too little for a checkpoint
+    job.lab.kill("n1")
+    assert not periodic(job.file.parent)
+    run = job.lab.spawn("n2", f"{BATCH}; echo status $?", 1000, cwd=SHARED)
+    job.lab.wait_for(lambda: "its changes to files were undone" in job.lab.output("n2", run), "the rollback")
+    job.wait_for_progress()
+    (job.shared / "stop").touch()
+    job.lab.wait_for(lambda: "status 37" in job.lab.output("n2", run), "the job's exit")
+    assert job.text("out") == job.text("log") + "done\n" and numbers(job.text("log"))
+
+
+@pytest.mark.long
+def test_a_crashed_batch_job_does_not_destroy_a_later_change(start: Callable[..., Job]) -> None:
+    job = start(f"exec {BATCH}")
+    wait_for_export(job, 0)
+    job.lab.kill("n1")
+    (job.shared / "edited").write_text("edited by hand\n")
+    os.chown(job.shared / "edited", 1000, 1000)
+    (job.shared / "edited").rename(job.shared / "log")
+    job.refuses(3, f"{SHARED}/log: somebody else has put something in its place", BATCH)
+    (run,) = job.file.parent.glob("run-*")
+    run.chmod(0o777)
+    job.refuses(3, "others may write to it", BATCH)
+
+
+@pytest.mark.long
+def test_a_resumed_job_has_the_cpus_and_limits_of_its_new_allocation(start: Callable[..., Job]) -> None:
+    first, *_, last = sorted(os.sched_getaffinity(0))
+    job = start(f"exec taskset -c {first} mosrun -q -h -A 1h {TALLY} >out")
+    job.export()
+    job.lab.spawn("n2", f"exec taskset -c {last} prlimit --nofile=100:200 mosctl resume saved", 1000, cwd=SHARED)
+    job.wait_for_progress()
+    script = "for p in $(pgrep -f '[t]ally.py'); do grep -h -e Cpus_allowed_list -e 'open files' /proc/$p/status /proc/$p/limits; done"
+    rows = [line.split() for line in job.run("n2", script, 0, check=True).stdout.splitlines()]
+    assert {row[-1] for row in rows if "Max" not in row} == {str(last)} and {row[-2] for row in rows if "Max" in row} == {"200"}
