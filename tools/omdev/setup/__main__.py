@@ -7,7 +7,7 @@ import sys
 from omtools.setup import cockpit, criu, debian, helpers, starter
 from omtools.setup.base import reported
 
-from omdev.setup import emulator, packages, python_env, unpacked
+from omdev.setup import condor, emulator, packages, python_env, unpacked
 from omdev.setup.clone import PLACE
 
 
@@ -22,6 +22,8 @@ def bring(more: list[str]) -> None:
     unpacked.fetch(more)
     if "thorough" in more:
         cockpit.fetch(PLACE.libexec)
+    if "soak" in more:
+        condor.fetch()
     if "machines" in more:
         emulator.fetch()
 

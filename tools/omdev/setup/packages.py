@@ -41,6 +41,7 @@ GROUPS: dict[str, Signs] = {
         "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
         "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",
         "sshfs": "sshfs", "g++": "g++", "python3-numpy": "",  # the benchmark's quick round
+        "sudo": "sudo", "patchelf": "patchelf",  # HTCondor's hooks, and omdev.setup.condor
     },
 }  # fmt: skip
 
