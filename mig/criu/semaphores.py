@@ -14,7 +14,7 @@ from mig.model import External, twin_key
 
 IN_IMAGES = "/dev/shm//semaphore/"
 """The prefix of a semaphore's name in the images, before its number. No path from the kernel has a double slash."""
-NOT_SAVED = "it shares semaphores with processes that would not be saved with it: save their common parent instead"
+NOT_SAVED = "it shares semaphores with processes that would not be saved with it: start the whole program with mosrun -A"
 
 
 def external_names(pids: Iterable[int], keys: Sequence[str]) -> dict[str, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Collection, Iterator
 
@@ -25,6 +26,7 @@ class OutsideHolders:
         self._by_file: dict[str, list[tuple[int, OpenFile]]] = {}  # targets of which holders of the same description count
         self._ptys: dict[str, int] = {}  # slaves of the tree's masters: name -> their file system
         self._memory: set[FileKey] = set()  # files of which any mapping counts
+        self._read_only: set[FileKey] = set()  # named files in /dev/shm of which only writable mappings count, such as joblib's arrays
         self._unlinked: dict[str, set[FileKey]] = {}  # by target: files that would be copied, of which any descriptor counts too
         for m in members:
             self._want_memory(m)
@@ -34,7 +36,7 @@ class OutsideHolders:
                 self._want_files(m)
         if self._by_name or self._by_file or self._unlinked:
             self._scan_descriptors()
-        if self._memory:
+        if self._memory or self._read_only:
             self._scan_maps()
 
     def _want_files(self, m: Member) -> None:
@@ -57,7 +59,9 @@ class OutsideHolders:
 
     def _want_memory(self, m: Member) -> None:
         for v in m.mappings:
-            if v.shared and v.ino and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/"))):
+            if v.shared and not v.writable and v.path.startswith("/dev/shm/") and not v.path.endswith(" (deleted)"):
+                self._read_only.add((v.dev, v.ino))
+            elif v.shared and v.ino and (v.writable or v.path.startswith(("/dev/zero", "/memfd:", "/dev/shm/"))):
                 self._memory.add((v.dev, v.ino))
                 if v.path.endswith(" (deleted)"):
                     self._unlinked.setdefault(v.path, set()).add((v.dev, v.ino))
@@ -132,8 +136,9 @@ class OutsideHolders:
             try:
                 with open(f"/proc/{pid}/maps", "rb") as f:
                     text = f.read()
-                for device, ino in self._memory:
-                    if b"%02x:%02x %d " % (*device, ino) in text:
+                for device, ino in self._memory | self._read_only:
+                    name = b"%02x:%02x %d " % (*device, ino)
+                    if name in text and ((device, ino) in self._memory or re.search(rb"w.s \S+ " + name, text)):
                         self.mapped.setdefault((device, ino), []).append(Holder(pid, procfs.comm(pid)))
             except OSError:
                 continue  # it ended, or is not ours to look at

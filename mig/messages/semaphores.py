@@ -45,8 +45,8 @@ class Futex(Mapped):
 class Exchanged(Message, op="exchanged", by="the agent"):
     """The result of the access, and how the guest's input pipes have changed up to a moment after it."""
 
-    old: int = 0
-    """The word's value before the access."""
+    old: int | None = None
+    """The word's value before the access; missing if the access was not applied, because earlier output still waits for its reader."""
     replaced: list[int] = field(default_factory=list)
     """The pipes whose mirrored data another process has read."""
     appended: dict[int, bytes] = field(default_factory=dict)

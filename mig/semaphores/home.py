@@ -22,6 +22,8 @@ from mig.messages.semaphores import ADD, COMPARE_AND_SWAP, LOAD, SIZE, SWAP, Acc
 _NR_FUTEX, _FUTEX_WAIT, _FUTEX_WAKE = 202, 0, 1
 _WAIT_SLICE = struct.pack("qq", 1, 0)
 """The timeout of one futex wait, after which its thread checks whether it is still wanted."""
+_FLUSH_S = 0.25, 2.0
+"""The first and the longest time, in seconds, that an access waits for the guest's output. A terminal needs a round trip."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 Send = Callable[[Message], None]
@@ -96,6 +98,7 @@ class HomeSemaphores:
         self._semaphores: list[Semaphore] = []
         self._keeper: object = None  # the one that the mirrors and the waiting threads serve
         self._waits: set[Futex] = set()
+        self._flush_s = _FLUSH_S[0]
 
     def open(self, pids: Iterable[int], keys: Sequence[str]) -> None:
         """Open the semaphores with these keys through the mappings of ``pids``, and close those of an earlier attempt.
@@ -139,16 +142,25 @@ class HomeSemaphores:
             self._get(futex.semaphore).wake(futex)
         for futex in m.waits:
             self._begin_wait(futex, send)
-        old = 0
-        if m.access is not None:
-            if m.access.kind != LOAD:
-                await self._pipes.synced()
+        old = None
+        if m.access is not None and (m.access.kind == LOAD or await self._flush()):
             old = self._get(m.access.semaphore).apply(m.access)
         updates = {i: p.refresh(eager=m.consumed[i] > 0) for i, p in mirrors.items() if not p.closed}
         return Exchanged(
             old=old, appended={i: u.data for i, u in updates.items() if u.data}, replaced=[i for i, u in updates.items() if u.replace],
             ended=[i for i, u in updates.items() if u.eof],
         )  # fmt: skip
+
+    async def _flush(self) -> bool:
+        """Wait until the guest's output is in home's pipes. Return False after a while, so that the guest can get signals and move."""
+        try:
+            async with asyncio.timeout(self._flush_s):
+                await self._pipes.synced()
+        except TimeoutError:
+            self._flush_s = min(2 * self._flush_s, _FLUSH_S[1])
+            return False
+        self._flush_s = _FLUSH_S[0]
+        return True
 
     def _get(self, number: int) -> Semaphore:
         if not 0 <= number < len(self._semaphores):

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from mig import timeouts
+from mig.deputy import short_writes
 from mig.kernel import procfs
 from mig.kernel import ptrace as pt
 from mig.kernel.cgroup import POLL
@@ -37,6 +38,7 @@ _BUS_ADRERR = 2
 _NR_SIGRETURN, _NR_FUTEX = 15, 202
 _FUTEX_WAITS, _FUTEX_WAKES, _FUTEX_PRIVATE, _FUTEX_COMMAND = (0, 9), (1, 10), 0x80, 0x7F
 _ERESTARTSYS, _ERESTARTNOHAND, _ERESTART_RESTARTBLOCK = -512 & pt.U64, -514 & pt.U64, -516 & pt.U64
+_IGNORED_BY_DEFAULT = sum(1 << sig - 1 for sig in (signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH))
 _U32 = 0xFFFFFFFF
 _CALLS_AFTER_ATTACH = 32
 """System calls that are traced after attaching, because the thread may be in a signal handler that has interrupted a semaphore call."""
@@ -161,18 +163,22 @@ class Tracer:
         """Whether a thread waits for :meth:`begin_access`."""
         return bool(self._queue)
 
-    def begin_access(self) -> tuple[Access, Callable[[int], None]]:
-        """Return the oldest waiting access, and a function that resumes its thread with the word's previous value."""
+    def begin_access(self) -> tuple[Access, Callable[[int | None], None]]:
+        """Return the oldest waiting access, and a function that resumes its thread.
+
+        Its argument is the word's previous value, or None to have the thread take its signals and repeat the instruction.
+        """
         tid = self._in_flight = next(iter(self._queue))
         (instruction, access), t = self._queue.pop(tid), self._threads[tid]
 
-        def complete(old: int) -> None:
+        def complete(old: int | None) -> None:
             self._in_flight = 0
             with contextlib.suppress(ProcessLookupError):  # killed meanwhile
-                regs = t.tracee.getregs()
-                for name, value in instruction.complete(_by_name(regs), old).items():
-                    setattr(regs, name, value)
-                t.tracee.setregs(regs)
+                if old is not None:
+                    regs = t.tracee.getregs()
+                    for name, value in instruction.complete(_by_name(regs), old).items():
+                        setattr(regs, name, value)
+                    t.tracee.setregs(regs)
                 self._resume(t)
 
         return access, complete
@@ -196,8 +202,9 @@ class Tracer:
                 self._check(tid)
             except ProcessLookupError:
                 pass  # killed in its stop; its exit is reported next
-            except OSError as e:
+            except Exception as e:  # otherwise the thread would stay stopped forever
                 self._on_error(e)
+                return
             if len(self._threads) != known:  # a new thread may have stopped already, and a leader is reported after its last thread
                 todo = list(self._threads)
 
@@ -227,9 +234,29 @@ class Tracer:
             self._on_syscall(t)
             self._resume(t)
         elif sig != signal.SIGBUS or not self._on_fault(t):
-            if t.calls and procfs.status(tid).sig_caught >> (sig - 1) & 1:
-                t.handlers += 1
+            self._on_signal(t, sig)
+
+    def _on_signal(self, t: _Thread, sig: int) -> None:
+        status = procfs.status(t.tracee.tid)
+        if t.calls and status.sig_caught >> (sig - 1) & 1:
+            t.handlers += 1
+        # Without a tracer the kernel would have discarded an ignored signal, instead of waking the thread for it.
+        if _ignored(status) >> (sig - 1) & 1 and not self._is_detaching and (write := short_writes.ended_early(t.tracee)) is not None:
+            t.held = 0
+            self._finish_write(t, write)
+        else:
             self._resume(t, sig)
+
+    def _finish_write(self, t: _Thread, write: short_writes.Transfer) -> None:
+        """Complete a write that was cut short, unless another signal would do that too. After a detach, the freeze completes it."""
+        if self._threads.get(t.tracee.tid) is t:
+            with contextlib.suppress(ProcessLookupError):
+                write.advance()
+                status = procfs.status(t.tracee.tid)
+                if write.left and not (status.sig_pending | status.shd_pending) & ~status.sig_blocked & ~_ignored(status):
+                    asyncio.get_running_loop().call_later(short_writes.POLL, self._finish_write, t, write)
+                else:
+                    self._resume(t)
 
     def _resume(self, t: _Thread, sig: int = 0) -> None:
         t.held = None
@@ -316,6 +343,11 @@ class Tracer:
             regs.rax = _ERESTARTNOHAND
         t.tracee.setregs(regs)
         t.redirected, t.waits_on, t.is_woken = None, None, False
+
+
+def _ignored(status: procfs.Status) -> int:
+    """Return the mask of the signals that a process ignores."""
+    return status.sig_ignored | _IGNORED_BY_DEFAULT & ~status.sig_caught
 
 
 def _by_name(regs: pt.user_regs_struct) -> dict[str, int]:
