@@ -18,8 +18,8 @@ from tests.guests.objects.catalogue import OBJECTS, Object
 from tests.support.lab import round_trip
 from tests.support.waiting import some
 
-ALONE = "processes.births"
-"""Starts children all the time: a tree with much else in it would never be seen at rest."""
+ALONE = ("processes.births", "ipc.shared_semaphore")
+"""One starts children all the time, so a tree with much else in it would never be seen at rest. The other has its whole tree traced."""
 AT_ONCE = TREES = 3
 
 
@@ -37,16 +37,16 @@ def subjects(objects: list[Object]) -> list[list[Object]]:
     """Those that can move, by subject."""
     return [
         list(group)
-        for _, group in groupby((o for o in objects if not o.refused), lambda o: o.name if o.name == ALONE else o.name.partition(".")[0])
+        for _, group in groupby((o for o in objects if not o.refused), lambda o: o.name if o.name in ALONE else o.name.partition(".")[0])
     ]
 
 
 def trees(objects: list[Object]) -> list[list[Object]]:
     """Those that can move, in a few trees: each tree that moves has some ten helpers."""
-    alone = [o for o in objects if o.name == ALONE]
-    others = [o for o in objects if o.name != ALONE and not o.refused]
+    alone = [[o] for o in objects if o.name in ALONE]
+    others = [o for o in objects if o.name not in ALONE and not o.refused]
     count = min(TREES, 1 + len(others) // 10)
-    return [tree for tree in (alone, *(others[i::count] for i in range(count))) if tree]
+    return [tree for tree in (*alone, *(others[i::count] for i in range(count))) if tree]
 
 
 def all_right(lab: Any, uid: int, work: Callable[[Any, Sequence[Object], int], None], groups: list[list[Object]]) -> None:

@@ -78,10 +78,12 @@ class Terminator:
         await g.until(lambda life: life.root is not Root.EXITING)
         if after_restart:
             self._report.warn(why, unreliable=True)
+        elif g.facts.semaphores:  # the parent of a pool's worker may not notice
+            self._report.warn(f"this worker is lost, and its pool may wait for it forever: {why}", unreliable=True)
         with g.reporting_errors():
             self._supervisor.on_lost()
         await g.event("lost", "lost", reason=f"the guest is lost: {why}", **{"from": g.row.where})
-        self._report.print_warnings(g.name, into_files=False)
+        self._report.print_warnings(g.name, into_files=bool(g.facts.semaphores))
         with g.reporting_errors():
             await self._deputy.kill_members()
         await self._end_deputy(signal.SIGKILL)

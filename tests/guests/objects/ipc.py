@@ -4,6 +4,7 @@ import ctypes
 import mmap
 import os
 import struct
+import threading
 
 from .common import Stops, call, child, moves, refused, same
 
@@ -96,6 +97,35 @@ def named_semaphore() -> Stops:
         call("sem_getvalue", first, ctypes.byref(value))
         same(value.value, 0)
         call("sem_close", again)
+
+
+@moves("POSIX semaphore (sem_open(3)) that a process outside of the tree uses too, as in [process pools](process-pools.md)")
+def shared_semaphore() -> Stops:
+    names = [f"/object-{os.getpid()}-{n}".encode() for n in range(2)]
+    ping, pong = (ctypes.c_void_p(_sem_open(name, os.O_CREAT | os.O_EXCL, 0o600, 0)) for name in names)
+    for name in names:
+        call("sem_unlink", name)
+    alive, held = os.pipe()
+
+    def answer() -> None:
+        while True:
+            call("sem_wait", ping)
+            call("sem_post", pong)
+
+    def leave_tree() -> None:
+        if not os.fork():
+            for fd in (0, 1, 2, held):
+                os.close(fd)
+            threading.Thread(target=answer, daemon=True).start()
+            os.read(alive, 1)
+        os._exit(0)
+
+    os.waitpid(child(leave_tree), 0)
+    os.close(alive)
+    while True:
+        yield
+        call("sem_post", ping)
+        call("sem_wait", pong)
 
 
 @moves("POSIX shared memory with a name (shm_open(3))")
