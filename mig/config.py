@@ -17,12 +17,13 @@ import typing
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from mig import config_limits, config_sources, paths
+from mig import config_limits, config_sources, paths, service_config
 from mig.adaptive.rules import Rejoin
 from mig.config_sources import Source
 from mig.economy import policies
 from mig.errors import BadInput
 from mig.records import record
+from mig.service_config import Service
 
 AUTO = ("mosrun", "all", "none")
 POLICIES = tuple(policies.BUILT_IN)
@@ -223,6 +224,12 @@ class Config:
     # "": nowhere, because it has no login (docs/metrics.md).  Cost: a process of about 25 MB.
     metrics_listen: str = ""
 
+    # -- service addresses ----------------------------------------------------------------------------------------------------------
+
+    # One table `[service.NAME]` for each address at which this node serves together with others, with the keys `address`, `ports`,
+    # `interface` and `vrid` (docs/service-address.md).  Tables of several files add up.  Cost: keepalived and a helper, about 30 MB each.
+    service: tuple[Service, ...] = ()
+
     @classmethod
     def from_map(cls, m: dict[str, Any], *, source: str = "configuration") -> Self:
         """Check types and ranges of a parsed TOML table; raises :class:`BadInput` with every mistake found."""
@@ -283,7 +290,7 @@ class Config:
             out.append(f"patience = {self.patience}: must be 1 or more, or 0 to find it at the start")
         if not -1 <= self.guest_nice <= 19:
             out.append(f"guest_nice = {self.guest_nice}: must be 0..19, or -1 to leave guests alone")
-        return out
+        return [*out, *service_config.mistakes(self.service, self.port)]
 
     def known_nodes(self) -> list[tuple[str, int]]:
         """Return the distinct addresses and ports of ``seeds`` and ``joined``."""
@@ -340,7 +347,8 @@ def load_all(path: Path | None = None) -> Loaded:
     wrong: list[tuple[Source | None, str, str]] = []
     for s in sources:
         good, bad = _checked(s.table)
-        values |= good
+        services = {service.name: service for table in (values, good) for service in table.get("service", ())}
+        values |= good | {"service": tuple(services.values())}
         wrong += [(s, key, text) for key, text in bad.items()]
     loaded = Loaded(Config(**values), sources)
     for text in loaded.config.mistakes():
@@ -412,6 +420,8 @@ def _is_address(text: str) -> bool:
 
 def _convert(value: Any, kind: Any) -> Any:
     origin, args = typing.get_origin(kind), typing.get_args(kind)
+    if args[:1] == (Service,):
+        return service_config.parse(value)
     if origin is Literal:
         if value not in args:
             raise ValueError("must be one of " + ", ".join(map(repr, args)))
@@ -444,6 +454,10 @@ def toml(v: Any) -> str:
     """Format a value as TOML."""
     if isinstance(v, bool):
         return "true" if v else "false"
+    if isinstance(v, tuple) and v and isinstance(v[0], Service):
+        return toml({s.name: s.to_table() for s in v})
+    if isinstance(v, dict):
+        return "{ " + ", ".join(f"{key} = {toml(value)}" for key, value in v.items()) + " }"
     if isinstance(v, tuple):
         return "[" + ", ".join(map(toml, v)) + "]"
     # JSON's strings are TOML's, but for one control character

@@ -103,6 +103,7 @@ class NodeInfo(Mapped):
     steps: bool = False  # it counts incarnations as in mig.pool.incarnations; older versions do not
     everywhere: bool = False  # it listens on all its addresses, and advertises one
     patience: float = 1.0  # its timeout scale factor (mig.timeouts)
+    serves: str = ""  # its part in service addresses (omdiscd.services.plan)
 
 
 @record()

@@ -72,6 +72,7 @@ from omdiscd.requests.pool_processes import PoolProcesses
 from omdiscd.requests.remote_admin import RemoteAdmin
 from omdiscd.requests.settings import SettingsOperations
 from omdiscd.service import notify, ready, reexecuting, reloading, watchdog
+from omdiscd.services.manager import ServiceManager
 
 log = logging.getLogger("omdiscd")
 
@@ -154,7 +155,9 @@ class Daemon:
         processes = PoolProcesses(self.targets, operations.rows)
         self.peers.processes = processes.answer
         self.exporter = ExporterProcess(config, self.spawner.pids)
-        tables |= MetricsReport(counters, self.targets, operations.rows).table()
+        self.services = ServiceManager(self.targets, self.spawner.pids, self.discovery.urgent)
+        self.peers.flows = self.services.flows
+        tables |= self.services.table() | MetricsReport(counters, self.targets, operations.rows, self.services.rows).table()
         self.control = Control(paths.CONTROL, tables | processes.table())
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -204,6 +207,7 @@ class Daemon:
         background = (
             self.balancer.run, self._recover, self.evictor.run, self.stored.run, self.netwatch.run, self.facts.run, self.results.run,
             Verdicts(self.discovery.nodes, self.events).run, self._report_dead_hosts, self.jobs.run, self.exporter.run,
+            self.services.run,
         )  # fmt: skip
         tasks = [asyncio.ensure_future(p) for p in (*(p() for p in parts), *(lasting(p, 1.0) for p in pollers), *map(lasting, background))]
         waiting = asyncio.ensure_future(stop.wait())

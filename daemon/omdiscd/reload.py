@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from mig.config import Config, load
+from mig.config import Config, load, toml
 from mig.errors import MigError
 from mig.trust import keys
 from omdiscd.gossip.seal import Seal
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 LIVE = frozenset({
     "mem_total", "sample_s", "allow_uids", "allow_gids", "allow_root_guests", "allow_from", "remote_orders", "max_guests", "max_memory",
-    "auto", "never", "balance_s", "min_age_s", "rest_s", "transfers", "move_timeout_s", "checkpoint_on", "metrics_listen",
+    "auto", "never", "balance_s", "min_age_s", "rest_s", "transfers", "move_timeout_s", "checkpoint_on", "metrics_listen", "service",
 })  # fmt: skip
 """Configuration keys that take effect without a restart."""
 
@@ -57,7 +57,8 @@ class Reloader:
                 lines.append(f"{name} = {new!r}: when omdiscd is started again (now {old!r})")
             else:
                 object.__setattr__(self.config, name, new)  # Config is frozen for all other code
-                lines.append(f"{name} = {new!r} (was {old!r})")
+                show = toml if name == "service" else repr
+                lines.append(f"{name} = {show(new)} (was {show(old)})")
         lines += self._keys(cluster)
         lines = lines or ["nothing has changed"]
         for line in lines:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TypedDict
 
 from mig.messages.message import Message
+from mig.messages.services import ServiceRow
 from mig.records import record
 
 
@@ -69,6 +70,7 @@ class Metrics(TypedDict):
     stalled: int
     failing_checkpoints: int
     totals: Totals
+    services: list[ServiceRow]
 
 
 class Measured(TypedDict):

@@ -18,7 +18,8 @@ _ANY = 0x1FFE
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
 
-def _dump(link: Netlink, protocol: str, states: int) -> Iterator[bytes]:
+def dump_sockets(link: Netlink, protocol: str, states: int) -> Iterator[bytes]:
+    """Yield the sock_diag message of each socket of ``protocol`` whose state is in the bit mask ``states``."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(FileNotFoundError):  # a kernel without this family, or without sock_diag for the protocol
             yield from (m for _, m in link.dump(_BY_FAMILY, struct.pack("=BBBxI48x", family, _PROTOCOLS[protocol], 0, states)))
@@ -32,7 +33,8 @@ def _inode(m: bytes) -> int:
     return int.from_bytes(m[68:72], "little")
 
 
-def _places(protocol: str, m: bytes) -> Iterator[Bound]:
+def bound_addresses(protocol: str, m: bytes) -> Iterator[Bound]:
+    """Yield the addresses to which the socket of the message ``m`` is bound: two for a dual-stack wildcard."""
     address = socket.inet_ntop(m[0], m[8 : 12 if m[0] == socket.AF_INET else 24]).removeprefix("::ffff:")
     yield protocol, address, _port(m)
     if address == "::" and dict(attributes(m[72:])).get(_V6ONLY) == b"\0":
@@ -49,12 +51,12 @@ class PortUsage:
         self._link, self._ignore = Netlink(SOCK_DIAG, pid), ignore
 
     def _sockets(self, protocol: str, states: int) -> Iterator[bytes]:
-        return (m for m in _dump(self._link, protocol, states) if _inode(m) not in self._ignore)
+        return (m for m in dump_sockets(self._link, protocol, states) if _inode(m) not in self._ignore)
 
     def bound(self, protocol: str, *, connected: bool = False) -> set[Bound]:
         """Return the endpoints of TCP listeners or unconnected UDP sockets; with ``connected``, those of connected UDP sockets too."""
         states = _LISTEN if protocol == "tcp" else _ANY if connected else _UNCONNECTED
-        return {place for m in self._sockets(protocol, states) for place in _places(protocol, m)}
+        return {place for m in self._sockets(protocol, states) for place in bound_addresses(protocol, m)}
 
     def connections(self) -> list[int]:
         """The local port of each TCP connection that is not in TIME_WAIT.  The kernel walks its whole table, which takes milliseconds."""
@@ -64,7 +66,7 @@ class PortUsage:
         """Destroy the sockets bound to ``place`` (``SOCK_DESTROY``), so that their calls fail from now on."""
         protocol = place[0]
         for m in list(self._sockets(protocol, _LISTEN if protocol == "tcp" else _UNCONNECTED)):
-            if place in _places(protocol, m):
+            if place in bound_addresses(protocol, m):
                 which = m[4:52]
                 self._link.ask(_DESTROY, struct.pack("=BBBxI", m[0], _PROTOCOLS[protocol], 0, _ANY) + which, ack=True)
 

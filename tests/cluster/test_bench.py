@@ -54,5 +54,6 @@ def test_one_quick_round(tmp_path: Path) -> None:
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)
     assert len(result["parallel"]["programs"]) == 3 and all(title in said for title in result["parallel"]["programs"])
+    assert all(figure > 0 for (figures,) in result["service"].values() for figure in figures) and "HAProxy" in said
     seen = result["connections"]
     assert seen.keys() == {*COMPARED, *COMPARED.values()} and all(value > 0 for (value,) in seen.values()) and "connections" in said

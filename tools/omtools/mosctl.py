@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from mig.errors import BadInput, NoDaemon
-from omtools import mosctl_checkpoints, mosctl_completion, mosctl_economy, mosctl_metrics, mosctl_pool, mosctl_setup, output
+from omtools import mosctl_checkpoints, mosctl_completion, mosctl_economy, mosctl_metrics, mosctl_pool, mosctl_service, mosctl_setup, output
+from omtools.hpcfs import verb as hpcfs
 
 if TYPE_CHECKING:
     import argparse
@@ -78,6 +79,8 @@ def parser() -> argparse.ArgumentParser:
     mosctl_metrics.add_verbs(verb)
     mosctl_checkpoints.add_verbs(verb)
     mosctl_pool.add_verbs(verb)
+    mosctl_service.add_verbs(verb)
+    hpcfs.add_verbs(verb)
     mosctl_setup.add_verbs(verb)
     verb("doctor", _doctor, "check this machine and suggest a remedy for each problem; exit status 1 if a check fails")
     verb(

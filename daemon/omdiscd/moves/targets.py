@@ -15,7 +15,7 @@ from mig.economy.judge import Knobs
 from mig.economy.measured import Measured
 from mig.economy.price import NodeView
 from mig.errors import BadInput
-from mig.messages.message import Message, read
+from mig.messages.message import M, Message, read
 from mig.messages.nodes import AskEvents, AskInfo, AskProcesses, Consider, Considered, Events, Info, Processes, Reserve, Reserved, Unknown
 from mig.model import NodeInfo, ProcessFacts
 from mig.trust import links
@@ -165,6 +165,10 @@ class Targets:
         """Return the processes of node ``n``; :class:`Unknown` if its version cannot list them, None if it does not answer."""
         m = await self._request(n, question)
         return read(m, Processes) or read(m, Unknown)
+
+    async def ask_for(self, n: NodeInfo, question: Message, answer: type[M]) -> M | None:
+        """Send ``question`` to node ``n``; return its reply if that is an ``answer``, else None."""
+        return read(await self._request(n, question), answer)
 
     async def _request(self, n: NodeInfo, question: Message) -> wire.Map | None:
         async def talk() -> wire.Map:

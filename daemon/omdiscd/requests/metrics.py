@@ -9,6 +9,7 @@ from typing import Any
 from mig.economy.efficiency import efficiency
 from mig.economy.price import NodeView
 from mig.messages.metrics import AskMetrics, Measured
+from mig.messages.services import ServiceRow
 from omdiscd.metrics.counters import Counters
 from omdiscd.moves.targets import Targets
 from omdiscd.requests.control import Call, Handler
@@ -20,8 +21,10 @@ STATES = ("running", "moving", "settling", "stopped", "frozen", "stored", "in-do
 class MetricsReport:
     """The handler of the ``metrics`` request. ``rows`` returns this node's jobs and guests."""
 
-    def __init__(self, counters: Counters, targets: Targets, rows: Callable[[], list[dict[str, Any]]]) -> None:
-        self._counters, self._targets, self._rows = counters, targets, rows
+    def __init__(
+        self, counters: Counters, targets: Targets, rows: Callable[[], list[dict[str, Any]]], services: Callable[[], list[ServiceRow]]
+    ) -> None:
+        self._counters, self._targets, self._rows, self._services = counters, targets, rows, services
         self._started = time.time()
 
     def table(self) -> dict[str, Handler]:
@@ -46,5 +49,6 @@ class MetricsReport:
                 "nodes": [{"name": n.name, "addr": n.addr, "state": n.state, "self": n.id == me.id} for n in nodes],
                 "processes": processes, "stalled": sum(bool(r["stands"] or r["waiting_for"]) for r in own),
                 "failing_checkpoints": len(self._counters.failing_checkpoints), "totals": self._counters.totals,
+                "services": self._services(),
             }
         }  # fmt: skip

@@ -19,6 +19,7 @@ from mig.errors import BadInput, MigError
 from mig.messages import nodes
 from mig.messages.message import Message, read
 from mig.messages.migration import Failed, KeepersRequest, Prepare, Refused
+from mig.messages.services import AskFlows, Flows
 from mig.migration import journal
 from mig.model import NodeInfo, ProcessFacts
 from mig.os_errors import failure
@@ -70,6 +71,8 @@ class PeerServer:
         """Handler for administrative orders from root of another node."""
         self.processes: ListProcesses | None = None
         """Lists this node's processes for another node."""
+        self.flows: Callable[[AskFlows], Awaitable[Flows]] | None = None
+        """Lists this node's connections to a service address for another node."""
         self.guards: Guards | None = None
         """Handler for requests about guarded jobs."""
         self.invitations: Invitations | None = None
@@ -206,6 +209,9 @@ class PeerServer:
                     return
                 if m.get("op") == nodes.AskProcesses.op and self.processes is not None:
                     await wire.asend(conn, **(await self.processes(nodes.AskProcesses.from_map(m))).to_map())
+                    continue
+                if m.get("op") == AskFlows.op and self.flows is not None:
+                    await wire.asend(conn, **(await self.flows(AskFlows.from_map(m))).to_map())
                     continue
                 await wire.asend(conn, **self._answer(m, peer, conn).to_map())
         except (EOFError, TimeoutError):

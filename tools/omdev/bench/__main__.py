@@ -13,9 +13,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from omtools.moslab import lab as labs
 
@@ -31,12 +31,13 @@ from omdev.bench import (
     parallel,
     peers,
     saving,
+    service,
     shapes,
     spread,
     starts,
     table,
     target,
-)  # fmt: skip
+)
 from omdev.bench.samples import PEERS, RUNC, Sample, rows
 
 OUT = Path(__file__).parents[3] / "out"
@@ -56,8 +57,9 @@ CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 5}
 """The checkpoint benchmark's number of rounds for each process size in MiB."""
 SAVED_QUICK = {4: 1}
-PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel"
+PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel", "service"
 Saved = dict[int, saving.Seen]
+R = TypeVar("R")
 
 
 class Peers:
@@ -224,11 +226,11 @@ def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     return found
 
 
-def measure_parallel(quick: bool, failures: list[str]) -> parallel.Result | None:
-    """Measure the speedup of parallel programs on three nodes."""
-    _say("parallel programs")
+def _attempt(what: str, measure: Callable[[bool], R], quick: bool, failures: list[str]) -> R | None:
+    """Return the result of ``measure``, or None after adding its error to ``failures``."""
+    _say(what)
     try:
-        return parallel.measure(quick)
+        return measure(quick)
     except MigError as e:
         failures.append("; ".join(e.lines()))
         return None
@@ -290,8 +292,11 @@ def run_part(part: str, quick: bool) -> int:
     elif part == "away":
         print(away.report(*measure_away(quick, failures)))
     elif part == "parallel":
-        if speedups := measure_parallel(quick, failures):
+        if speedups := _attempt("parallel programs", parallel.measure, quick, failures):
             print(parallel.report(speedups))
+    elif part == "service":
+        if served := _attempt("a service address", service.measure, quick, failures):
+            print(service.report(served))
     else:
         print(shapes.report(measure_shapes(shapes.QUICK if quick else shapes.SHAPES, failures)))
     if failures:
@@ -317,7 +322,8 @@ def run(quick: bool, out: Path) -> int:
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
     work, builds, crowds = measure_away(quick, failures)
-    speedups = measure_parallel(quick, failures)
+    speedups = _attempt("parallel programs", parallel.measure, quick, failures)
+    served = _attempt("a service address", service.measure, quick, failures)
     result |= {"load_after": machine.load(), "seconds": round(time.monotonic() - began, 1), "failures": failures, "starts": times}
     result["rows"] = [dataclasses.asdict(r) for r in rows(samples)]
     result |= {
@@ -330,6 +336,7 @@ def run(quick: bool, out: Path) -> int:
         "checkpoints": saved,
         "away": work,
         "farm": builds,
+        "service": served,
         "crowd": crowds,
         "parallel": speedups._asdict() if speedups else None,
     }
@@ -340,6 +347,8 @@ def run(quick: bool, out: Path) -> int:
     print(f"\n{away.report(work, builds, crowds)}")
     if speedups:
         print(f"\n{parallel.report(speedups)}")
+    if served:
+        print(f"\n{service.report(served)}")
     print(f"\n{result['seconds']:.0f} s; all samples: {out}")
     if failures:
         raise MigError(f"{len(failures)} measurement(s) failed", reasons=failures)

@@ -41,7 +41,7 @@ Maintainer: openMosix in userspace <root@localhost>
 Installed-Size: {size}
 Depends: {depends}
 Recommends: criu (>= 4.1), python3-pycriu
-Suggests: cockpit
+Suggests: cockpit, fuse3, keepalived, nftables
 Description: running processes move between machines, and nobody notices
  A pool of ordinary machines that behaves like one. A process that has been
  moved keeps its PID, its terminal, files, pipes, signals and exit status at

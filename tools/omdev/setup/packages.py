@@ -7,6 +7,7 @@ import importlib.util
 from omtools.setup.base import SetupError
 from omtools.setup.debian import COMPILE, RUN, Signs
 
+_SERVICE: Signs = {"keepalived": "keepalived", "nftables": "nft"}  # without a configuration file, keepalived's unit does not start
 GROUPS: dict[str, Signs] = {
     "clone": {
         **COMPILE,
@@ -18,7 +19,7 @@ GROUPS: dict[str, Signs] = {
         **({} if importlib.util.find_spec("ensurepip") else {"python3-venv": ""}),
     },
     "demo": {"povray": "povray", "povray-includes": "", "povray-examples": ""},
-    "bench": {"runc": "runc", "sshfs": "sshfs", "g++": "g++", "python3-numpy": ""},
+    "bench": {**_SERVICE, "runc": "runc", "sshfs": "sshfs", "g++": "g++", "python3-numpy": ""},
     # what only tests of logins, and those with a kernel of their own, need is unpacked, not installed: omdev.setup.unpacked
     "test": {
         "zsh": "zsh",
@@ -34,13 +35,13 @@ GROUPS: dict[str, Signs] = {
         "python3-prometheus-client": "",
     },
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
-    "thorough": {"chromium-headless-shell": "chromium-headless-shell"},
+    "thorough": {"chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3"},
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
     "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
     "soak": {
         "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
         "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",
-        "sshfs": "sshfs", "g++": "g++", "python3-numpy": "",  # the benchmark's quick round
+        "sshfs": "sshfs", "g++": "g++", "python3-numpy": "", **_SERVICE,  # the benchmark's quick round
         "sudo": "sudo", "patchelf": "patchelf",  # HTCondor's hooks, and omdev.setup.condor
     },
 }  # fmt: skip

@@ -35,6 +35,7 @@ TREES = (
         for group, users in (("test", "the tests of logins"), ("bench", "the benchmark"), ("soak", "the benchmark"))
     ),
     Tree("prometheus", ("prometheus",), ("prometheus", "promtool"), "the tests of metrics", "thorough"),
+    *(Tree("haproxy", ("haproxy",), ("haproxy",), "the benchmark", group) for group in ("bench", "soak")),
     Tree("uml", ("user-mode-linux",), ("linux.uml",), "tests that need a kernel of their own"),
     Tree("slurm", ("slurmctld", "slurmd", "slurm-client", "munge"), (), "the tests with Slurm"),
     Tree(

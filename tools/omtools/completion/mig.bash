@@ -38,6 +38,8 @@ declare -gA _mig_options=(
     ['mosctl expel']='-h --help --fast --for --json'
     ['mosctl bring']='-h --help --json'
     ['mosctl pam']='-h --help --json'
+    ['mosctl service']='-h --help --interface --vrid --json'
+    ['mosctl hpcfs']='-h --help --json'
     ['mosctl setup']='-h --help --check --update --json'
     ['mosctl doctor']='-h --help --json'
     ['mosctl key']='-h --help --json'
@@ -65,6 +67,7 @@ declare -gA _mig_valued=(
     ['mosctl noblock']=--for=none
     ['mosctl events']=--since=none
     ['mosctl expel']=--for=none
+    ['mosctl service']='--interface=none --vrid=none'
     ['mosctl invite']='--minutes=none --uses=none'
     [mosmon]=--view=words:chart,processes,nodes,events
     [moslab]=--lab=none
@@ -98,6 +101,8 @@ declare -gA _mig_places=(
     ['mosctl resume']=none
     ['mosctl expel']=node
     ['mosctl pam']='words:install,remove,show file*'
+    ['mosctl service']='words:add,remove none none none'
+    ['mosctl hpcfs']=none
     ['mosctl key']='words:new,show,install,use,drop file'
     ['mosctl invite']='words:list,withdraw none'
     ['mosctl join']='none none'
@@ -113,7 +118,7 @@ declare -gA _mig_places=(
     ['moslab heal']=node
 )
 declare -gA _mig_verbs=(
-    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events metrics checkpoints recover export resume pool expel bring pam setup doctor key invite join reload completion'
+    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events metrics checkpoints recover export resume pool expel bring pam service hpcfs setup doctor key invite join reload completion'
     [moslab]='up run spawn start restart-daemon kill cut heal status down'
 )
 

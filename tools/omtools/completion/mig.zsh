@@ -97,6 +97,8 @@ _mig_mosctl() {
         'expel:block a node, evict its guests, and wait until all have left'
         'bring:bring all guests whose home is this node back home, and wait for them'
         'pam:install, remove or show the PAM line that reports logins to omdiscd'
+        'service:show, add or remove an address at which several nodes serve as one'
+        'hpcfs:mount openMosix'\''s /proc/hpc on a directory, until it is unmounted or this command is ended'
         'setup:install whatever is missing: compiled helpers, a CRIU that suits the kernel, and the packages they need'
         'doctor:check this machine and suggest a remedy for each problem; exit status 1 if a check fails'
         'key:create, show, install or rotate the cluster key; the manual explains rotation without downtime'
@@ -305,6 +307,23 @@ _mig_mosctl() {
                         '--json[print JSON]' \
                         '1:action:(install remove show)' \
                         '*:FILE:_files' ;;
+                service)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--interface[add\: the clients'\'' interface (default\: that of the address'\''s subnet)]:NAME: ' \
+                        '--vrid[add\: the VRRP router ID (default\: derived from the address)]:N: ' \
+                        '--json[print JSON]' \
+                        '1::action:(add remove)' \
+                        '2::NAME: ' \
+                        '3::ADDRESS: ' \
+                        '4::PORT,...: ' ;;
+                hpcfs)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--json[print JSON]' \
+                        '1:DIR: ' ;;
                 setup)
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \

@@ -30,7 +30,7 @@ class _Snapshot(Collector):
 
     def collect(self) -> Iterator[Metric]:
         m = self._metrics
-        return itertools.chain(_node(m), _pool(m), _processes(m), _totals(m["totals"]))
+        return itertools.chain(_node(m), _pool(m), _processes(m), _services(m), _totals(m["totals"]))
 
 
 def _node(m: Metrics) -> Iterator[Metric]:
@@ -59,6 +59,14 @@ def _processes(m: Metrics) -> Iterator[Metric]:
     yield _gauges("processes", "Jobs and guests: this node's at home or away, and guests of other nodes.", ["place", "state"], counts)
     yield _gauge("processes_stalled", "This node's processes that wait for a node to return or for somebody to act.", m["stalled"])
     yield _gauge("processes_checkpoint_failing", "This node's jobs whose latest checkpoint failed.", m["failing_checkpoints"])
+
+
+def _services(m: Metrics) -> Iterator[Metric]:
+    rows, me = m.get("services", []), next((n["name"] for n in m["nodes"] if n["self"]), "")
+    yield _gauges("service_up", "Whether a service address is set up on this node.", ["service"], {(r["name"],): r["is_up"] for r in rows})
+    yield _gauges("service_front", "Whether this node is its front.", ["service"], {(r["name"],): me in r["fronts"] for r in rows})
+    shares = {(r["name"], port): nodes.get(me, 0.0) for r in rows for port, nodes in r["shares"].items()}
+    yield _gauges("service_share_ratio", "This node's share of new connections.", ["service", "port"], shares)
 
 
 def _totals(t: Totals) -> Iterator[Metric]:

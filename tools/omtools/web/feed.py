@@ -41,7 +41,8 @@ def updates() -> Iterator[Item]:
                 if isinstance(item, Exception):
                     raise item
                 state.receive(item)
-            yield state.next(time.time(), client.call("status"), client.call("guests", all=True)["guests"])
+            update = state.next(time.time(), client.call("status"), client.call("guests", all=True)["guests"])
+            yield update | {"services": client.call("services")["services"]}
             time.sleep(PERIOD_S)
 
 

@@ -18,6 +18,7 @@ export const pool = {
     sorted: [],
     missing: [],
     checkpoints: [],
+    services: [], // the rows of `mosctl service --json`
     events: [], // newest first
     history: [], // samples of { t, load, memory, loads: Map by node id }
 };

@@ -26,7 +26,15 @@ export function summary() {
         tile("Memory", size(sum(up, memoryUsed)), `of ${size(sum(up, n => n.mem_total))}`,
             areaChart("Memory in use", s => s.memory), axis(chartSpan(), `${percent(now.memory)} used`)),
         tile("Moves", moves.length, pauses.length > 0 && `median pause ${milliseconds(pauses[pauses.length >> 1])}`,
-            barChart("Moves over time", moves.map(event => event.t)), axis(HISTORY_S)));
+            barChart("Moves over time", moves.map(event => event.t)), axis(HISTORY_S)),
+        pool.services.map(serviceTile));
+}
+
+function serviceTile({ name, address, error, fronts, shares }) {
+    const portLine = ([port, nodes]) => h("p.muted", { key: port },
+        `${port}: ${Object.entries(nodes).map(([node, share]) => `${node} ${percent(share)}`).join(", ") || "nobody listens"}`);
+    return tile(`Service ${name}`, address, fronts.length > 0 ? `front ${fronts.join(", ")}` : "no front",
+        Object.entries(shares).map(portLine), error && h("p.foot", null, `Down on this node: ${error}`));
 }
 
 function stateCounts() {
