@@ -125,8 +125,9 @@ def test_an_input_is_replaced_in_the_middle_of_the_restart(lab: LabUnderTest, fa
     assert job.result() == "old\n"
 
 
-def manifest(lab: LabUnderTest, number: int) -> list[dict[str, Any]]:
-    (directory,) = lab.path(HOME, "/var/lib/mig/checkpoints").iterdir()
+def saved_files(job: Script) -> list[dict[str, Any]]:
+    number = job.save()
+    (directory,) = job.lab.path(HOME, "/var/lib/mig/checkpoints").glob(f"{job.pid}-*")
     return CheckpointDir(directory).state(number).files or []
 
 
@@ -137,7 +138,7 @@ def test_large_inputs_are_compared_by_all_their_contents(lab: LabUnderTest) -> N
     job = Script(lab, "sampled", text, "-N", "n2", setup="truncate -s 65M open later renamed")
     job.at("a")
     job.save()
-    lab.wait_for(lambda: all(f["whole"] for f in manifest(lab, job.save()) if f["size"] == 65 << 20), "they are hashed")
+    lab.wait_for(lambda: all(f["whole"] for f in saved_files(job) if f["size"] == 65 << 20), "they are hashed")
     job.go("a")
     job.at("b")
     job.sh("for f in open later; do touch -r $f time; printf x | dd of=$f bs=1M seek=9 conv=notrunc; touch -r time $f; done")
@@ -163,6 +164,6 @@ def test_it_is_told_when_it_misses_a_file_that_the_boot_has_removed(own_lab: Cal
     job.at("b")
     job.go("b")
     (end,) = lab.wait_for(lambda: lab.events(HOME, kind="end"), "it ends")
-    assert end["status"] in (74, 74 << 8)
+    assert end["status"] == 74 << 8
     (event,) = lab.events(HOME, kind="error")
     assert "it looked for /tmp/optional" in event["error"]
