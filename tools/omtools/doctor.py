@@ -12,7 +12,7 @@ from pathlib import Path
 from mig import binaries, config, installation, paths
 from mig.criu import features, layout
 from mig.errors import MigError
-from mig.kernel import cgroup, cpu_control, mounts, ports
+from mig.kernel import cgroup, cpu_control, mounts, ports, tracepoints
 from mig.network import cell, wiring
 from omtools.setup import criu_origin
 
@@ -46,6 +46,7 @@ def diagnose() -> list[Check]:
         _shim(),
         _userfaultfd(found),
         _fuse(root),
+        _tracepoints(root),
         _freezer(root),
         _cgroup_cpu(),
         _weights(root),
@@ -130,6 +131,16 @@ def _fuse(root: bool) -> Check:
     except OSError as e:
         return Check("fuse", False, f"/dev/fuse: {e.strerror}", "allow the device in this container" if root else "run it as root")
     return Check("fuse", True, "/dev/fuse opens")
+
+
+def _tracepoints(root: bool) -> Check:
+    try:
+        for event, condition in (("filelock/flock_lock_inode", "ret == 0"), ("syscalls/sys_enter_lseek", "whence == 0")):
+            tracepoints.Counter(event, condition, threads=[os.getpid()]).close()
+    except OSError as e:
+        remedy = "use a kernel with CONFIG_FTRACE_SYSCALLS, without lockdown=confidentiality" if root else "run it as root"
+        return Check("tracepoints", None, f"{e.strerror}: locks and seeks that go wrong for a guest are not reported", remedy)
+    return Check("tracepoints", True, "locks and seeks can be counted")
 
 
 def _freezer(root: bool) -> Check:
