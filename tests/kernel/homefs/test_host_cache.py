@@ -32,6 +32,16 @@ from mig.homefs.coherence import contents
 contents.BETWEEN_S = 3600
 """
 """A change with which the server reads inotify only for a request or the barrier, so that a missing order is sure to show."""
+_CREATES_DURING_READ = """
+import os
+from mig.homefs.operations import Operations
+def read(self, r, inner=Operations.read):
+    node = self.nodes.get(r.node)
+    if node.name == b"news": os.symlink("news", "data", dir_fd=self.nodes.get(node.parent).fd)
+    return inner(self, r)
+Operations.read = read
+"""
+"""A change with which home creates a name after the GETATTR that precedes a READ, and before that READ."""
 
 
 class Guest:
@@ -65,8 +75,8 @@ class Guest:
 
 
 @contextmanager
-def _guest(scratch: Path, **options: bool) -> Iterator[Guest]:
-    home = RelayedHome(scratch, _SLOW_INVALIDATIONS, **options)
+def _guest(scratch: Path, change: str = "", **options: bool) -> Iterator[Guest]:
+    home = RelayedHome(scratch, _SLOW_INVALIDATIONS + change, **options)
     try:
         guest = Guest(home)
         try:
@@ -166,6 +176,14 @@ def test_a_flag_file_orders_what_home_did_before(guest: Guest) -> None:
     (guest.here / "d" / "it.h").write_text("new")
     put(guest.here / "d" / "flag", "")
     assert guest.ask("os.access('d/flag', 0), read('d/data'), read('d/it.h')", barrier=False) == [True, "made", "new"]
+
+
+def test_the_contents_of_a_file_order_what_home_did_before(relay_build: str, tmp_path: Path) -> None:
+    with _guest(tmp_path, _CREATES_DURING_READ) as guest:
+        put(guest.here / "d" / "news", "made")
+        fd = guest.ask("os.open('d/news', os.O_RDWR)")
+        guest.cache("d/data", p.LOOKUP)
+        assert guest.ask(f"os.read({fd}, 4).decode(), os.path.lexists('d/data')") == ["made", True]
 
 
 def test_a_store_into_a_mapping_at_home_is_seen(guest: Guest) -> None:
