@@ -151,6 +151,17 @@ def test_sigkill_spares_the_processes_that_it_was_not_sent_to(lab: Any, target: 
 
 
 @pytest.mark.thorough
+def test_sigkill_stops_all_of_a_batch_job(lab: Any) -> None:
+    lab.admit_as_real(True)
+    script = 'cd "$(mktemp -d /var/tmp/batch.XXXXXX)"; exec mosbatch run --output out saved sh -c "sleep 1000 & wait"'
+    batch = lab.spawn("n1", script, uid=1000)
+    (root,) = lab.wait_for(lambda: [g["pid"] for g in lab.guests("n1") if (g["comm"], g["state"]) == ("sh", "running")], "it runs")
+    (child,) = lab.wait_for(lambda: child_deputies(lab, root), "the child has a deputy")
+    lab.signal("n1", root, signal.SIGKILL)
+    lab.wait_for(lambda: not (lab.alive("n1", child) or lab.alive("n1", batch) or lab.guests("n1")), "all of it has ended")
+
+
+@pytest.mark.thorough
 def test_a_signal_to_the_exited_roots_group_spares_a_daemon(lab: Any) -> None:
     base = "/tmp/group-term"
     shell, root, member, daemon = start_workers(lab, base)

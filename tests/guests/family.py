@@ -21,7 +21,7 @@ def start(role: str, slowdown: float, stdout: int) -> subprocess.Popen[bytes]:
     os.mkdir(own := f"{directory}/{role}")
     Path(f"{own}.end").touch()
     command = [sys.executable, "-S", SURVIVING, own, rounds, str(float(pause) * slowdown)]
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout)
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, env=os.environ | {"UNLOCKED": ""})  # a lock prevents a split
     assert process.stdin is not None
     process.stdin.write("".join(f"line {n}\n" for n in range(100)).encode())
     process.stdin.close()

@@ -31,7 +31,8 @@ def main() -> None:
         f.truncate(64 * BLOCK)
     state = b""
     table = open("table", "r+b")  # noqa: SIM115  # for as long as it lives
-    fcntl.flock(table, fcntl.LOCK_EX)
+    if "UNLOCKED" not in os.environ:
+        fcntl.flock(table, fcntl.LOCK_EX)
     for n in range(rounds):
         if n % 10 == 0:
             state += sys.stdin.readline().encode()

@@ -2,7 +2,7 @@
 
 The jobs of :mod:`tests.guests.surviving` run at most once each, keep their lock, and end as if nothing had happened.  Those without
 checkpoints may be lost, but only with their host or home, or with a helper on which docs/internals/states.md says that they depend.
-A third of the jobs have a child and an orphan, and moves are ordered for each of their processes.
+From the fifth job on, a third have a child and an orphan. Moves are ordered for each of their processes, which splits them.
 """
 
 from __future__ import annotations
@@ -62,14 +62,15 @@ class Chaos:
             self._small_disk(host)
         # less often with many jobs, or checkpoints take all the CPU of a small machine
         self._options = {"safe": ("-q", "-A", f"{max(5, 2 * jobs // 3)}s"), "plain": ()}
-        kinds = itertools.cycle((kind, shape) for shape in ("family", "terminal", "pipes") for kind in self._options)
+        kinds = itertools.cycle((kind, shape) for shape in ("pipes", "terminal", "family") for kind in self._options)
         self.jobs = {self._start(kind, shape): (kind, shape) for kind, shape in itertools.islice(kinds, jobs)}
 
     def _start(self, kind: str, shape: str) -> Surviving:
         n = next(self._numbers)
         mib = 0 if n % 3 else 5  # enough to travel beside the images
         make = Family if shape == "family" else Surviving
-        job = make(self.lab, f"chaos-{self.seed}-{n}", *self._options[kind], terminal=shape == "terminal", patience=1800, mib=mib)
+        options = self._options[kind] or (("-q", "-b") if shape == "family" else ())  # so that its processes are born in a cell
+        job = make(self.lab, f"chaos-{self.seed}-{n}", *options, terminal=shape == "terminal", patience=1800, mib=mib)
         job.let_end()
         return job
 
@@ -229,6 +230,7 @@ class Chaos:
                 outcome = "; ".join([e.message, *e.reasons])
             if time.monotonic() - asked >= PATIENCE:
                 self._unanswered.append(f"{pid} to {to}: {outcome}")
+            self.seen["moves of a child or orphan that arrived"] += outcome == "arrived" and pid != pids[0]
             self.seen["moves that arrived" if outcome == "arrived" else "moves that did not"] += 1
             self._note(f"{job.directory.rpartition('-')[2]} ({pid}) to {to}: {outcome}")
 
