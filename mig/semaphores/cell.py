@@ -45,11 +45,11 @@ class TracedGroup(Cgroup):
             self.tracer.detach()
             super().freeze(timeout)  # the detached threads have yet to enter the freezer
 
-    def thaw(self) -> None:
+    def thaw(self, timeout: float = 5.0) -> None:
         """Attach to the group and thaw it."""
         if self.tracer is not None:
             self.tracer.attach(self.procs())
-        super().thaw()
+        super().thaw(timeout)
 
 
 class CellSemaphores:
