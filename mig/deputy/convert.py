@@ -212,8 +212,9 @@ class Conversion:
         comm = os.fsencode(procfs.comm(self.pid))
         # A reverse deputy moves on with its guest, so it must be executed from home's files, by name.
         path, more = (os.fsencode(self._reverse[0]), [b"PIPES=" + self._reverse[1].encode()]) if self._reverse else (b"", [])
+        more += [] if self._reverse else _family_marks(self.pid)
         # strings, their pointers, and a page for the results of calls
-        size = PAGE + (sum(map(len, [*argv, path, *more])) + 9 * len(argv) + len(comm) + 256 + PAGE - 1) // PAGE * PAGE
+        size = PAGE + (sum(map(len, [*argv, path, *more])) + 9 * len(argv + more) + len(comm) + 256 + PAGE - 1) // PAGE * PAGE
         address = free_range(self.pid, PAGE + size)
         self._map_code(address)
         self._scratch = self._mmap(address + PAGE, size, PROT_READ | PROT_WRITE)
@@ -441,6 +442,15 @@ class Conversion:
         vector = at + len(blob)
         libc.process_vm_writev(self.pid, at, blob + struct.pack(f"{len(pointers)}Q", *pointers))
         self._exec = (binary, at, vector, vector + 8 * (len(argv) + 1))
+
+
+def _family_marks(pid: int) -> list[bytes]:
+    """Return the environment variables by which HTCondor finds a job's orphans. It must find, and kill, the deputy's successor."""
+    try:
+        with open(f"/proc/{pid}/environ", "rb") as f:
+            return [v for v in f.read().split(b"\0") if v.startswith(b"_CONDOR_ANCESTOR_") and len(v) < 128][:32]
+    except (PermissionError, ProcessLookupError):  # HTCondor cannot read them either
+        return []
 
 
 def free_range(pid: int, size: int) -> int:
