@@ -138,9 +138,9 @@ echo $$ >root-pid
 until [ -e stop ]; do sleep 0.05; done; kill $!; exit 37"""
 
 
-def submit_and_move(slurm: Slurm) -> int:
+def submit_and_move(slurm: Slurm, script: str = TREE) -> int:
     """Start a script with a child on n2, and move both to n1, which is not a node of Slurm."""
-    job = slurm.submit(TREE, "-w", "n2", f"--mem={LIMIT_MIB}")
+    job = slurm.submit(script, "-w", "n2", f"--mem={LIMIT_MIB}")
     wait_for_progress(slurm)
     migrate(slurm.lab, int(slurm.lab.wait_for(lambda: slurm.text("root-pid"))), "n1", node="n2")
     return job
@@ -173,11 +173,22 @@ def test_suspend_resume_and_the_exit_status_reach_a_moved_job(slurm: Slurm) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize(("command", "state"), [("scancel {}", "CANCELLED"), ("scontrol update job={} EndTime=now+5", "TIMEOUT")])
-@both_trackers
 def test_cancel_and_time_limit_reach_every_process_of_a_moved_job(slurm: Slurm, command: str, state: str) -> None:
     job = submit_and_move(slurm)
     slurm.admin(command.format(job))
     slurm.lab.wait_for(lambda: slurm.text("child") == "terminated\n", "the child's SIGTERM")
+    slurm.wait_for(job, state)
+    slurm.lab.wait_for(lambda: not states(slurm), "nothing is left on the host")
+
+
+@pytest.mark.long
+@with_cgroups
+@pytest.mark.parametrize(("command", "state"), [("scancel {}", "CANCELLED"), ("scontrol update job={} EndTime=now+5", "TIMEOUT")])
+def test_cancel_and_time_limit_end_every_process_in_the_cgroup(slurm: Slurm, command: str, state: str) -> None:
+    """With this plug-in only the script gets SIGTERM, so it must not wait for its child."""
+    job = submit_and_move(slurm, TREE.partition("\n")[2])
+    assert states(slurm)
+    slurm.admin(command.format(job))
     slurm.wait_for(job, state)
     slurm.lab.wait_for(lambda: not states(slurm), "nothing is left on the host")
 
