@@ -66,7 +66,7 @@ class Direct:
         while True:
             is_over = self._lib.direct_shake(self.handle, theirs, len(theirs), told)
             while size := self._lib.direct_flight(self.handle, ours, _FLIGHT):
-                peer.send(ours.raw[:size])
+                peer.sendall(ours.raw[:size])
             if is_over:
                 self._tcp.setblocking(False)
                 return told.raw

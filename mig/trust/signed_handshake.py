@@ -26,7 +26,7 @@ class SignedHandshake:
         self._tcp, self._token, self._deadline = tcp, token, time.monotonic() + seconds
         self._previous = bytes(32)
 
-    def send(self, flight: bytes) -> None:
+    def sendall(self, flight: bytes) -> None:
         """Sign and send one flight. Raises ``OSError``."""
         self._limit()
         self._tcp.sendall(_HEAD.pack(MARK, len(flight), self._sign(flight)) + flight)

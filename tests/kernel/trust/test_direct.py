@@ -219,7 +219,7 @@ def client_hello() -> bytes:
 
 def test_root_does_not_answer_a_hello_without_the_token() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as s:
-        SignedHandshake(s, b"another token", 60).send(client_hello())
+        SignedHandshake(s, b"another token", 60).sendall(client_hello())
         with pytest.raises(wire.WireError, match="not signed"):
             direct.answer(listener.accept()[0], TOKEN)
         assert not s.recv(1)
@@ -234,7 +234,7 @@ def test_root_does_not_parse_a_reply_without_the_token(reply: str) -> None:
             if reply == "plain":
                 s.sendall(hello)
             else:
-                SignedHandshake(s, TOKEN if reply == "reflected" else b"another", 60).send(hello)
+                SignedHandshake(s, TOKEN if reply == "reflected" else b"another", 60).sendall(hello)
             with pytest.raises(wire.WireError, match="not signed"):
                 dialed.result()
 
@@ -246,7 +246,7 @@ def test_a_damaged_hello_from_a_holder_of_the_token_is_refused() -> None:
             damaged = bytearray(hello[: chance.randrange(len(hello) // 2, 2 * len(hello))])
             damaged[chance.randrange(len(damaged))] ^= 0xFF
             with socket.create_connection(listener.getsockname()) as s:
-                SignedHandshake(s, TOKEN, 60).send(bytes(damaged))
+                SignedHandshake(s, TOKEN, 60).sendall(bytes(damaged))
                 s.shutdown(socket.SHUT_WR)
                 with pytest.raises(wire.WireError, match="no encrypted connection"):
                     direct.answer(listener.accept()[0], TOKEN)
