@@ -54,7 +54,7 @@ class Reloader:
             return ["this node has joined a pool: omdiscd restarts"]
         for name, (old, new) in differ.items():
             if name not in LIVE:
-                lines.append(f"{name} = {new!r}: when omdiscd is started again (now {old!r})")
+                lines.append(f"{name} = {new!r}: when omdiscd is restarted (now {old!r})")
             else:
                 object.__setattr__(self.config, name, new)  # Config is frozen for all other code
                 show = toml if name == "service" else repr

@@ -251,7 +251,7 @@ class Agent:
             case home.Saved() as saved:
                 self.checkpoints.on_saved(saved)
             case home.Duplicated(what=what) if is_current:
-                why = f"it has made {what} on {g.row.where}, and another program has made the same at home: the two are not shared"
+                why = f"it has made {what} on {g.row.where}, and another program has created the same at home: the two are not shared"
                 self._notify(home.Notice(kind="error", text=f"{why}; run it at home", unreliable=True))
             case home.IpcObjects() as report if is_current:
                 for notice in self._ipc_claims.update(report):
@@ -308,7 +308,7 @@ class Agent:
         if m.faults is not None:
             figures = {"bytes": m.bytes, "faults": m.faults, "fault_p50_us": m.fault_p50_us or 0, "to": g.row.where}
             late = time.time() - g.row.since
-            await g.event("memory", "arrived", reason=f"all of its memory is on {g.row.where}, {late:.2f} s after it", **figures)
+            await g.event("memory", "arrived", reason=f"all of its memory is on {g.row.where}, {late:.2f} s after the move", **figures)
         await g.watchers.changed()
 
     # -- the deputy ------------------------------------------------------------------------------------------------------------

@@ -90,7 +90,7 @@ class DeputyHandle:
                 with contextlib.suppress(OSError):
                     await asyncio.to_thread(held_memory.end_group, source.group)
             else:
-                log.error("no deputy could be made of %d, the frozen original stays in its place: %s", self.pid, e)
+                log.error("process %d could not be converted to a deputy, so it stays frozen: %s", self.pid, e)
                 self._frozen = source.group
         finally:
             self._in_place.set()
@@ -116,7 +116,7 @@ class DeputyHandle:
         except DeputyError as e:
             if not e.rolled_back:
                 raise
-            log.warning("%s; another converter tries", e)
+            log.warning("%s; retrying with another converter", e)
         with Helper() as another:
             return await another.convert(*what, hold=holds)
 

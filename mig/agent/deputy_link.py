@@ -106,7 +106,7 @@ class DeputyLink:
             self._loop.add_writer(self._sock, self._flush)
             return
         except OSError as e:
-            log.info("the deputy %d does not listen: %s", self.deputy.pid, e)
+            log.info("the deputy %d does not answer: %s", self.deputy.pid, e)
             self._unsent.clear()
         if not self._all_sent.is_set():
             self._loop.remove_writer(self._sock)

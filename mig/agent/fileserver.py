@@ -192,7 +192,7 @@ def main() -> None:
     parser.add_argument("--relay-fd", type=int, metavar="N", help="the control socket of the agent's relay (default: start one)")
     parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the guest's deputy")
     parser.add_argument("--root", default="/", help="the tree that is served")
-    parser.add_argument("--partial", action="store_true", help="only a part of that tree is there (mig.guard.files.partial)")
+    parser.add_argument("--partial", action="store_true", help="that tree is incomplete (mig.guard.files.partial)")
     parser.add_argument("--bare", action="store_true", help="without encryption: for tests, whose client is on this machine")
     args = parser.parse_args()
     if args.partial and args.ask_fd is None:

@@ -117,7 +117,7 @@ class HomeGuest:
 
     def report_error(self, e: BaseException) -> None:
         """Turn an unhandled error into an event."""
-        error = failure(f"the home agent of {self.name} met an error", e)
+        error = failure(f"the home agent of {self.name} failed", e)
         self.emit("error", "failed", error=error.message, reason="; ".join(error.reasons))
 
     @contextlib.contextmanager

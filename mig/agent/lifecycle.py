@@ -351,7 +351,7 @@ class Life(NamedTuple):
         if life.is_moving and life.epoch > life.source > 0 and life.source not in life.keepers and life != self:
             todo.append(AnswerMove())  # the source died after the guest had arrived
         if life.state is State.ACTIVE and life.epoch and life.epoch not in life.keepers and not life.awaits_next_keeper:
-            how = "died right after it had arrived" if isinstance(event, Arrived) else "exited unexpectedly"
+            how = "died right after its arrival" if isinstance(event, Arrived) else "exited unexpectedly"
             life, more = life._lose(f"its keeper on {life.host} {how}", has_checkpoint)
             todo += more
         if life.can_signal and not (self.can_signal and self.epoch == life.epoch):
@@ -429,7 +429,7 @@ class Life(NamedTuple):
 
     def _lose(self, why: str, has_checkpoint: bool) -> tuple[Life, list[Instruction]]:
         if has_checkpoint and self.trusts_checkpoints:
-            failed = self._fail_move(f"was lost: {why}; it is started again from its last checkpoint")
+            failed = self._fail_move(f"was lost: {why}; it is restarted from its last checkpoint")
             life = self._replace(state=State.RESTARTING, condition=self._resting(), keepers=frozenset())
             return life, [*failed, DropKeepers(), Restart(why)]
         return self._replace(state=State.LOST), [*self._fail_move(f"is lost: {why}", is_lost=True), ReportLoss(why)]

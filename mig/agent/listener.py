@@ -79,7 +79,7 @@ class KeeperListener:
             log.info("%s has resumed a connection", source)
             return
         except (OSError, TimeoutError) as e:
-            self._strangers.say(log, source, f"connections are turned away: {e or 'no greeting in time'}")
+            self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             return
         try:
             hello = Hello.from_map(await asyncio.wait_for(wire.arecv(s), timeouts.GREETING()))
@@ -91,7 +91,7 @@ class KeeperListener:
             if hello.mid not in (None, self.moves.get(epoch)):
                 raise wire.WireError(f"{peer.name} connects too late: the move {hello.mid} was aborted")
         except (OSError, EOFError, TimeoutError, TypeError) as e:
-            self._strangers.say(log, source, f"connections are turned away: {e or 'no greeting in time'}")
+            self._strangers.say(log, source, f"connections are refused: {e or 'no greeting in time'}")
             s.close()
             return
         async with self._arrived:

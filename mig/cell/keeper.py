@@ -474,7 +474,7 @@ class Keeper(DestinationKeeper):
         timeouts.adopt_peer_factor(to.patience)
         what = f"{self.facts.comm} ({self.facts.pid}) could not be moved to {to.name}"
         if self._moving is not None:
-            await self._not_moved(CannotMove(f"{what}: it is just being moved"))
+            await self._not_moved(CannotMove(f"{what}: it is already being moved"))
             return
         if not self.memory.done:  # post-copy serves pages from one node only
             self._progress("its memory is still arriving")

@@ -60,7 +60,7 @@ class Lease:
         """Obtain the first lease. No other task may be reading from the agent. Raises :class:`MigError`, or like :meth:`AgentLink.talk`."""
         self.renew(await agent.talk(AskMayRun(sent=clock()), MayRun))
         if not self._allowed():
-            raise MigError("its home does not let it run just now", hint="see mosps there")
+            raise MigError("its home has not renewed its lease", hint="see mosps there")
 
     def _allowed(self) -> bool:
         return self._until is None or may_run(self._until, clock())

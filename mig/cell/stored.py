@@ -122,7 +122,7 @@ class StoredKeeper(KeeperBase):
         to = order.to
         what = f"{self.row.comm} ({self.row.pid}) could not be brought to {to.name}"
         if self._moving:
-            await self._not_moved(CannotMove(f"{what}: it is just being moved"))
+            await self._not_moved(CannotMove(f"{what}: it is already being moved"))
             return
         source = self._source(Destination(to), order.request)
         self._moving, self.row.state = True, "moving"

@@ -390,7 +390,7 @@ class CheckpointDir:
             raise Damaged(f"checkpoint {number} of {self.name} has missing or unexpected files")
         for name, told in sums.items():
             if _sum(d / name) != tuple(told):
-                raise Damaged(f"checkpoint {number} of {self.name} is damaged: {name} is not as it was written")
+                raise Damaged(f"checkpoint {number} of {self.name} is damaged: {name} does not match its checksum")
         if (d / _MEMORY).exists():
             memory = Memory.load(d / _MEMORY)
             try:

@@ -44,7 +44,7 @@ class MergedPages:
                 for at in range(start, end, BATCH):
                     size = min(BATCH, end - at)
                     if len(contents := f.read(size)) < size:
-                        raise Damaged(f"{self.own} is cut short")
+                        raise Damaged(f"{self.own} is truncated")
                     yield contents
 
 

@@ -92,7 +92,7 @@ def read_entries(path: str | Path, cls: Any) -> tuple[bytes, list[Any]]:
     data = read(path)
     size = 4 if data[:4] == _inventory() else _MAGIC_BYTES  # the one image with a single magic word
     if len(data) < size:
-        raise ValueError(f"{path} is cut short: {len(data)} bytes")
+        raise ValueError(f"{path} is truncated: {len(data)} bytes")
     return data[:size], _entries(path, data, size, cls)
 
 
@@ -107,7 +107,7 @@ def _entries(path: str | Path, data: bytes, at: int, cls: Any) -> list[Any]:
         (n,) = length(data, at)
         at += 4
         if at + n > end:
-            raise ValueError(f"{path} is cut short: entry of {n} bytes at offset {at - 4}")
+            raise ValueError(f"{path} is truncated: entry of {n} bytes at offset {at - 4}")
         entries.append(parse(data[at : at + n]))
         at += n
     return entries

@@ -29,7 +29,7 @@ def unread(img_dir: str | os.PathLike[str]) -> dict[int, int]:
         entry.ParseFromString(data[at + 4 : at + 4 + n])
         at += 4 + n + entry.bytes
         if at > len(data):
-            raise ValueError(f"{path} is cut short: {len(data)} of {at} bytes")
+            raise ValueError(f"{path} is truncated: {len(data)} of {at} bytes")
         if entry.bytes:
             out[entry.pipe_id] = entry.bytes
     return out

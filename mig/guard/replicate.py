@@ -54,7 +54,7 @@ def send(conn: socket.socket, kept: CheckpointDir, number: int) -> int:
         for name, size in files:
             with open(img / name, "rb") as f:
                 if size and conn.sendfile(f, 0, size) < size:
-                    raise Damaged(f"{img / name} is cut short")
+                    raise Damaged(f"{img / name} is truncated")
         sent = sum(size for _, size in files)
         if memory is not None:
             sent += _send_memory(conn, memory, theirs)

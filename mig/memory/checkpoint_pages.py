@@ -74,7 +74,7 @@ class Memory:
         try:
             m = wire.unpack((directory / THERE).read_bytes())
             if m.get("boot", pidfd.boot_id()) != pidfd.boot_id():
-                raise ValueError("its files may not have come to the disk")
+                raise ValueError("its files may not have reached the disk")
             memory.key = bytes(m["key"])
             for pid, (ranges, prints) in m["processes"].items():
                 memory.ranges[int(pid)] = [(int(a), int(b)) for a, b in ranges]
@@ -108,7 +108,7 @@ class Memory:
                 size = min(BATCH, b - at)
                 found = os.pread(fd, size, at & (1 << WINDOW) - 1)
                 if len(found) < size:
-                    raise Damaged(f"{self.directory / f'{pid}.{window:x}'} is cut short")
+                    raise Damaged(f"{self.directory / f'{pid}.{window:x}'} is truncated")
                 yield at, found
 
     def write(self, pid: int, addr: int, contents: bytes | memoryview) -> None:
@@ -130,7 +130,7 @@ class Memory:
             except OSError as e:
                 raise Damaged(f"the memory of process {pid} cannot be read: {e}") from e
             if wrong is not None:
-                raise Damaged(f"the page at {wrong:#x} of process {pid} is not as it was written")
+                raise Damaged(f"the page at {wrong:#x} of process {pid} does not match its checksum")
 
     def _wrong(self, known: Fingerprints, index: int, pid: int, ranges: Ranges) -> Iterator[int]:
         for start, end in ranges:
@@ -168,7 +168,7 @@ class Memory:
         for start, end in differing(mine, theirs):
             for at, contents in last.read(pid, start, end):
                 if self.stopped:
-                    raise InterruptedError(errno.EINTR, "it was given up")
+                    raise InterruptedError(errno.EINTR, "it was aborted")
                 self.write(pid, at, contents)
                 for i, same in enumerate(known.compare(0, at, contents)):
                     if not same:
@@ -269,5 +269,5 @@ def _only(known: Fingerprints, index: int, ranges: Iterable[tuple[int, int]]) ->
             a, b = ((max(start, low) - low) // PAGE * SIZE, (min(end, low + _BLOCK_BYTES) - low) // PAGE * SIZE)
             out[number][a:b] = part = have[number][a:b]
             if 0 in part[SIZE // 2 :: SIZE]:  # a byte that is never 0 in a fingerprint
-                raise Damaged(f"pages between {start:#x} and {end:#x} were to be here, and have never come")
+                raise Damaged(f"pages between {start:#x} and {end:#x} were expected, but never arrived")
     return {number: bytes(prints) for number, prints in out.items()}

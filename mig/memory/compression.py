@@ -69,14 +69,14 @@ class Decompressor:
                 out: _Buffer = bytes(lz4.block.decompress(payload, uncompressed_size=length))
             elif codec == Codec.ZSTD:
                 if zstandard.get_frame_parameters(payload).content_size != length:
-                    raise DecompressionError(f"a chunk of {length} bytes says otherwise of itself")
+                    raise DecompressionError(f"a chunk of {length} bytes has a header with another size")
                 out = self._zstd.decompress(payload, max_output_size=length)
             else:
                 out = payload
         except (lz4.block.LZ4BlockError, zstandard.ZstdError) as e:
-            raise DecompressionError(f"a chunk does not unpack: {e}") from e
+            raise DecompressionError(f"a chunk cannot be decompressed: {e}") from e
         if len(out) != length:
-            raise DecompressionError(f"a chunk of {length} bytes unpacks to {len(out)}")
+            raise DecompressionError(f"a chunk of {length} bytes decompresses to {len(out)}")
         return out
 
 

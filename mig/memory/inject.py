@@ -59,7 +59,7 @@ def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
             for pid in wanted:
                 answer = Tracked.from_map(wire.recv(ours))
                 if answer.ranges is None:
-                    out[pid] = answer.error or "the injector does not say why"
+                    out[pid] = answer.error or "the injector gave no reason"
                     continue
                 _, fds, _, _ = socket.recv_fds(ours, 1, 1)
                 os.set_inheritable(fds[0], False)
@@ -78,7 +78,7 @@ def track(wanted: dict[int, Ranges]) -> dict[int, tuple[int, Ranges] | str]:
 @contextmanager
 def _timeout(seconds: float) -> Iterator[None]:
     def late(number: int, frame: FrameType | None) -> None:
-        raise TimeoutError("it does not come to a stop")
+        raise TimeoutError("it does not stop")
 
     signal.signal(signal.SIGALRM, late)
     signal.setitimer(signal.ITIMER_REAL, seconds)
@@ -210,7 +210,7 @@ def _answer(control: socket.socket, pid: int, ranges: Ranges) -> None:
             return
         if left:
             time.sleep(BETWEEN)
-    _reply(control, Tracked(error="a thread of it does not come to a stop"))
+    _reply(control, Tracked(error="one of its threads does not stop"))
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ Mode = Literal["pre-copy", "pre-copy-only", "post-copy", "full"]
 MODES = ("auto", "pre-copy", "pre-copy-only", "post-copy", "full")
 LEAVING = "leaving"
 """The mode requested when the node may shut down after its guests leave, so that no memory may stay behind. Users cannot name it."""
-_GOES_DOWN = "its node may go down: nothing may stay behind"
+_GOES_DOWN = "its node may go down, so all memory must move at once"
 WORTH_HIDING = 3 << 20
 """The least memory, in bytes, that is worth hiding from the dump. Below it, hiding costs more than dumping."""
 FOR_EACH = 64 << 10

@@ -243,7 +243,7 @@ class Process:
         while not self.pairs.empty():
             match self.pairs.get():
                 case str(why) if pager.whole:
-                    log.info("%s, and all of it is here", why)
+                    log.info("%s, but all memory has arrived", why)
                     self.gone = True
                 case str(why):
                     self.say(messages.Lost(why=why))

@@ -251,7 +251,7 @@ class PageServer:
             try:
                 threading.Thread(target=self._answer, args=(s,), daemon=True).start()
             except RuntimeError as e:  # the pager comes again
-                log.warning("a connection of the pager's is turned away: %s", e)
+                log.warning("a connection from the pager is refused: %s", e)
                 self.handshakes.release()
                 s.close()
 
@@ -260,7 +260,7 @@ class PageServer:
             conn.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, EARLY_BUFFER)
             s, _ = direct.answer(conn, self.token, dead_after=timeouts.SILENCE())
         except OSError as e:
-            log.info("no connection of the pager's: %s", e)
+            log.info("no connection from the pager: %s", e)
             return
         finally:
             self.handshakes.release()
@@ -286,7 +286,7 @@ class PageServer:
         except MemoryLost as e:
             self._lost(str(e))
         except (OSError, EOFError, TypeError) as e:
-            log.info("a connection of the pager's ended: %s", e or type(e).__name__)
+            log.info("a connection from the pager was closed: %s", e or type(e).__name__)
         finally:
             if self.push_conn is s:
                 self.push_conn = self.sender = None
@@ -304,7 +304,7 @@ class PageServer:
             self.ready.wait()
             memory = self.memories.get(index)
             if memory is None or addr % PAGE or not any(a <= addr < b for a, b in memory.ranges):
-                raise wire.WireError(f"a page was asked for that is not ours: {addr:#x} of process {index}")
+                raise wire.WireError(f"the pager requested an unknown page: {addr:#x} of process {index}")
             page = next((contents for _, contents in memory.read(addr, PAGE)), None)
             with self.lock:
                 self.todo.fault(index, addr)
@@ -335,7 +335,7 @@ class PageServer:
         sender = self.sender if self.sender is not None and self.sender.sock is s else Sender(s)
         filled = self.filled is not None and self.filled.sender is sender
         if self.copies and not filled:
-            raise OSError("home has lost what it had, and the guest runs on")
+            raise OSError("home has lost its copy of the pages; the guest keeps running")
         memories = self.copies or self.memories
         push = Pusher(sender, self.tracker.known if filled else Fingerprints(), memories, marks=marks)
         self._announce(push, wanted, filled=filled)
@@ -347,7 +347,7 @@ class PageServer:
             self.sent, self.zeros = self.sent + push.bytes, self.zeros + push.zeros
         log.info("everything sent in %.2f s: %d bytes, %d of zeros", time.monotonic() - began, self.sent, self.zeros)
         if last is None:
-            raise wire.WireError("the pager says something else than that it has all")
+            raise wire.WireError("the pager sent an unexpected message instead of its completion")
         self._all(last)
 
     def _push_all(self, push: Pusher, todo: SendQueue) -> None:

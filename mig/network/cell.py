@@ -41,7 +41,7 @@ _UP, _MULTICAST, _LOOPBACK = 1, 0x1000, 1
 _HOME, _LOCAL = 100, 255
 """The routing tables for traffic to home and for local delivery."""
 _QUEUE = 30000
-_NO_CAP_NET_ADMIN = "omdiscd may not make networks there (CAP_NET_ADMIN)"
+_NO_CAP_NET_ADMIN = "omdiscd may not create networks there (CAP_NET_ADMIN)"
 
 
 def unable() -> str:

@@ -340,7 +340,7 @@ class HomeNetwork:
             if c in self._own or leased[c.local[1] & 0xFFFF] == "1" or c.local[1] in kept.get(c.protocol, ()):
                 its.add(c)
             else:
-                log.warning("%s is no connection of the guest's, whatever its host says", c)
+                log.warning("%s is not a connection of the guest; its host's report is ignored", c)
         return its
 
     def refuses(self, wanted: list[Connection]) -> list[str]:

@@ -58,7 +58,7 @@ class Lease:
             self._publish()
             self._grow(share(self._guests()), LEAST)
             if not self.lent:
-                raise OSError(errno.EUSERS, "the other guests of this node have all ports from which guests connect")
+                raise OSError(errno.EUSERS, "this node's other guests have taken all ephemeral port ranges")
         except BaseException:
             self.close()
             raise

@@ -135,7 +135,7 @@ def save(chosen: Iterable[tuple[Inet, list[Watch]]]) -> Iterator[Saved]:
         unread, receiving, sending, unsent, _, waiting = _MEMORY.unpack(get(_SOCKET, _MEMINFO, _MEMORY.size))
         state, has, scales, since = _INFO.unpack(get(_TCP, socket.TCP_INFO, _INFO.size))
         if unread or unsent or waiting or state != ESTABLISHED:
-            raise NotPlain(f"something has reached its connection with {s.remote[0]} in the last moment")
+            raise NotPlain(f"data has arrived on its connection with {s.remote[0]} during the freeze")
         (flags,) = _FLAGS.findall(procfs.read(f"/proc/{s.pid}/fdinfo/{s.fd}"))
         yield Saved(
             numbers[s.pid], s.fd, int(flags, 8), watches, sock.getsockname()[:2], sock.getpeername()[:2], received, sent,

@@ -94,7 +94,7 @@ class ReservedPorts:
         try:
             self._take(Endpoint(protocol, local, listens))
         except OSError as e:
-            log.warning("%s port %d is the guest's where it is, but not here: %s", protocol.upper(), local[1], e.strerror)
+            log.warning("%s port %d is bound on the guest's host, but cannot be bound at home: %s", protocol.upper(), local[1], e.strerror)
             return False
         return True
 
@@ -134,7 +134,7 @@ class ReservedPorts:
                 self._take(Endpoint(protocol, (address, port), True))
             except OSError as e:
                 if e.errno != errno.EADDRINUSE:
-                    log.warning("%s port %d is not kept for the guest: %s", protocol.upper(), port, e)
+                    log.warning("%s port %d is not reserved for the guest: %s", protocol.upper(), port, e)
                     break
                 # the guest may have bound the port anew at another address, or listens where it was only bound
                 ours = [(p, s) for p, s in self._all.items() if (p.protocol, p.address[1]) == (protocol, port)]
@@ -201,7 +201,7 @@ class ReservedPorts:
                 if p.listens or p.protocol == "udp":
                     self._freed.append(p)
                 else:  # often one at which it has accepted connections, and where it still listens
-                    log.info("%s port %d is not kept: %s", p.protocol.upper(), p.address[1], e.strerror)
+                    log.info("%s port %d is not reserved: %s", p.protocol.upper(), p.address[1], e.strerror)
         return not self._freed
 
     def close(self) -> None:

@@ -336,7 +336,7 @@ def _fingerprint(header: bytes | bytearray) -> str:
     Raises :class:`Resumed`, :class:`HungUp`, or :class:`wire.WireError` if the handshake failed for another reason.
     """
     if header[0] == _RESUMED:
-        raise Resumed("the connection goes on with an older one")
+        raise Resumed("the connection resumes an earlier one")
     if header[0] != _PROVED:
         text = bytes(header[1 + _DIGEST :]).split(b"\0")[0].decode(errors="replace")
         why = f"no encrypted connection: {text}"

@@ -161,9 +161,9 @@ def test_a_process_is_started_again_by_hand(lab: LabUnderTest, expected: Expecte
     for name in safe_checkpoints(lab):  # as if power had failed a moment earlier
         durable.forget(str(lab.path(HOME, f"/var/lib/mig/checkpoints/{name}/undo")))
     r = lab.run(HOME, ["mosctl", "recover", "--force", second], 1000)
-    assert r.returncode != 0 and f"{image.name} is not as it was written" in r.stderr, r
+    assert r.returncode != 0 and f"{image.name} does not match its checksum" in r.stderr, r
     r = lab.run(HOME, ["mosctl", "recover", first], 1000, input=LINES)
-    assert r.returncode == 3 and "was not shut down in order" in r.stderr, r
+    assert r.returncode == 3 and "was not shut down cleanly" in r.stderr, r
     r = lab.run(HOME, ["mosctl", "recover", "--force", first], 1000, input=LINES)
     assert r.returncode == 0, r
     assert job.files() == files

@@ -58,7 +58,7 @@ def test_only_a_connection_to_the_outside_forbids_a_checkpoint(lab: LabUnderTest
         lab.kill("n2")
         server.do("second = s.accept()")
         (event,) = job.events(HOME, "recover", "stored")
-        assert "may have done there twice" in str(event["reason"])
+        assert "may have repeated its requests" in str(event["reason"])
         lab.start("n2")
         job.end()
     job.is_right()

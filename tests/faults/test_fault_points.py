@@ -128,7 +128,7 @@ def test_death_of_the_agent_of_a_guest_without_deputy(lab: LabUnderTest, job: Jo
     with no_pids(lab, HOME):  # for another converter
         faults.clear("n2", "before_running")
         log = lab.path(HOME, f"/run/mig/log/agent-{job.pid}.log")
-        job.until(lambda: "no deputy could be made" in log.read_text(), "home gives that up")
+        job.until(lambda: "could not be converted to a deputy" in log.read_text(), "home gives that up")
     assert move.wait().returncode == 0
     job.until(lambda: job.running() == ["n2"], "it runs there")
     assert sorted(job.copies().values()) == [HOME, "n2"]

@@ -113,7 +113,7 @@ def _claim(directory: Path, *, force: bool) -> bool:
             return False
         raise CannotMove(
             f"the checkpoint in {directory} was resumed before; nothing was started",
-            reasons=["that run may still go on, or may have changed the job's files"],
+            reasons=["that run may still be active, or may have changed the job's files"],
             hint=f"if it has ended and the files are as at the checkpoint: mosctl resume --force {directory}; else remove the directory",
         ) from None
     sync(directory)

@@ -196,7 +196,7 @@ class Mover:
             )
         if not s.body:
             raise BadInput(
-                f"process {s.pid} ({s.comm}) runs on {s.where}, whose own balancer looks after it", hint="name a node, or 'home'"
+                f"process {s.pid} ({s.comm}) runs on {s.where}, whose own balancer looks after the move", hint="name a node, or 'home'"
             )
         c = self.candidate(s.body, s.comm)
         me = self.sampler.mine()
@@ -326,7 +326,7 @@ class Mover:
         """
         if s.pid in self.active:
             raise CannotMove(
-                f"process {s.pid} ({s.comm}) is moving to {self.active[s.pid][0]} already", hint="wait for the move under way to end"
+                f"process {s.pid} ({s.comm}) is moving to {self.active[s.pid][0]} already", hint="wait for the current move to finish"
             )
         self.active[s.pid] = to.name, self.candidate(s.body, s.comm)
         limit = timeout or self.targets.time_to_move(to)

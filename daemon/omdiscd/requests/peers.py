@@ -141,7 +141,7 @@ class PeerServer:
         except (OSError, TimeoutError) as e:
             if isinstance(e, links.HungUp) and (e.silent or source in self._others()):
                 return  # a liveness probe, or a node of the pool that timed out waiting
-            self.strangers.say(log, source, f"its connections are turned away: {str(e) or 'no greeting in time'}")
+            self.strangers.say(log, source, f"its connections are refused: {str(e) or 'no greeting in time'}")
             return
         finally:
             self._handshakes -= 1
@@ -178,7 +178,7 @@ class PeerServer:
         assert self.invitations is not None
         with conn, contextlib.suppress(EOFError):  # the peer has closed the connection
             if why := await self.invitations.serve(conn, m, source):
-                self.strangers.say(log, source, f"its connections are turned away: {why}")
+                self.strangers.say(log, source, f"its connections are refused: {why}")
 
     def _others(self) -> set[str]:
         return {n.addr for n in self.nodes() if n.id != self.sampler.info.id}

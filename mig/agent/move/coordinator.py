@@ -75,7 +75,7 @@ class MoveCoordinator:
         order = MoveOrder(wanted, reply, g.pid, g.row.comm, g.row.where, g.tasks)
         started, was_stored = time.monotonic(), g.life.is_stored
         if g.life.is_busy:
-            await order.answer(CannotMove(f"{g.name} is just being moved", hint="wait for the move under way to end"), {})
+            await order.answer(CannotMove(f"{g.name} is already being moved", hint="wait for the current move to finish"), {})
             return
         error: MigError | None = None
         result: MoveResult = {}
@@ -217,7 +217,7 @@ class MoveCoordinator:
         """Have the present keeper move the guest, and wait for the outcome."""
         g, k, wanted = self._guest, self._keepers.current, order.wanted
         if k is None or g.life.is_over:
-            raise MigError(f"{g.row.where}, where {g.name} runs, has no connection to us")
+            raise MigError(f"{g.row.where}, where {g.name} runs, has no connection to this node")
         epoch, to = k.epoch + 1, order.to
         hop = self._hop = HopWatch(k, order)  # from now on the guest's loss is an answer
         reserve.hold_back()
@@ -255,7 +255,7 @@ class MoveCoordinator:
         finally:
             doubt.cancel()
         if g.life.epoch < epoch:
-            why = f"its keeper on {where} died right after it had arrived"
+            why = f"its keeper on {where} died right after its arrival"
             g.post(CellLost(why))
             raise MigError(f"{g.name} is lost: {why}")
 

@@ -39,6 +39,6 @@ class HopWatch:
             if life().epoch > self.source.epoch and self.source.silent_s > timeouts.SILENCE():
                 return home.Moved(ok=True)
             if life().is_host_dead and self.source.silent_s > timeouts.DOUBT():
-                why = f"{o.comm} ({o.pid}): {o.here} fell silent while it moved the process to {o.to.name}; it may still be on {o.here}"
+                why = f"{o.comm} ({o.pid}): {o.here} stopped responding during the move to {o.to.name}; it may still be on {o.here}"
                 await o.answer(OutcomeUnknown(why, hint=f"bring {o.here} or its network back; mosps shows its state"), {})
         return self._answer.result()

@@ -87,7 +87,7 @@ class MoveOrder:
         dest = self.to.name
         error = OutcomeUnknown(
             f"{self.comm} ({self.pid}): the move to {dest} was committed and {dest} has not answered; the process stays "
-            f"frozen on {self.here} until that node says what became of its copy",
+            f"frozen on {self.here} until that node reports the state of its copy",
             hint=f"bring {dest} or its network back: it then resolves itself; mosps shows its state",
         )
         await self.answer(error, {})

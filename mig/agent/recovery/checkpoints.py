@@ -162,7 +162,7 @@ class Checkpoints:
                 reasons=explain_exception(e).reasons,
             ) from e
         finally:
-            arrival.abort("it was given up")
+            arrival.abort("it was aborted")
             if coming is not None:
                 if not arrival.connection:
                     coming.cancel()
@@ -178,7 +178,7 @@ class Checkpoints:
 
     async def _recreate(self) -> None:
         """Recreate the job's directory after somebody has deleted it. The job can be restarted again from the next checkpoint on."""
-        log.warning("%s is not there any more: the next checkpoint is the first one", self.kept.directory)
+        log.warning("%s no longer exists: the next checkpoint is a full one", self.kept.directory)
         self.kept.open(self._about())
         if used := self._resources.used:
             await self._resources.files.ask(f.NoteUse(file=used), f.UseNoted)
@@ -212,7 +212,7 @@ class Checkpoints:
         while not (await asyncio.wait(both, timeout=timeouts.SAVED(), return_when=asyncio.FIRST_COMPLETED))[0]:  # type: ignore[type-var]
             if arrival.progress == came:
                 where = self._guest.row.where
-                raise MoveFailed(f"no checkpoint of {what} was taken: {where} does not answer; it runs on there")
+                raise MoveFailed(f"no checkpoint of {what} was taken: {where} does not answer; it keeps running there")
             came = arrival.progress
 
     async def _wait_for_outcome(self, arrival: CheckpointReceiver, coming: asyncio.Task[int]) -> tuple[home.Saved, int]:
@@ -258,7 +258,7 @@ class Checkpoints:
                 arrival.manifest = await self.files.manifest()
         except (MigError, OSError, EOFError) as e:  # the keeper resumes the guest when no answer comes
             if marked is self._marked:
-                self._abort(failure(f"{self._guest.node.name} cannot note what it changes in files", e, "it runs on").message)
+                self._abort(failure(f"{self._guest.node.name} cannot log its changes to files", e, "it runs on").message)
             return
         if marked is self._marked and not marked.done():  # else the keeper has timed out, and would take this for its next answer
             marked.set_result(None)
@@ -329,7 +329,7 @@ class Checkpoints:
             pass  # a checkpoint in progress is now complete or aborted
         number, img, state = await self._find_last_good()
         if not self.kept.undo.exists():
-            raise CannotMove(f"{self.kept.undo}, the log of what it has changed in files, is gone")
+            raise CannotMove(f"{self.kept.undo}, the undo log of its files, is missing")
         if self._starts.get(number, 0) >= STARTS:
             raise CannotMove(f"it was lost {STARTS} times after checkpoint {number}")
         try:
@@ -341,8 +341,8 @@ class Checkpoints:
         await files.ask(f.HandOver(), f.HandedOver)  # the locks stay held, so that nobody sees half-undone files
         undone = await files.ask(f.Undo(to=number, directory=str(self.kept.undo)), f.Undone, wait=timeouts.UNDOING())
         if undone.conflicts:
-            raise CannotMove("home's files cannot be put back to where they were at its last checkpoint", reasons=undone.conflicts)
-        log.info("checkpoint %d: %d file(s) put back, %d bytes", number, undone.files, undone.bytes)
+            raise CannotMove("home's files cannot be rolled back to its last checkpoint", reasons=undone.conflicts)
+        log.info("checkpoint %d: %d file(s) rolled back, %d bytes", number, undone.files, undone.bytes)
         unwritten = await self.files.resume(number, state)
         await asyncio.to_thread(self.files.check, self.kept, number, state, unwritten=unwritten)
         await self._start_keeper(img, state)
@@ -372,14 +372,14 @@ class Checkpoints:
         old, number = disk.find(name)
         about = old.about()
         if not (trust or old.trusted(number)):
-            why = f"{g.node.name} was not shut down in order: what the job had changed in files before may not be on its disk"
+            why = f"{g.node.name} was not shut down cleanly: the job's earlier changes to files may not have reached the disk"
             raise CannotMove(
-                f"{about.comm} ({about.pid}) does not go on by itself", reasons=[why], hint=f"mosctl recover --force {old.name}"
+                f"{about.comm} ({about.pid}) is not resumed automatically", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
         _, state = await asyncio.to_thread(old.load, number)
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
-            raise CannotMove("home's files cannot be put back to where they were at that checkpoint", reasons=undone.conflicts)
+            raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
         self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
         about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot
@@ -492,7 +492,7 @@ class Checkpoints:
                 self.kept.note(dataclasses.replace(self.kept.about(), failed=True, guarded={}))
                 return
         except (OSError, Damaged) as e:
-            log.error("its checkpoints cannot stay, as it would go on from them at the next boot: %s", e)
+            log.error("its checkpoints cannot be kept, because it would resume from them at the next boot: %s", e)
         try:
             if self._opened:
                 self.kept.forget()

@@ -181,7 +181,7 @@ class GuardLink:
             except Exception as e:  # whatever the error, the next attempt may succeed
                 if self.taken_by:
                     return
-                log.exception("the guard could not be given checkpoint %d", number)
+                log.exception("checkpoint %d could not be replicated to the guard", number)
                 await self._report_failure(explain_exception(e))
                 await asyncio.sleep(_RETRY_S)
                 self._new.set()
@@ -211,7 +211,7 @@ class GuardLink:
         if (why := "; ".join([e.message, *e.reasons])) != self._why_not:
             self._why_not = why
             await self._event(
-                "guard", "failed", to=name, error=e.message, reasons=e.reasons, reason=f"{name} could not be given a checkpoint"
+                "guard", "failed", to=name, error=e.message, reasons=e.reasons, reason=f"{name} has not received a checkpoint"
             )
 
     def drop(self) -> None:

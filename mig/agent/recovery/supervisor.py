@@ -93,7 +93,7 @@ class Supervisor:
         """Take a checkpoint on request, and answer the order."""
         g = self._guest
         if not self._host_can_save and g.row.where != g.node.name and g.life.can_checkpoint:
-            why = f"no checkpoint can be taken of {g.name}: {g.row.where} runs an older version; it runs on there"
+            why = f"no checkpoint can be taken of {g.name}: {g.row.where} runs an older version; it keeps running there"
             await reply(orders.Saved(ok=False, error=CannotMove(why, hint="move it to another node first").to_wire()))
             return
         self._requests.enable_checkpoints()
@@ -250,15 +250,15 @@ class Supervisor:
         except Exception as error:  # whatever it is, the deputy must not wait for ever
             log.exception("the guest cannot be restarted")
             reasons = "; ".join(filter(None, [str(error) or repr(error), *getattr(error, "reasons", []), getattr(error, "hint", "")]))
-            g.post(lc.RestartFailed(f"{why}, and it cannot be started again: {reasons}"))
+            g.post(lc.RestartFailed(f"{why}, and it cannot be restarted: {reasons}"))
             return
         g.post(lc.Restarted())
-        text = f"{why}; it goes on from its checkpoint of {time.time() - point.taken:.0f} s ago"
-        text += f", which came from its guard {point.guard}, as none here could be used" if point.guard else ""
+        text = f"{why}; it resumes from its checkpoint of {time.time() - point.taken:.0f} s ago"
+        text += f", which came from its guard {point.guard}, because no local checkpoint was usable" if point.guard else ""
         text += "".join(f"; {what}" for what in dict.fromkeys(point.damaged))
         text += self._describe_old_files()
         if max(self._connected_at, self._resources.network.last_contact()) > point.taken:
-            repeats = "it was connected to the network or a service after its checkpoint, and may have done there twice what it did"
+            repeats = "it was connected to the network or a service after its checkpoint, and may have repeated its requests"
             text += f"; {repeats}"
             self._exit_report.warn(f"it was restarted; {repeats}", unreliable=False)
         await g.event("recover", "stored", reason=text, total_ms=round((time.monotonic() - began) * 1e3, 1), **{"from": where})
@@ -291,7 +291,7 @@ class Supervisor:
                 raise
             except Exception as e:
                 log.exception("the guest could not be stored; retrying in %g s", backoff)
-                error = failure(f"{g.node.name} cannot start it again", e, f"that is tried until it can, or kill -9 {g.pid}")
+                error = failure(f"{g.node.name} cannot restart it", e, f"the restart is retried; to give up: kill -9 {g.pid}")
             await self._checkpoints.drop_stored()
             g.stalls.set(Cause.RESTART, error.message)
             if error.message != reported:
@@ -308,7 +308,7 @@ class Supervisor:
         """Report that the restarted guest's output differs from what was delivered before; with ``--strict``, end the guest."""
         g, strict = self._guest, self._checkpoints.strict
         e = next((e for e in g.facts.externals if e.id == external), None)
-        what = f"its output to {e.key if e else external} is another from byte {at} after its checkpoint on: {text}"
+        what = f"its output to {e.key if e else external} differs from byte {at} after its checkpoint: {text}"
         g.emit("differs", "ended" if strict else "goes on", reason=what)
         # Programs read pipes and would take the spliced output for a result; people read terminals and standard error.
         is_result = e is None or (e.kind == "pipe" and any(fd != 2 for _, fd in e.holders))
@@ -332,7 +332,7 @@ class Supervisor:
         await self._resources.stop()
         g.set_host(guard)
         g.stalls.clear(*Cause)
-        await g.event("guard", "taken over", to=guard.name, reason=f"{guard.name} had not heard this node, and goes on with it")
+        await g.event("guard", "taken over", to=guard.name, reason=f"{guard.name} lost contact with this node and took the job over")
         kept = self._checkpoints.kept
         kept.record_takeover("taken")
         while not (note := kept.elsewhere).startswith(ENDED):  # a file that omdiscd writes
@@ -379,14 +379,14 @@ class Supervisor:
         try:
             taken = await self._revive(order)
         except (MigError, OSError) as e:
-            error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot go on: {e}")
+            error = e if isinstance(e, MigError) else MoveFailed(f"{order.checkpoint} cannot be resumed: {e}")
             await g.event("recover", "failed", error=error.message, reason="; ".join(filter(None, [*error.reasons, error.hint])))
             await reply(orders.Moved(ok=False, error=error.to_wire()))
             g.post(lc.Finished())
             return
         finally:
             g.post(lc.MoveAdvanced(lc.Move.NONE))
-        text = f"it goes on from its checkpoint of {time.time() - taken:.0f} s ago{self._describe_old_files()}"
+        text = f"it resumes from its checkpoint of {time.time() - taken:.0f} s ago{self._describe_old_files()}"
         await g.event("recover", "stored", reason=text)
         self.cut_off = [e.id for e in g.facts.externals if e.kind == "pipe" and e.dir == "r" and not e.ended] or None
         if self.cut_off:
@@ -419,7 +419,7 @@ class Supervisor:
         finally:
             await source.close()
         if result.outcome is not Outcome.ARRIVED:
-            raise as_error(result, f"{g.name} could not be started again", g.node.name, left="saved")
+            raise as_error(result, f"{g.name} could not be restarted", g.node.name, left="saved")
         g.set_host(g.node)
         self._schedule_next()
         self._survive_shutdown()

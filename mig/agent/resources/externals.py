@@ -75,7 +75,7 @@ class Externals:
         except OSError as e:
             self.close()
             kind = DescriptorClosed if e.errno in _CLOSED else MoveFailed
-            hint = "it may have closed it just now: try again"
+            hint = "it may have just closed that descriptor: try again"
             raise kind(f"a descriptor that it shares could not be copied: {e}", hint=hint) from e
 
     def _open(self, e: External) -> HomePipe | HomeTerminal | SocketEnd:

@@ -106,7 +106,7 @@ class FileServerLink:
     async def give_up_locks(self) -> None:
         """After an aborted move, return the file locks from the copy to the original."""
         if lost := (await self.ask(GivenUp(), LocksBack)).lost:
-            log.error("%d lock(s) were taken by others while the guest was frozen; it runs on without them", lost)
+            log.error("%d lock(s) were taken by others while the guest was frozen; it continues without them", lost)
 
     async def stop(self) -> None:
         """Terminate the server; idempotent."""

@@ -259,7 +259,7 @@ class ConflictResolver:
     async def _drop_cached_pages(self, files: FileServerLink) -> None:
         for key, path in list(self._touched.items()):
             if not (await files.ask(LetGo(file=key), Gone)).done:
-                log.warning("the guest's host does not say that it has dropped %s", path)
+                log.warning("the guest's host has not acknowledged the invalidation of %s", path)
 
     async def _move_home(self, reason: str) -> str:
         """Order the move home. Return why it failed, or ""."""

@@ -162,7 +162,7 @@ class PagerLink:
                         self._release_userfaultfds()
                         await self._send(pager.LetGo())
                     case pager.All():
-                        log.info("all memory is in its place: %s", m)
+                        log.info("all memory is installed: %s", m)
                         self.arrived.set()
                         self._all_here(m, changed)
 

@@ -184,7 +184,7 @@ class Pager:
         """Call ``put(userfaultfd, guest address, source address, bytes)`` for every place where these source pages are missing."""
         spaces = self.guest.spaces.get(index)
         if spaces is None:
-            raise wire.WireError(f"pages of process {index}, which we do not have")
+            raise wire.WireError(f"received pages of the unknown process {index}")
         single = False
         while places := spaces.places(source, source + length):
             p = places[0]
@@ -205,7 +205,7 @@ class Pager:
             elif e == errno.ESRCH:
                 self.guest.close(p.space)
             elif e:
-                raise OSError(e, f"{p.end - p.start} bytes cannot be put to {p.start:#x}: {os.strerror(e)}")
+                raise OSError(e, f"{p.end - p.start} bytes cannot be installed at {p.start:#x}: {os.strerror(e)}")
 
     # -- the source ------------------------------------------------------------------------------------------------------------
 
@@ -251,7 +251,7 @@ class Pager:
         try:
             self.demand.sock.sendall(frames.REQUEST.pack(source, index))
         except BlockingIOError:
-            self._disconnected(OSError(errno.EAGAIN, "the source takes no requests"))
+            self._disconnected(OSError(errno.EAGAIN, "the page source accepts no requests"))
         except OSError as e:
             self._disconnected(e)
 

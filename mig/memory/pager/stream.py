@@ -116,7 +116,7 @@ def raw_length(f: Frame) -> int:
     """Return the uncompressed length of a compressed frame; raise :class:`wire.WireError` if it is invalid."""
     length = int(RAW_LENGTH.unpack_from(f.payload)[0]) if f.length >= RAW_LENGTH.size else MAX_PAYLOAD + 1
     if not 0 < length <= MAX_PAYLOAD or length % PAGE or f.addr % PAGE:
-        raise wire.WireError(f"a packed frame of {length} bytes at {f.addr:#x}")
+        raise wire.WireError(f"a compressed frame of {length} bytes at {f.addr:#x}")
     return length
 
 

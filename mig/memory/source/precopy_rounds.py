@@ -88,7 +88,7 @@ class PrecopyLoop(Generic[W]):
             found = self._scan()
             wanted = self._wanted(found)
             written = sum(r.end - r.start for r in found)
-            log.info("round %d: %d bytes written, %.0f %% of them wanted", len(self.policy.sent) + 1, written, wanted * 100)
+            log.info("round %d: %d bytes dirty, %.0f %% of them needed", len(self.policy.sent) + 1, written, wanted * 100)
             if not self.policy.wants(round(wanted * written), time.monotonic() - began):
                 break
             for index in list(self._watches):

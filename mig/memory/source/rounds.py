@@ -43,9 +43,9 @@ class Policy:
         elif elapsed >= self.max_seconds:
             self.why = f"{self.max_seconds:g} s are the limit"
         elif self.sent and size < SMALL:
-            self.why = "next to nothing was written meanwhile"
+            self.why = "almost no pages are dirty"
         elif self.sent and size > (1.0 if self.to_the_end else SHRINK) * self.sent[-1]:
-            self.why = "rounds do not shrink any more"
+            self.why = "the dirty set no longer shrinks"
         else:
             self.sent.append(size)
             return True

@@ -130,7 +130,7 @@ def test_hangup_reads_the_configuration_again(n1: Node) -> None:
     n1.process.send_signal(signal.SIGHUP)
     until(lambda: "not reloaded, everything stays as it was" in n1.log.read_text())
     n1.config.write_text(n1.config.read_text().replace("max_guests = -3", "max_guests = 3\nfanout = 3"))
-    assert mosctl(n1, "reload").strip() == f"fanout = 3: when omdiscd is started again (now {Config().fanout})"
+    assert mosctl(n1, "reload").strip() == f"fanout = 3: when omdiscd is restarted (now {Config().fanout})"
 
 
 @pytest.mark.thorough
@@ -209,7 +209,7 @@ def test_strangers_on_the_bulk_port_get_nothing_and_cost_nothing(n1: Node, talk:
                     while talk == "http" and s.recv(1000):
                         pass
     if talk != "nothing":
-        until(lambda: "127.0.0.1: its connections are turned away: no encrypted connection" in n1.log.read_text())
+        until(lambda: "127.0.0.1: its connections are refused: no encrypted connection" in n1.log.read_text())
     until(lambda: all(p.num_fds() <= n for p, n in zip((daemon, relay), before, strict=True)), "no descriptor is left of them")
     # a line a minute for each kind, not one for each connection; who says nothing may have looked whether this node answers
     assert n1.log.read_text().count("no encrypted connection") < (1 if talk == "nothing" else 10)

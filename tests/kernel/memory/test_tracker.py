@@ -354,7 +354,7 @@ def test_a_process_in_vfork_is_left_alone_after_a_while(run: Callable[..., Run],
     g = run(tmp_path / "vfork")
     assert g.line() == "up"
     until(lambda: procfs.children(g.pid), "its child")
-    with pytest.raises(CannotTrack, match="does not come to a stop"):
+    with pytest.raises(CannotTrack, match="does not stop"):
         WriteTracker([process(g.pid)], Store(), Policy())
     os.kill(procfs.children(g.pid)[0], signal.SIGKILL)
     assert g.line() == "done"

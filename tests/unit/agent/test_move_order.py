@@ -42,7 +42,7 @@ def test_an_order_that_is_refused_leaves_the_one_under_way_its_answer() -> None:
 
     async def move() -> None:
         first, second = order(one), order(other)
-        await second.answer(CannotMove("awk (42) is just being moved"), {})
+        await second.answer(CannotMove("awk (42) is already being moved"), {})
         await first.answer(None, {"pause_ms": 1.0})
 
     asyncio.run(move())

@@ -128,7 +128,7 @@ def test_one_that_is_given_up_leaves_the_last_good_one(kept: CheckpointDir) -> N
 def test_a_damaged_page_is_named(kept: CheckpointDir) -> None:
     save_apart(kept, 1, b"\1" * PAGE)
     next((kept.directory / "1/memory").glob("7.*")).write_bytes(b"?" * 2 * PAGE)
-    with pytest.raises(Damaged, match="page at 0x1000 of process 7 is not as it was written"):
+    with pytest.raises(Damaged, match="page at 0x1000 of process 7 does not match its checksum"):
         kept.load(1)
 
 

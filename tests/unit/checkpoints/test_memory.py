@@ -98,7 +98,7 @@ def test_damage_is_not_inherited(tmp_path: Path) -> None:
 def test_a_page_that_never_came_is_missed(tmp_path: Path) -> None:
     memory = Memory(tmp_path, new=True)
     memory.write(PID, PAGE, page(1))
-    with pytest.raises(Damaged, match="never come"):
+    with pytest.raises(Damaged, match="never arrived"):
         memory.finish({PID: [(PAGE, 2 * PAGE)]}, Fingerprints(), {PID: 0})
 
 

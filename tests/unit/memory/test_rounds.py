@@ -25,8 +25,8 @@ def run(policy: Policy, sizes: list[int], seconds: float = 1.0) -> list[int]:
     [
         ([1024 * MIB, 100 * MIB, 50 * MIB, 45 * MIB], [1024 * MIB, 100 * MIB, 50 * MIB], "shrink"),
         ([1024 * MIB, 900 * MIB], [1024 * MIB], "shrink"),
-        ([1024 * MIB, SMALL - 1], [1024 * MIB], "nothing"),
-        ([SMALL // 2, 0], [SMALL // 2], "nothing"),  # the first round is always sent
+        ([1024 * MIB, SMALL - 1], [1024 * MIB], "almost no pages"),
+        ([SMALL // 2, 0], [SMALL // 2], "almost no pages"),  # the first round is always sent
     ],
 )
 def test_rounds_end(sizes: list[int], sent: list[int], why: str) -> None:

@@ -16,11 +16,11 @@ def picture(data: bytes) -> bytes:
     at = len(SIGNATURE)
     while at < len(data):
         if at + 12 > len(data):
-            raise ValueError("the PNG file is cut short")
+            raise ValueError("the PNG file is truncated")
         length, kind = struct.unpack_from(">I4s", data, at)
         if kind not in _DATED:
             kept.append(data[at : at + 12 + length])
         at += 12 + length
     if at != len(data) or not kept[-1][4:8] == b"IEND":
-        raise ValueError("the PNG file is cut short")
+        raise ValueError("the PNG file is truncated")
     return b"".join(kept)
