@@ -97,7 +97,7 @@ def test_in_a_job_that_was_moved(lab: Any) -> None:
                 assert (status, out) == (0, "it\n") and told in said, said
             for option in ("-Nn3", "-jn3"):
                 status, out, said = run(MOSRUN, option, "echo", "it")
-                assert (status, out) == (3, "") and "echo was not started" in said, said
+                assert (status, out) == (2, "") and "echo was not started" in said, said
         s.move("n3")
         status, out, said = run(MOSRUN.replace("mosrun", "migrate"), "1", "n2")
         assert status == 2 and "process 1 is init" in said, f"home's omdiscd answers, as it does at home: {said}"

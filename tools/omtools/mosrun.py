@@ -312,7 +312,7 @@ def _register(o: Options) -> dict[str, str]:
 
 
 def _place_nested(o: Options) -> None:
-    """Handle mosrun inside a guest: split the command off if it has a placement. Raises :class:`MigError` if specific nodes fail."""
+    """Handle mosrun inside a guest: split the command off if it has a placement. Raises :class:`BadInput` if specific nodes fail."""
     from omtools import mosrun_nested
 
     cmd = o.command[0]
@@ -320,9 +320,8 @@ def _place_nested(o: Options) -> None:
         try:
             mosrun_nested.place(o.flags())
         except MigError as e:
-            if o.node or o.nodes:
-                e.message += f"; {cmd} was not started"
-                raise
+            if o.node or o.nodes:  # status 2, which scripts know from versions that could not split
+                raise BadInput(f"{e.message}; {cmd} was not started", reasons=e.reasons, hint=e.hint) from e
             if not o.quiet:
                 _say(f"{cmd} stays with the job that it is part of: {e.message}", *(f"  - {reason}" for reason in e.reasons))
         if not (o.anywhere or o.save_s):

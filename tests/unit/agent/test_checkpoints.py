@@ -35,6 +35,7 @@ class Guest:
         self.requests: Any = SimpleNamespace(build=lambda *_: {})
         externals = SimpleNamespace(mark=lambda number: None)
         self.resources: Any = SimpleNamespace(files=SimpleNamespace(ask=self._ask), externals=externals)
+        self.resources.shared_unlinked = lambda: asyncio.sleep(0, [])
 
     async def _ask(self, question: Any, *_: Any, **__: Any) -> Any:
         if not isinstance(question, TrackFiles | ListFiles):
