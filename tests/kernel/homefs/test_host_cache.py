@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -243,6 +244,8 @@ def test_a_file_that_stays_open_is_opened_at_home(guest: Guest) -> None:
     until(lambda: not _open_at_home(guest, "it.h"))
     fd = guest.ask("os.open('d/it.h', os.O_RDONLY)", barrier=False)
     until(lambda: _open_at_home(guest, "it.h") == 1)
+    lease = re.compile(rf"LEASE +ACTIVE +READ +{guest.home.pid} \S+:{(guest.here / 'd' / 'it.h').stat().st_ino} ")
+    until(lambda: lease.search(Path("/proc/locks").read_text()), "its lease, without which only the barrier orders the read")
     (guest.here / "d" / "it.h").write_text("new")
     assert guest.ask(f"os.pread({fd}, 9, 0).decode(), os.close({fd})", barrier=False) == ["new", None]
     until(lambda: not _open_at_home(guest, "it.h"))

@@ -31,8 +31,10 @@ class MarkSyncer:
     def __init__(self, root: str) -> None:
         """``root``: the tree that the guest sees."""
         self._root = root
-        self._owed: set[int] | None = None
-        """Devices with changes that may not be on the disk; None: any."""
+        self._owed: set[int] = set()
+        """Devices with changes that may not be on the disk."""
+        self._owes_all = True
+        """Whether any other local device may have such changes too."""
         self._lock, self._writing = threading.Lock(), threading.Lock()
         self._valid = object()
         self._noted = -1
@@ -40,8 +42,7 @@ class MarkSyncer:
     def schedule(self, mark: int, directory: str, devices: set[int]) -> None:
         """Start making ``mark`` durable.  ``devices`` are those on which the guest changed something before it."""
         with self._lock:
-            if self._owed is not None:
-                self._owed |= devices
+            self._owed |= devices
         try:
             threading.Thread(target=self._write, args=(mark, directory, self._valid), name="safety", daemon=True).start()
         except RuntimeError as e:
@@ -50,14 +51,14 @@ class MarkSyncer:
     def invalidate(self) -> None:
         """Cancel the effect of running syncs and treat all devices as dirty, because files are about to be rolled back or logging ends."""
         with self._lock:
-            self._valid, self._noted, self._owed = object(), -1, None
+            self._valid, self._noted, self._owed, self._owes_all = object(), -1, set(), True
 
     def _write(self, mark: int, directory: str, valid: object) -> None:
         with self._writing:
             with self._lock:
-                owed, self._owed = self._owed, set()
+                owed, owes_all, self._owed, self._owes_all = self._owed, self._owes_all, set(), False
             try:
-                write_out(owed, self._root)
+                write_out(owed, self._root, everything=owes_all)
                 with self._lock:
                     if self._valid is valid and mark > self._noted:
                         note(directory, mark)
@@ -65,16 +66,17 @@ class MarkSyncer:
             except FileNotFoundError:
                 pass  # the job has ended
             except OSError as e:
-                self._owed = None
+                with self._lock:
+                    self._owed, self._owes_all = self._owed | owed, True
                 log.warning("mark %d would not survive a power failure: %s", mark, e)
 
 
-def write_out(devices: set[int] | None, root: str = "/") -> None:
-    """Sync the file systems on ``devices``, or with None all below ``root``.  Raises ``OSError``."""
+def write_out(devices: set[int], root: str = "/", *, everything: bool = False) -> None:
+    """Sync the file systems on ``devices``, or with ``everything`` all below ``root``.  Raises ``OSError``."""
     here, remote = _mounted()
-    if far := (devices or set()) & remote:
+    if far := devices & remote:
         raise OSError(f"{len(far)} file system(s) with its files are on other machines")
-    if devices is None or devices - here.keys():  # parts of a btrfs have numbers of their own
+    if everything or devices - here.keys():  # parts of a btrfs have numbers of their own
         devices = {device for device, path in here.items() if Path(path).is_relative_to(root)} | {os.stat(root).st_dev} & here.keys()
     for device in devices:
         fd = os.open(here[device], os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
