@@ -17,6 +17,7 @@ from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
+from mig.homefs.coherence.growth import GrowthLayer
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
@@ -104,6 +105,7 @@ class Mount:
         self._borders = MountPointLayer(self.operations, server.ask_caller, lambda uid: uid != 0 or server.guest.privileged)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
+        self._growth = GrowthLayer(self.operations, server.sharing, self.send_invalidations)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -122,7 +124,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self.operations.table)))
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._growth.wrap(self.operations.table))))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:

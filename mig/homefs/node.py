@@ -63,6 +63,7 @@ class Node:
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
     sent_version: Version | None = None  # of the attributes sent last
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
+    is_modified: bool = False  # the guest has changed it since its attributes were sent
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none

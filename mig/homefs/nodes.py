@@ -262,7 +262,7 @@ class NodeTable:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
         keep = standing is not CacheMode.SHARED and (now >= node.bare_until or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
-        node.sent_version = version(st)
+        node.sent_version, node.is_modified = version(st), False
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep
 
@@ -308,7 +308,7 @@ class NodeTable:
         """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes."""
         node = self.by_id.get(node_id)
         if node is not None:
-            node.attrs_until, node.changed, node.opened = 0.0, time.monotonic(), None
+            node.attrs_until, node.changed, node.opened, node.is_modified = 0.0, time.monotonic(), None, True
 
     def stale(self, directory: tuple[int, int], name: bytes, *, renamed: bool) -> list[bytes]:
         """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or

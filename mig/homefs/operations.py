@@ -407,6 +407,7 @@ class Operations:
     def fallocate(self, r: Request) -> bytes:
         fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(r.body)
         syscalls.fallocate(self.handles.file(fh).fd, mode, offset, length)
+        self.nodes.changed(r.node)
         return b""
 
     def fsync(self, r: Request) -> bytes:

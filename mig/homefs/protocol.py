@@ -53,6 +53,7 @@ COPY_FILE_RANGE_IN = Struct("=7Q")  # fh_in, off_in, nodeid_out, fh_out, off_out
 FORGET_ONE = Struct("=QQ")  # nodeid, nlookup
 INVAL_INODE_OUT = Struct("=Qqq")  # nodeid, off, len; off < 0: attributes only
 INVAL_ENTRY_OUT = Struct("=QII")  # parent, namelen, flags; then the name and a zero byte
+STORE_OUT = Struct("=QQII")  # nodeid, offset, size, padding; then the data
 U32 = Struct("=I")
 U64 = Struct("=Q")
 
@@ -109,6 +110,7 @@ NOTIFY_BARRIER = 0
 """Our own notification code, never passed to the kernel.  The pump acknowledges it with :data:`BARRIER_ACK`."""
 NOTIFY_INVAL_INODE = 2
 NOTIFY_INVAL_ENTRY = 3
+NOTIFY_STORE = 4
 EXPIRE_ONLY = 1 << 0
 BARRIER_ACK = b"\x01"
 

@@ -166,6 +166,11 @@ class SharingTracker:
         use = self._uses.get(key)
         return use is not None and not use.undisturbed and self.cache_mode(key) is CacheMode.SHARED
 
+    def was_shared(self, key: Key) -> bool:
+        """Return whether a process at home may have written the file since the guest opened it."""
+        use = self._uses.get(key)
+        return use is not None and bool(use.who or use.was_shared)
+
     def untouched(self, key: Key) -> bool:
         """Return whether nobody, including the guest, can have written the file since the guest opened it."""
         use = self._uses.get(key)

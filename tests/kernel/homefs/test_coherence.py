@@ -141,3 +141,29 @@ def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home,
     assert guest.line() == "old text"
     home.run('os.write(os.open("file", os.O_WRONLY | os.O_NONBLOCK), b"new")')
     guest.end()
+
+
+@pytest.mark.thorough
+def test_a_file_can_be_mapped_up_to_the_size_that_fstat_reports(home: Home, host: Host) -> None:
+    """Home's opens cause invalidations, which overlap the guest's GETATTR.  SQLite's WAL index is extended and mapped like this."""
+    extender = home.start("""
+        while name := sys.stdin.readline().strip():
+            for i in range(4):
+                fd = os.open(name, os.O_RDWR)
+                if i == 1: os.pwrite(fd, b"x", 32767)
+                os.close(fd)
+    """)
+    statuses = host.run(f"""
+        out, c, statuses = os.open("/proc/{extender.pid}/fd/0", os.O_WRONLY), ctypes.CDLL(None), set()
+        c.mmap.restype = ctypes.c_void_p  # the module mmap would call fstat again
+        for i in range(200):
+            if not (pid := os.fork()):
+                fd = os.open(str(i), os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 3)
+                os.write(out, b"%d\\n" % i)
+                while os.fstat(fd).st_size < 32768: pass
+                os._exit(ctypes.string_at(c.mmap(None, 32768, 1, mmap.MAP_SHARED, fd, 0) + 32766, 2) != b"\\0x")
+            statuses.add(os.waitpid(pid, 0)[1])
+        say(statuses)
+    """)
+    extender.end()
+    assert statuses == "{0}"
