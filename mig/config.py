@@ -114,7 +114,7 @@ class Config:
     # Whether root of another node may block this one, expel its guests, and unblock it (`mosctl expel NODE`, mosmon).  `allow_from`
     # applies to orders too.  A local order cannot be undone remotely.
     remote_orders: bool = True
-    # Most guests at a time.  More: more can come; cost: about 60 MB for the helpers of each.  64 take 4 GB.
+    # Most guests at a time.  More: more can come; cost: about 15 MB for the helpers of each.  64 take 1 GB.
     max_guests: int = 64
     # Memory that all guests together may have when they arrive; they may grow later.  0: all but `mem_reserve`.  More: more can come; cost:
     # less for the processes of this node.
