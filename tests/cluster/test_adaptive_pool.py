@@ -385,6 +385,7 @@ def test_expel_and_bring_by_hand(desk: Any) -> None:
     assert all(n > 5 for n in end_counters(desk, pids))
 
 
+@pytest.mark.thorough
 def test_guests_yield_to_the_nodes_own_work(desk: Any) -> None:
     spin = "import time\nwhile True: pass"
     with servant(desk) as s:

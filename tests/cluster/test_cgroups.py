@@ -70,6 +70,7 @@ def on_host(lab: Any) -> dict[str, int]:
     return {c: int(text) for c, text in texts.items() if text.isdigit()}
 
 
+@pytest.mark.thorough
 def test_limits_go_along_and_the_groups_take_it_back(pool: Any) -> None:
     with servant(pool) as s:
         s.do(FORKS)

@@ -51,6 +51,7 @@ def count(lab: Any, s: Servant, pid: int) -> int:
     return int(s.ask(f"counters[{pid}].stdout.readline()"))
 
 
+@pytest.mark.thorough
 def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
     with servant(lab) as s:
         s.do(COUNTER)
@@ -76,6 +77,7 @@ def test_children_are_shown_and_signalled_wherever_they_run(lab: Any) -> None:
         assert not lab.events("n1", kind="error", pid=s.pid)
 
 
+@pytest.mark.thorough
 def test_a_deputy_follows_exec_and_stops_and_is_listed(lab: Any) -> None:
     with servant(lab) as s:
         s.move("n2")

@@ -29,6 +29,7 @@ def started(lab: Any, command: str, uid: int) -> str:
 
 
 @pytest.mark.parametrize("kind", first(1, ["abstract", "path"]))
+@pytest.mark.thorough
 def test_dbus(lab: Any, guest: Servant, kind: str) -> None:
     lab.run("n1", "getent passwd 1000 || useradd -u 1000 somebody", check=True)  # a bus lets in nobody without a name
     address = started(lab, f"dbus-daemon --session --print-address --address unix:{kind}=/tmp/any-name", 1000)

@@ -56,6 +56,7 @@ def test_a_program_that_stays_on_one_file_system_does_not_cross_a_mount_point_of
 
 
 @pytest.mark.parametrize("journal", ["delete", pytest.param("wal", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_sqlite_connections_from_before_and_after_a_move_exclude_each_other(lab: Any, tree: str, journal: str) -> None:
     with servant(lab, cwd=tree) as s:
         s.do("import sqlite3; connect = lambda: sqlite3.connect('db', timeout=0, isolation_level=None); one = connect()")

@@ -109,6 +109,7 @@ def test_files_with_one_inode_number_on_two_file_systems(lab: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", first(1, ["flock", "lockf"]))
+@pytest.mark.thorough
 def test_locks(lab: Any, kind: str) -> None:
     def free() -> bool:
         return lab.run("n1", FLOCK).returncode == 0 if kind == "flock" else fcntl_free(lab)
@@ -144,6 +145,7 @@ def test_a_lock_that_the_guest_waits_for(lab: Any) -> None:
 
 
 @pytest.mark.parametrize("uid", first(1, [1000, 0]))
+@pytest.mark.thorough
 def test_new_files_belong_to_the_user_at_home(lab: Any, uid: int) -> None:
     lab.run("n1", "rm -rf /tmp/mine; install -d -m 777 /tmp/mine; echo secret > /tmp/mine/root; chmod 600 /tmp/mine/root", check=True)
     with servant(lab, uid) as s:

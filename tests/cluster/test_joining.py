@@ -212,6 +212,7 @@ sys.exit(mosctl.main(sys.argv[2:]))
 
 
 @pytest.mark.parametrize(("ahead", "told"), some([(86400 * 1.5, "36 hours behind"), (2, "")], (2, ""), others=pytest.mark.thorough))
+@pytest.mark.thorough
 def test_a_clock_that_is_wrong_is_told_and_ends_no_invitation(bare: LabUnderTest, ahead: float, told: str) -> None:
     """All nodes of a lab have one clock: the command's own goes wrong."""
     lab = bare
@@ -222,6 +223,7 @@ def test_a_clock_that_is_wrong_is_told_and_ends_no_invitation(bare: LabUnderTest
     assert (f"the clock of n1 is {told} that of this machine" in r.stderr and "timedatectl" in r.stderr) if told else not r.stderr
 
 
+@pytest.mark.thorough
 def test_nothing_of_an_invitation_is_in_a_log(bare: LabUnderTest) -> None:
     lab = bare
     without_pool(lab, "n2")

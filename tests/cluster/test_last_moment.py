@@ -61,6 +61,7 @@ at = mapped()
     ["write(name, text)", "write(name + '.new', text); os.rename(name + '.new', name); mapped(at)"],
     ids=["written", "replaced"],
 )
+@pytest.mark.thorough
 def test_a_mapped_file_that_its_destination_has_opened_already(lab: Any, change: str) -> None:
     with servant(lab) as s:
         s.do(MAPPED)

@@ -78,6 +78,7 @@ subprocess.run("exec {JOB}", shell=True, pass_fds=[9])
 """
 
 
+@pytest.mark.thorough
 def test_a_job_with_its_editors_epoll_descriptor(lab: Any) -> None:
     """It has none of the files that this watches, so it moves without them, while the editor goes on."""
     lab.run("n1", f"rm -rf {AT}; install -d -m 777 {AT}", check=True)

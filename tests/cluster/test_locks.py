@@ -27,6 +27,7 @@ def asks(lab: Any, pid: int) -> bool:
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_who_waits_at_home_gets_nothing_on_the_way(lab: Any, uid: int) -> None:
     lab.run("n1", f"rm -rf /tmp/lock; install -d -m 777 /tmp/lock; cd /tmp/lock; touch {' '.join(HOLD)}; chmod 666 *", check=True)
     with servant(lab, uid) as s:
@@ -103,6 +104,7 @@ def test_a_lock_goes_on_while_somebody_at_home_has_the_open_file(lab: Any) -> No
 
 
 @pytest.mark.parametrize("moves", [["n2"], pytest.param(["n2", "home"], marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_a_reader_that_waits_for_a_part_of_a_write_lock_prevents_the_move(lab: Any, moves: list[str]) -> None:
     """A record lock changes owner in two parts, each of which is a read lock for a moment."""
     lab.run("n1", "rm -rf /tmp/lock; install -d -m 777 /tmp/lock; install -m 666 /dev/null /tmp/lock/db", check=True)

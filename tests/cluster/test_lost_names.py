@@ -41,6 +41,7 @@ def wrong():
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_they_go_round(lab: Any, uid: int) -> None:
     with servant(lab, uid) as s:
         s.do(OPEN)
@@ -104,6 +105,7 @@ ROUTES = some([("n1", "n2"), ("n2", "n3"), ("n2", "home")], ("n1", "n2"), others
 
 @pytest.mark.parametrize("point", first(1, ["before_freeze", "before_restore"]))
 @pytest.mark.parametrize(("source", "to"), ROUTES)
+@pytest.mark.thorough
 def test_home_changes_names_in_the_middle_of_a_move(lab: Any, source: str, to: str, point: str) -> None:
     """When its destination has looked them up, or is about to open them: it gets the file that it had, or stays where it is."""
     faults = lab.path(source if point == "before_freeze" else "n1" if to == "home" else to, "/run/mig/faults")

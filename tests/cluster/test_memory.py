@@ -186,6 +186,7 @@ def test_a_tree_that_leaves_home_keeps_everybody_s_memory_out_of_the_pause(lab: 
         assert s.ask("os.waitpid(pid, 0)[1]") == 0
 
 
+@pytest.mark.thorough
 def test_a_killed_agent_leaves_no_frozen_members(lab: Any, faults: Faults) -> None:
     """They are nobody's any more: omdiscd ends them."""
     with servant(lab) as s:

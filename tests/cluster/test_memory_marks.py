@@ -56,6 +56,7 @@ def test_the_stacks_of_a_newer_libc(lab: Any, programs: str) -> None:
 
 @pytest.mark.parametrize("rounds", some([(1,), (4,)], (1,)))
 @pytest.mark.parametrize("of", [pytest.param("memory", marks=pytest.mark.thorough), "call"])
+@pytest.mark.thorough
 def test_one_that_always_runs_into_faults(lab: Any, programs: str, of: str, rounds: int) -> None:
     """A third of all moments is on the way to a fault's signal, where CRIU cannot dump it."""
     pid = lab.spawn("n1", [f"{programs}/faults", of])

@@ -67,6 +67,7 @@ def test_home_counts_what_migrate_reports(lab):
     assert sorted(documented) == sorted(re.findall(r"(?m)^# TYPE openmosix_(\w+)", text))
 
 
+@pytest.mark.thorough
 def test_cpu_time_of_exited_children_is_given_and_taken(lab):
     before = {n: measured(lab, n) for n in ("n1", "n2")}
 

@@ -43,6 +43,7 @@ def test_every_spelling_of_a_placement_means_the_same(lab: Any) -> None:
     assert lab.wait_for(lambda: moves(lab)[before:], what="the event of the move")[0]["to"] == "n2"
 
 
+@pytest.mark.thorough
 def test_programs_are_told_to_do_without_what_cannot_move(lab: Any) -> None:
     """As the compiled mosrun says it, and the one in Python, which sees to all but the plainest options."""
     told = "; ".join(f"{mosrun} printenv UV_USE_IO_URING || echo none" for mosrun in (

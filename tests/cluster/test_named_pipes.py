@@ -33,6 +33,7 @@ def opened(s: Servant) -> str:
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_unread_data_goes_round(lab: Any, uid: int) -> None:
     with servant(lab, uid) as s:
         opened(s)
@@ -45,6 +46,7 @@ def test_unread_data_goes_round(lab: Any, uid: int) -> None:
         assert s.ask("unread(q)") == b"new"
 
 
+@pytest.mark.thorough
 def test_a_guest_comes_home_when_a_program_there_opens_its_pipe(lab: Any) -> None:
     with servant(lab, 1000) as s:
         name = opened(s)

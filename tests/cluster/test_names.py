@@ -23,6 +23,7 @@ def known_as(row: dict[str, Any], key: str = "comm") -> bytes:
 
 
 @pytest.mark.parametrize(("name", "uid"), some([(name, 1000 * (i % 2)) for i, name in enumerate(NAMES)], *SHORT), ids=ascii)
+@pytest.mark.thorough
 def test_a_process_of_any_name_goes_round(lab: Any, name: bytes, uid: int) -> None:
     with servant(lab, uid, cwd="/tmp") as s:
         s.do(f"name = {name!r}; libc = ctypes.CDLL(None); import tempfile; top = tempfile.mkdtemp().encode()")

@@ -158,6 +158,7 @@ print(1 + sum(map(len, iter(lambda: s.recv(1 << 16), b""))))
 """
 
 
+@pytest.mark.thorough
 def test_the_last_words_of_a_closed_connection_arrive(lab: Any, outsider: Outsider) -> None:
     """The process has said them and closed, the kernel still sends them, and the process goes elsewhere."""
     port = next(_ports)
@@ -229,6 +230,7 @@ def from_new():
 
 
 @pytest.mark.parametrize("hosts", first(1, [("n2", "n3"), ("n2", "n2")]), ids=["on two hosts", "on one host"])
+@pytest.mark.thorough
 def test_two_guests_of_one_home_talk(lab: Any, guest: Servant, hosts: tuple[str, str]) -> None:
     with servant(lab, 1000) as other:
         other.do(TRY)

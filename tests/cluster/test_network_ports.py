@@ -67,6 +67,7 @@ def kept(lab: Any, guest: Servant) -> list[str]:
     return list(next(g["ports"] for g in lab.ask("n1", "guests", all=True)["guests"] if g["pid"] == guest.pid))
 
 
+@pytest.mark.thorough
 def test_a_server_is_reached_at_a_port_that_any_guest_has_leased(lab: Any, guest: Servant, other: Servant, at_home: Servant) -> None:
     for who in (guest, other):
         migrate(lab, who.pid, "n2")
@@ -83,6 +84,7 @@ def test_a_server_is_reached_at_a_port_that_any_guest_has_leased(lab: Any, guest
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(3 * MANY, marks=pytest.mark.long)])
+@pytest.mark.thorough
 def test_connections_one_after_the_other(lab: Any, guest: Servant, at_home: Servant, count: int) -> None:
     port = next(_ports)
     at_home.do(f"serve({port}, False)")

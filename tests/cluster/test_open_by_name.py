@@ -12,6 +12,7 @@ OPENS = "os.fstat(os.open('{name}', os.O_{how} | os.O_NONBLOCK)).st_ino == os.fs
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_its_own_descriptors(lab: Any, uid: int) -> None:
     with servant(lab, uid) as s:
         s.do("global r, w; r, w = os.pipe(); os.write(w, b'inside')")

@@ -71,6 +71,7 @@ def refused(lab: Any, pid: int, to: str) -> str:
     return str(r.stderr)
 
 
+@pytest.mark.thorough
 def test_a_program_does_not_go_where_its_instructions_are_missing(mixed: Any) -> None:
     lab = mixed("n3")
     with servant(lab) as s:

@@ -44,6 +44,7 @@ def set_cursor(lab: Any, pid: int) -> None:
     lab.run("n1", f"echo {pid} > /proc/sys/kernel/ns_last_pid", check=True)
 
 
+@pytest.mark.thorough
 def test_children_of_different_guests_have_different_pids(lab: Any) -> None:
     with servant(lab) as a, servant(lab) as b, servant(lab) as at_home:
         a.move("n2")

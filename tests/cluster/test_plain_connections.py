@@ -68,6 +68,7 @@ def beside(lab: Any, node: str, pid: int) -> int:
 
 
 @pytest.mark.parametrize("address", first(1, ("127.0.0.1", "::1")))
+@pytest.mark.thorough
 def test_they_are_as_they_were(lab: Any, both: tuple[Servant, Servant], address: str) -> None:
     server, clients = both
     count, port = PLAIN + 5, server.ask("listener.getsockname()[1]")

@@ -27,6 +27,7 @@ def guest(lab: Any, to: str = "n2") -> int:
     return pid
 
 
+@pytest.mark.thorough
 def test_a_node_is_emptied_from_another(pool: Any) -> None:
     pid = guest(pool)
     r = pool.run("n3", ["mosctl", "expel", "n2", "--fast", "--json"], check=True)

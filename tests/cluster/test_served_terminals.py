@@ -92,6 +92,7 @@ def test_what_is_unread_in_pairs_of_terminals(lab: Any, uid: int) -> None:
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_a_tmux_server_whose_client_is_gone(lab: Any, uid: int) -> None:
     empty(lab)
     lab.run("n1", ["tmux", "-S", f"{AT}/socket", "-f", "/dev/null", "new-session", "-d", f"{JOB}; exit 5"], uid, check=True)

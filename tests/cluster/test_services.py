@@ -143,6 +143,7 @@ def test_a_client_that_has_a_name_and_asks_who_sends(lab: Any, service: Servant,
         assert guest.ask("c.recv(9)") == b"hello"
 
 
+@pytest.mark.thorough
 def test_what_a_guest_logs_is_in_homes_log(lab: Any, service: Servant, guest: Servant) -> None:
     service.do("global d; d = offers('log', socket.SOCK_DGRAM); os.path.lexists('/dev/log') and os.unlink('/dev/log')")
     guest.do("import syslog")
@@ -157,6 +158,7 @@ def test_what_a_guest_logs_is_in_homes_log(lab: Any, service: Servant, guest: Se
 
 @pytest.mark.parametrize("kind", first(1, ["STREAM", "SEQPACKET", "DGRAM"]))
 @pytest.mark.parametrize("made", first(1, ["home", "n2"]))
+@pytest.mark.thorough
 def test_a_connection_goes_where_the_guest_goes(lab: Any, service: Servant, guest: Servant, kind: str, made: str) -> None:
     """With what neither side has read yet."""
     service.do(f"global s; s = offers('data', socket.SOCK_{kind})")

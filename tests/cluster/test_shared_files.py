@@ -67,6 +67,7 @@ def test_no_row_of_a_database_is_lost(lab: Any, journal: str, how: str) -> None:
     assert database(lab, "print(*db.execute('pragma integrity_check'))") == "('ok',)"
 
 
+@pytest.mark.thorough
 def test_who_shares_memory_with_a_program_at_home_comes_home(lab: Any) -> None:
     lab.run("n1", "truncate -s 8192 /tmp/shared; chmod 666 /tmp/shared", check=True)
     with servant(lab) as guest, servant(lab) as other:
@@ -147,6 +148,7 @@ def test_memory_that_home_shares_during_a_move_to_another_host_is_one(lab: Any) 
         assert where(lab, guest.pid) == "n1"
 
 
+@pytest.mark.thorough
 def test_a_look_at_a_guest_that_waits_for_shared_memory_does_not_keep_it_waiting(lab: Any) -> None:
     """Its keeper looks at the file, for which the kernel waits for the page; home gives that when the keeper has answered a question."""
     lab.run("n1", "truncate -s 8192 /tmp/shared; chmod 666 /tmp/shared", check=True)

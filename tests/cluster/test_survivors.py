@@ -36,6 +36,7 @@ orphans = [orphan(), orphan(os.setsid), orphan(os.setpgrp)]
 """
 
 
+@pytest.mark.thorough
 def test_orphans_move_with_a_living_root_and_stay_orphans(lab: Any) -> None:
     with servant(lab) as s:
         s.move("n2")
@@ -55,6 +56,7 @@ exit 7
 """
 
 
+@pytest.mark.thorough
 def test_the_status_comes_at_once_and_a_background_command_moves_on_with_its_pipe(lab: Any) -> None:
     lab.admit_as_real(True)
     script = '{ mosrun -q -N n2 sh -c "$0" /tmp/bg; echo "status $?"; } | cat; echo closed'

@@ -68,6 +68,7 @@ def test_quit_by_the_terminal(lab: Any) -> None:
     assert sh.status() == 131
 
 
+@pytest.mark.thorough
 def test_a_background_job_and_wait(lab: Any) -> None:
     sh = Shell(lab)
     sh.run(f"{COUNT} 0.01 37 /tmp/end > /tmp/counted &")
@@ -146,6 +147,7 @@ def test_typed_ahead_stays_for_the_shell(lab: Any) -> None:
     lab.run("n1", "rm /tmp/end", check=True)
 
 
+@pytest.mark.thorough
 def test_a_job_that_reads_lines(lab: Any) -> None:
     sh = Shell(lab)
     pid = sh.start(f"{ASK} lines")

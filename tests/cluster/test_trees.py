@@ -87,6 +87,7 @@ def all_answer(word):
 """
 
 
+@pytest.mark.thorough
 def test_a_pool_of_workers(lab: Any) -> None:
     """Of more processes, and pipes, than CRIU has descriptors of its own at first."""
     with servant(lab) as s:
@@ -171,6 +172,7 @@ while True:
 
 
 @pytest.mark.parametrize("uid", USERS)
+@pytest.mark.thorough
 def test_a_socket_for_its_own_processes_goes_along(lab: Any, uid: int) -> None:
     """By its name and by the connections that there are; not unless its user says so."""
     lab.admit_as_real(uid != 0)

@@ -91,6 +91,7 @@ def test_a_cell_does_not_show_what_root_could_do_harm_with(lab: Any) -> None:
         assert s.ask("tried('/proc/sys/kernel/core_pattern')") == errno.EROFS
 
 
+@pytest.mark.thorough
 def test_a_nodes_own_policy_decides_and_can_be_changed_while_it_runs(lab: Any) -> None:
     config = "/etc/mig/omdiscd.toml"
     lab.run("n2", f"cp {config} /tmp/config.kept", check=True)

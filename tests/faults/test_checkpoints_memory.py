@@ -118,6 +118,7 @@ def started_again(lab: LabUnderTest, pid: int, times: int = 1) -> dict[str, Any]
     return lab.events(HOME, kind="move", pid=pid, outcome="arrived", was="stored")[times - 1]
 
 
+@pytest.mark.thorough
 def test_it_runs_again_before_its_memory_has_come(lab: LabUnderTest, guest: Churning) -> None:
     lab.ask(HOME, "migrate", wait=PATIENCE, pid=guest.pid, to="n2")
     guest.save()

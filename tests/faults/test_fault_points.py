@@ -195,6 +195,7 @@ def test_death_of_the_keeper_that_sends(lab: LabUnderTest, job: Job, faults: Fau
 
 
 @pytest.mark.parametrize(("leg", "ends"), spread(["after_commit fail", "before_running fail", "before_running die"]))
+@pytest.mark.thorough
 def test_copy_that_never_ran(lab: LabUnderTest, job: Job, faults: Faults, leg: str, ends: tuple[str, ...]) -> None:
     """Committed, and the destination says that its copy is gone: only this word lets the process go on at the source."""
     source, destination, _ = arrange(job, leg)
@@ -341,6 +342,7 @@ def test_home_writes_to_a_file_while_the_guest_stands_still(lab: LabUnderTest, f
         assert s.ask("both.read()") == "n2\nn3\nhome\n"
 
 
+@pytest.mark.thorough
 def test_a_move_that_is_given_up_costs_no_lock(lab: LabUnderTest, faults: Faults) -> None:
     """Who waits at home gets none of them while the copy, which had them by then, is ended."""
     lab.run(HOME, "rm -rf /tmp/lock; install -d -m 777 /tmp/lock", check=True)

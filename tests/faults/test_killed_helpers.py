@@ -36,6 +36,7 @@ def test_a_guest_that_cannot_go_on(lab: LabUnderTest, job: Job, node: str, kind:
     nothing_left(lab)
 
 
+@pytest.mark.thorough
 def test_home_s_files_are_gone_while_it_is_about_to_move_on(lab: LabUnderTest, job: Job, faults: Faults) -> None:
     job.move("n2")
     faults.set("n2", "before_freeze", "hang")

@@ -159,6 +159,7 @@ def test_cut_from_home_in_a_later_move(lab: LabUnderTest, job: Job, faults: Faul
     job.end()
 
 
+@pytest.mark.thorough
 def test_short_cut_before_the_commit(lab: LabUnderTest, job: Job, faults: Faults) -> None:
     """What TCP can mend within its time is no reason to give up."""
     faults.set("n2", "before_restore", "hang")

@@ -46,6 +46,7 @@ MOVES = [(ill, at, node) for ill in (full_run, no_descriptors, no_pids) for at, 
 
 
 @pytest.mark.parametrize(("ill", "at", "node"), some(MOVES, (full_run, "n2", "n2")))
+@pytest.mark.thorough
 def test_a_move(lab: LabUnderTest, job: Job, ill: Illness, at: str, node: str) -> None:
     if at != HOME:
         job.move(at)

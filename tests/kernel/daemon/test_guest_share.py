@@ -95,6 +95,7 @@ assert (weight(), share.how) == ("11", "nice 10 together"), share.how
     )
 
 
+@pytest.mark.thorough
 def test_an_old_job_that_came_home_stays_in_its_cell(tmp_path: Path) -> None:
     """By its cell's group it is frozen when it moves again."""
     uml.run(

@@ -91,6 +91,7 @@ def test_nothing_is_said_to_containers(machines: Callable[[str], Machine]) -> No
     assert a.row("a")["addr"] == "10.99.1.1"
 
 
+@pytest.mark.thorough
 def test_a_card_that_is_plugged_in_later_is_used(machines: Callable[[str], Machine]) -> None:
     a, b = machines("a"), machines("b")
     b.ip("link", "add", "own", "type", "veth", "peer", "name", "nobody")

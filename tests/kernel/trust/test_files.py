@@ -155,6 +155,7 @@ def test_the_relay_ends_with_a_host_that_was_killed(pool: Pool) -> None:
     until(lambda: gone(pool.relay), "the end of the relay")
 
 
+@pytest.mark.thorough
 def test_a_host_that_waits_for_a_silent_home_can_be_killed(pool: Pool) -> None:
     """It holds the device by which the kernel would notice that nobody serves the mount any more."""
     pool.ask("m.hold()")
