@@ -20,10 +20,8 @@ SOURCES = {
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "shim.so": ("criu/shim.c",),
-    "pages.so": (
-        *("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "semaphores/atomic.c", "trust/direct.c"),
-        *("trust/tls.h", "memory/pages.h"),
-    ),
+    # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
+    "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
         *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "cache", "confine", "fuse", "resume", "stream", "tunnel")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),

@@ -29,7 +29,7 @@ _DECLARED = {
     "compare_and_swap": (c_uint64, c_void_p, c_int, c_uint64, c_uint64),
     "direct_prepare": (c_void_p, c_char_p),
     "direct_begin": (c_void_p, c_void_p, c_int, c_int),
-    "direct_shake": (c_int, c_void_p, c_char_p, c_int, c_void_p),
+    "direct_handshake": (c_int, c_void_p, c_char_p, c_int, c_void_p),
     "direct_flight": (c_size_t, c_void_p, c_void_p, c_size_t),
     "direct_write": (c_int, c_void_p, c_void_p, c_size_t, c_int),
     "direct_read": (c_long, c_void_p, c_void_p, c_size_t, c_int, c_int),

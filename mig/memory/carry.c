@@ -141,3 +141,12 @@ int keep(struct direct *d, unsigned char *buffer, const int *files, uint32_t n, 
 	}
 	return 0;
 }
+
+/* Stores value in the word of 4 or 8 bytes if that equals expected, and returns what the word held.
+ * Python has no atomic operations, and mig/semaphores/home.py needs one. */
+uint64_t compare_and_swap(void *word, int size, uint64_t expected, uint64_t value)
+{
+	if (size == 4)
+		return __sync_val_compare_and_swap((uint32_t *)word, (uint32_t)expected, (uint32_t)value);
+	return __sync_val_compare_and_swap((uint64_t *)word, expected, value);
+}

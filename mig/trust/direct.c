@@ -7,6 +7,7 @@
 #include "../memory/pages.h"
 #include "tls.h"
 #include <errno.h>
+#include <fcntl.h>
 #include <openssl/err.h>
 #include <openssl/ssl.h>
 #include <openssl/x509.h>
@@ -19,7 +20,7 @@
 #include <time.h>
 
 enum { DIGEST = 32, TEXT = 127 };
-enum { FAILED, PROVED }; /* as in relay.h */
+enum { FAILED, PROVED, SILENT = 3, HUNG_UP }; /* as in relay.h */
 enum { OUT = 8 * (SSL3_RT_MAX_PLAIN_LENGTH + 256), RECORDS_IN = 1 };
 
 struct direct {
@@ -128,7 +129,7 @@ struct direct *direct_begin(SSL_CTX *context, int tcp, int server)
 
 /* Continue the handshake with the peer's next flight. Returns 0 if it needs another. Otherwise it is over, and told has a handshake report
  * in the relay's format. */
-int direct_shake(struct direct *d, const unsigned char *flight, int size, unsigned char told[1 + DIGEST + TEXT])
+int direct_handshake(struct direct *d, const unsigned char *flight, int size, unsigned char told[1 + DIGEST + TEXT])
 {
 	memset(told, 0, 1 + DIGEST + TEXT);
 	ERR_clear_error();
@@ -157,6 +158,43 @@ size_t direct_flight(struct direct *d, unsigned char *to, size_t size)
 	memcpy(to, d->out, n);
 	memmove(d->out, d->out + n, d->queued -= n);
 	return n;
+}
+
+/* The whole handshake, unsigned; returns 0 on timeout. Only agents of version 0.1.0 call this, which load this library after an upgrade. */
+int direct_shake(struct direct *d, double seconds, unsigned char told[1 + DIGEST + TEXT])
+{
+	double until = now() + seconds;
+	int r, saved;
+	memset(told, 0, 1 + DIGEST + TEXT);
+	BIO *in = BIO_new_socket(d->tcp, BIO_NOCLOSE);
+	if (!in)
+		return 1;
+	SSL_set0_rbio(d->ssl, in);
+	fcntl(d->tcp, F_SETFL, fcntl(d->tcp, F_GETFL) | O_NONBLOCK);
+	for (;;) {
+		ERR_clear_error();
+		errno = 0;
+		r = SSL_do_handshake(d->ssl);
+		saved = errno;
+		flush(d);
+		if (r == 1 || SSL_get_error(d->ssl, r) != SSL_ERROR_WANT_READ)
+			break;
+		double left = until - now();
+		if (left <= 0 || !wait_for(d, POLLIN, left * 1000 + 1))
+			return 0;
+	}
+	if (r == 1) {
+		unsigned int n = DIGEST;
+		told[0] = PROVED;
+		X509_digest(SSL_get0_peer_certificate(d->ssl), EVP_sha256(), told + 1, &n);
+		return 1;
+	}
+	unsigned long e = ERR_get_error();
+	const char *reason = e ? ERR_reason_error_string(e) : NULL;
+	int hung_up = ERR_GET_REASON(e) == SSL_R_UNEXPECTED_EOF_WHILE_READING || (!e && (!saved || saved == ECONNRESET || saved == EPIPE));
+	told[0] = !hung_up ? FAILED : BIO_number_read(SSL_get_rbio(d->ssl)) ? HUNG_UP : SILENT;
+	snprintf((char *)told + 1 + DIGEST, TEXT, "%s", reason ? reason : saved ? strerror(saved) : "the peer closed the connection");
+	return 1;
 }
 
 /* Send all of data; with more set, the last records may stay queued for the next call. Returns 0 or an errno. */

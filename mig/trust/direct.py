@@ -64,7 +64,7 @@ class Direct:
         peer, theirs = SignedHandshake(self._tcp, token, seconds), b""
         told, ours = ctypes.create_string_buffer(links.HEADER), ctypes.create_string_buffer(_FLIGHT)
         while True:
-            is_over = self._lib.direct_shake(self.handle, theirs, len(theirs), told)
+            is_over = self._lib.direct_handshake(self.handle, theirs, len(theirs), told)
             while size := self._lib.direct_flight(self.handle, ours, _FLIGHT):
                 peer.sendall(ours.raw[:size])
             if is_over:
