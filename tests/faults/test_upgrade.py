@@ -46,8 +46,11 @@ def release(tmp_path_factory):
 
 
 @pytest.fixture
-def old(own_lab, release):
+def old(own_lab, release, monkeypatch):
     """A lab whose daemons are of the old version."""
+    # That version gives a guest the machine's monotonic clock instead of its node's, which differ only in a lab. A restart corrects
+    # that, and a sleep until an absolute time would then last for the machine's uptime.
+    monkeypatch.setenv("RELATIVE_SLEEP", "1")
     lab = own_lab()
     for node in lab.lab.nodes:  # for similar uptimes: the old version miscalculates clock offsets inside a node's time namespace
         lab.kill(node.name)

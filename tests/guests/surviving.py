@@ -10,11 +10,13 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import select
 import sys
 import time
 from pathlib import Path
 
 BLOCK = 4096
+sleep = (lambda seconds: select.select([], [], [], seconds)) if "RELATIVE_SLEEP" in os.environ else time.sleep
 
 
 def page(number: int, round_: int) -> bytes:
@@ -58,9 +60,9 @@ def main() -> None:
             i = at % len(written)
             memory[i * BLOCK : (i + 1) * BLOCK], written[i] = page(i, n), n
         print(n, state.hex()[:32], flush=True)
-        time.sleep(pause)
+        sleep(pause)
     while not os.path.exists(f"{directory}.end"):
-        time.sleep(0.05)
+        sleep(0.05)
     assert all(memory[i * BLOCK : (i + 1) * BLOCK] == page(i, n) for i, n in enumerate(written)), "its memory is wrong"
 
 
