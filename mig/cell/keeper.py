@@ -225,7 +225,7 @@ class Keeper(DestinationKeeper):
 
     async def _report(self) -> None:
         while True:
-            self.row.rss = self.guest.rss()
+            self.row.rss = max(self.guest.rss(), 0 if self.memory.done else self.facts.rss)  # arriving pages are not resident yet
             self.used()
             self.row.stands = self._stall_reason()
             await self._ping()

@@ -533,6 +533,8 @@ class ExpelFor(Message, op="expel for", by="a tool", answered=(Gone, Left)):
     name: str = ""
     fast: bool = False
     """Whether to send all guests home at once."""
+    grace_s: float = 0.0
+    """If not 0, the reply waits at most this long for guests that use little memory."""
 
 
 @record(frozen=True, kw_only=True)

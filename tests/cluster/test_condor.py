@@ -98,7 +98,7 @@ def test_an_idle_node_works_for_the_pool_and_gives_way(condor: Condor) -> None:
     guest = lab.spawn("n1", f"exec {COUNT} 0.05 0 /tmp/stop")
     lab.wait_for(lambda: lab.output("n1", guest), "the guest's output")
     migrate(lab, guest, "n2")
-    condor.submit("/usr/bin/mosctl pool")
+    condor.submit("until /usr/bin/mosctl pool | grep -q '0 guests run here'; do /bin/sleep 0.1; done; /usr/bin/mosctl pool")
     lab.wait_for(lambda: "run here" in condor.text("out"), "the job's output")
     assert "reserved for condor" in condor.text("out") and "0 guests run here" in condor.text("out")
     condor.wait_until_open()

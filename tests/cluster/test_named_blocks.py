@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import migrate, where
+from tests.support.lab.helpers import GUESTS, PYTHON, migrate, where
 
 
 @pytest.fixture
@@ -34,6 +34,17 @@ def test_each_block_is_lifted_by_itself(pool: Any) -> None:
     said = pool.run("n2", "mosctl noblock --for slurm", check=True).stdout
     assert said == "this node is not blocked for slurm any more, but blocked by its administrator\n"
     assert pool.ask("n2", "noblock")["accepting"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("mib", "is_waited_for"), [(1, False), (256, True)])
+def test_a_job_waits_beyond_the_grace_period_only_for_much_memory(own_lab: Any, mib: int, is_waited_for: bool) -> None:
+    lab = own_lab("--set", f"mem_total={2 << 30}", nodes=2)
+    pid = lab.spawn("n1", f"exec {PYTHON} {GUESTS}/heavy.py {mib} 0.1 /tmp/stop")
+    lab.wait_for(lambda: lab.output("n1", pid), "the guest has its memory")
+    migrate(lab, pid, "n2")
+    assert lab.ask("n2", "expel for", name="slurm:1", grace_s=0.001)["moved"] == is_waited_for
+    lab.wait_for(lambda: where(lab, pid) == "n1", "the guest has left")
 
 
 @pytest.mark.thorough

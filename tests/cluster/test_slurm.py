@@ -46,7 +46,7 @@ def test_an_idle_node_works_for_the_pool_and_gives_way(slurm: Slurm) -> None:
     guest = lab.spawn("n1", f"exec {COUNT} 0.05 0 /tmp/stop")
     lab.wait_for(lambda: lab.output("n1", guest), "the guest's output")
     migrate(lab, guest, "n2")
-    script = "mosctl pool | grep 'run here'; until [ -e stop-$SLURM_JOB_ID ]; do sleep 0.1; done"
+    script = "until mosctl pool | grep '0 guests run here'; do sleep 0.1; done; until [ -e stop-$SLURM_JOB_ID ]; do sleep 0.1; done"
     first, second = (slurm.submit(script, "-w", "n2") for _ in range(2))
     for job in (first, second):
         assert "0 guests run here" in lab.wait_for(lambda job=job: slurm.text(f"slurm-{job}.out"), "the job's output")

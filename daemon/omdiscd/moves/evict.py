@@ -22,7 +22,7 @@ from mig.economy.policy import order_for_start
 from mig.economy.price import NodeView
 from mig.errors import BadInput, CannotMove, MigError, OutcomeUnknown
 from mig.kernel import procfs
-from mig.memory.modes import LEAVING, WORTH_PRECOPY
+from mig.memory.modes import LEAVING
 from mig.messages.control import Gone
 from mig.messages.keeper_orders import End, Shelve, Unshelve
 from mig.model import GuestState, NodeInfo
@@ -50,6 +50,8 @@ _SETTLE = 3.0
 """Seconds to wait, after a failed move, for the keeper to report that its guest runs again."""
 RETRIED = 15.0
 """Seconds for which a shutdown waits for a guest whose moves fail: the obstacle may be a short-lived child or connection."""
+_QUICKEST_IN_FULL = 128 << 20
+"""Bytes up to which a guest makes way for a queue's job in mode ``full``, which takes the least CPU time but needs room for a copy."""
 ADMINISTRATOR, SHUTDOWN, QUEUE = "administrator", "shutdown", "queue"
 _IN_TRANSITION = ("moving", "in-doubt", "settling", "holding")
 
@@ -61,7 +63,7 @@ def memory_mode(requesters: Collection[str], rss: int) -> str:
     if ADMINISTRATOR in requesters or SHUTDOWN in requesters:
         return LEAVING
     if QUEUE in requesters:
-        return "post-copy" if rss >= WORTH_PRECOPY else LEAVING  # either way the job waits until all memory has left
+        return "full" if rss <= _QUICKEST_IN_FULL else "post-copy"
     return "auto"
 
 
@@ -117,6 +119,10 @@ class Evictor:
     def running(self) -> int:
         """Count the other nodes' guests on this node that are not frozen."""
         return sum(1 for k in self.here() if k.state and k.state.state != "frozen")
+
+    def memory(self) -> int:
+        """Return the bytes of memory that other nodes' guests use on this node."""
+        return sum(k.state.rss for k in self.here() if k.state)
 
     @property
     def busy(self) -> bool:

@@ -6,6 +6,8 @@ A block records who ordered it. A local block cannot be lifted remotely: the nod
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Awaitable, Callable
 
 from mig import paths
@@ -23,6 +25,8 @@ Item = Callable[..., Awaitable[None]]
 
 _POLL_S = 0.02
 """Seconds between checks whether the last guest's keeper has gone. A queue's job may be waiting for that."""
+_LITTLE_MEMORY = 0.1
+"""The part of the node's memory that departing guests may still use when a queue's job starts."""
 _HERE = "its administrator"
 
 
@@ -106,8 +110,12 @@ class AdminOrders:
         self.evictor.start(ADMINISTRATOR, f"{f'root of {by}' if by else _HERE} expels all guests", fast=fast)
         return await self.wait_until_empty(item, f"mosctl noblock {self._me().name}")
 
-    async def wait_until_empty(self, item: Item, reopen: str) -> Left:
-        """Report the eviction that has just been requested, as :meth:`expel` does. ``reopen`` is the command that ends it."""
+    async def wait_until_empty(self, item: Item, reopen: str, grace_s: float = 0.0) -> Left:
+        """Report the eviction that has just been requested, as :meth:`expel` does. ``reopen`` is the command that ends it.
+
+        With ``grace_s``, return after that many seconds once the remaining guests use little memory. The eviction continues.
+        """
+        deadline = time.monotonic() + grace_s if grace_s else math.inf
         news: asyncio.Queue[Gone] = asyncio.Queue()
         self.evictor.listeners.append(news.put_nowait)
         moved = 0
@@ -120,6 +128,8 @@ class AdminOrders:
                 or any(k.state and k.state.host_pid not in frozen for k in self.evictor.here())
                 or self._coming()
             ):
+                if time.monotonic() >= deadline and self._only_small_guests_remain():
+                    break
                 try:
                     report = await asyncio.wait_for(news.get(), _POLL_S)
                 except TimeoutError:
@@ -140,3 +150,7 @@ class AdminOrders:
                 hint=f"they leave as soon as a node takes them, or resume there after {reopen}",
             )
         return {"moved": moved}
+
+    def _only_small_guests_remain(self) -> bool:
+        """Return whether guests are still here, and use little memory. The size of one that is still arriving is unknown."""
+        return not self._coming() and 0 < self.evictor.memory() <= self._me().mem_total * _LITTLE_MEMORY

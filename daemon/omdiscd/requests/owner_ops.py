@@ -71,7 +71,7 @@ class OwnerOperations:
         _only_root(call, "expel guests")
         m = call.read(c.ExpelFor)
         self.queues.add(m.name, fast=m.fast)
-        return await self.admin.wait_until_empty(call.item, f"mosctl noblock --for {m.name}")
+        return await self.admin.wait_until_empty(call.item, f"mosctl noblock --for {m.name}", m.grace_s)
 
     async def noblock_for(self, call: Call) -> c.Opened:
         """Lift a named block of this node. All other blocks stay."""

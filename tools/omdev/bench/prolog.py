@@ -24,20 +24,18 @@ from mig.errors import MigError
 from omdev.bench import lab, target
 
 MIB = 64
-_TIMED = """import os, subprocess, sys, time
+_TIMED = """import subprocess, sys, time
 began = time.time()
 subprocess.run(sys.argv[1:], check=True)
-print(began, time.time(), sum(os.times()[2:4]))"""
+print(began, time.time())"""
 
 
 class Delay(NamedTuple):
     """One run of the prolog; all in milliseconds."""
 
     total: float
-    after_last_move: float
-    own_cpu: float
-    lab_cpu: float
-    """The CPU time of all nodes, including that of the guests."""
+    until_empty: float
+    """From the prolog's start until the last guest runs elsewhere."""
 
 
 def measure(nodes: labs.Lab, program: Path, guests: int) -> Delay:
@@ -56,14 +54,17 @@ def measure(nodes: labs.Lab, program: Path, guests: int) -> Delay:
             guest, since = stack.enter_context(lab.Guest(nodes, program, MIB)), time.time()
             guest.move("", "n2", 0)
             guest.wait_for_all(since)
-        cpu = nodes.cgroup.cpu_s()
-        began, ended, own_cpu = hook("prolog")
-        cpu = nodes.cgroup.cpu_s() - cpu
-        moves = [e["t"] for e in home.call("events", since=began)["events"] if (e["kind"], e.get("outcome")) == ("move", "arrived")]
-        if len(moves) != guests:
-            raise MigError(f"{len(moves)} of {guests} guests have left n2")
+        began, ended = hook("prolog")
+        while len(moves := _arrivals(home, began)) < guests:
+            if time.time() > began + lab.ALL:
+                raise MigError(f"{len(moves)} of {guests} guests have left n2")
+            time.sleep(0.02)
         hook("epilog")
-    return Delay(*(1e3 * s for s in (ended - began, ended - max(moves, default=ended), own_cpu, cpu)))
+    return Delay(1e3 * (ended - began), 1e3 * (max(moves, default=began) - began))
+
+
+def _arrivals(home: Client, since: float) -> list[float]:
+    return [e["t"] for e in home.call("events", since=since)["events"] if (e["kind"], e.get("outcome")) == ("move", "arrived")]
 
 
 def main() -> int:
@@ -72,14 +73,14 @@ def main() -> int:
     p.add_argument("--rounds", type=int, default=5, help="the number of rounds (default: %(default)s)")
     rounds = p.parse_args().rounds
     signal.signal(signal.SIGTERM, lambda n, _: sys.exit(128 + n))  # the lab is removed
-    print(f"load {os.getloadavg()[0]:.1f}; medians in ms\nguests  delay  (longest)  after the last move  its own CPU  the lab's CPU")
+    print(f"load {os.getloadavg()[0]:.1f}; medians in ms\nguests  delay  (longest)  until the last guest has left")
     with tempfile.TemporaryDirectory(dir=sys.prefix) as scratch, lab.up() as nodes:
         os.chmod(scratch, 0o755)
         program = target.build(Path(scratch))
-        for guests in (0, 1, 2):
+        for guests in (0, 1, 3):
             delays = [measure(nodes, program, guests) for _ in range(rounds)]
-            total, after, own, all_nodes = map(statistics.median, zip(*delays, strict=True))
-            print(f"{guests:6}  {total:5.0f}  {max(delays).total:9.0f}  {after:19.0f}  {own:11.0f}  {all_nodes:13.0f}", flush=True)
+            total, until_empty = map(statistics.median, zip(*delays, strict=True))
+            print(f"{guests:6}  {total:5.0f}  {max(delays).total:9.0f}  {until_empty:29.0f}", flush=True)
     return 0
 
 

@@ -15,6 +15,8 @@ from omtools.client import Client, Lost
 
 WAIT_S = 60.0
 """Seconds for which a job waits for the guests to leave. After that it starts, and the eviction continues."""
+GRACE_S = 0.6
+"""The same for guests that use little memory. With the hook's own start, they delay a job by less than a second."""
 CONDOR_ENDINGS = ("exit", "remove", "hold", "evict")
 """The arguments with which HTCondor calls its hook after a job."""
 
@@ -61,7 +63,10 @@ def _starter() -> int:
 def _switch(name: str, *, is_starting: bool) -> None:
     try:
         with Client() as client:
-            client.call("expel for" if is_starting else "noblock for", wait=WAIT_S, name=name)
+            if is_starting:
+                client.call("expel for", wait=WAIT_S, name=name, grace_s=GRACE_S)
+            else:
+                client.call("noblock for", wait=WAIT_S, name=name)
     except (MigError, Lost, OSError) as e:
         why = "; ".join([str(e), *getattr(e, "reasons", [])])
         if is_starting:
