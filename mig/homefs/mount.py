@@ -183,8 +183,8 @@ class Mount:
         return missing + self.nodes.stale(directory, name, renamed=renamed)
 
     def used(self, file: Key) -> list[bytes]:
-        """Return the invalidations for an open or change at home of a file whose opens the host may have cached."""
-        return self._host_cache.stale_open(file)
+        """Return the invalidations for an open or change at home of a file whose opens or attributes the host may have cached."""
+        return self._host_cache.stale_open(file) + self.nodes.stale_linked(file)
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""

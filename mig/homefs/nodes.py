@@ -168,6 +168,7 @@ class NodeTable:
         key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
             st = os.stat(fd)
+        st, is_watched = self._watch_links(fd, st)
         until = time.monotonic()
         with self._lock:
             node = self._by_key.get(key)
@@ -190,7 +191,7 @@ class NodeTable:
                 node.handles |= NAMELESS
             node.used = self._tick
             node.stable = self._is_stable(node, st)
-            keep = self._grant_attributes(node, st, self._mode_of(node), until)
+            keep = self._grant_attributes(node, st, self._mode_of(node), until, is_watched=is_watched)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
@@ -215,8 +216,8 @@ class NodeTable:
         if not to_read and not node.handles:
             self.check_not_stale(node)
         standing = self._mode_of(node)
-        st = os.stat(node.fd)
-        keep = self._grant_attributes(node, st, standing, now)
+        st, is_watched = self._watch_links(node.fd, os.stat(node.fd))
+        keep = self._grant_attributes(node, st, standing, now, is_watched=is_watched)
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
@@ -258,9 +259,19 @@ class NodeTable:
     def _mode_of(self, node: Node) -> CacheMode | None:
         return self._cache_mode(node.key) if node.regular and node.handles else None
 
-    def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float) -> bool:
+    def _watch_links(self, fd: int, st: os.stat_result) -> tuple[os.stat_result, bool]:
+        """Watch a file that has several links, because a directory reports only changes through its own.  Needs the lock released.
+
+        Returns the file's attributes from after that, and whether changes through any link will be reported.
+        """
+        if st.st_nlink < 2 or not stat.S_ISREG(st.st_mode):
+            return st, True
+        is_watched = self._changes.watch_file((st.st_dev, st.st_ino), fd, opens=False)
+        return os.stat(fd), is_watched
+
+    def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float, *, is_watched: bool) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
-        keep = standing is not CacheMode.SHARED and (now >= node.bare_until or node.handles > 0)
+        keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
         node.sent_version, node.is_modified = version(st), False
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
@@ -336,6 +347,12 @@ class NodeTable:
             if st is not None and (st.st_dev, st.st_ino) == node.key:
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
+
+    def stale_linked(self, key: tuple[int, int]) -> list[bytes]:
+        """Return the invalidations for a file whose own watch has fired, and thereby ended."""
+        with self._lock:
+            node = self._by_key.get(key)
+            return [] if node is None else self._stale_attributes(node, None, time.monotonic())
 
     def _stale_way(self, directory: Node) -> list[bytes]:
         """Return the invalidations for all paths through ``directory`` if its permissions have changed.

@@ -36,6 +36,7 @@ CHANGES = {
     "remove": os.unlink,
     "replace": lambda name: (put(name + "~", 2), os.rename(name + "~", name)),
     "grow": lambda name: put(name, 2),
+    "grow by another link": lambda name: put("links/" + os.path.dirname(name), 2),
     "chmod": lambda name: os.chmod(name, 0o400),
 }
 CASES = list(enumerate(itertools.product(range(ROUNDS), CHANNELS, CHANGES)))
@@ -110,10 +111,13 @@ def parent(pid, orders, answers, terminal, listener):
 def main(top):
     os.mkdir(top)
     os.chdir(top)
+    os.mkdir("links")
     for number, (_, _, change) in CASES:
         os.mkdir(str(number))
         if change != "create":
             put(f"{number}/file.h", 1)
+        if change == "grow by another link":
+            os.link(f"{number}/file.h", f"links/{number}")
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     orders, answers, (master, slave), listener = os.pipe(), os.pipe(), os.openpty(), socket.create_server(("127.0.0.1", 0))
     tty.setraw(slave)

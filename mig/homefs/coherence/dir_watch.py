@@ -20,9 +20,9 @@ log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
-MAX_FILES = 4096
+MAX_FILES = 16384
 """Maximum number of watches on single files."""
-_ANY_USE = inotify.IN_OPEN | inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_ONESHOT
+_NEXT_CHANGE = inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_ONESHOT | inotify.IN_MASK_ADD
 
 
 class WatchedMount(Protocol):
@@ -82,13 +82,16 @@ class DirectoryWatcher:
             self._watches[watch] = directory
         return True
 
-    def watch_file(self, file: Key, fd: int) -> bool:
-        """Report the next open or change of the regular file ``fd``, by any of its names.  Returns False if that is not possible."""
+    def watch_file(self, file: Key, fd: int, *, opens: bool) -> bool:
+        """Report the next change of the regular file ``fd`` by any of its names, or with ``opens`` its next open too.
+
+        Returns False if that is not possible.
+        """
         with self._lock:
             if self._watcher is None or len(self._files) >= MAX_FILES or openers.filesystem(fd) not in openers.OWN:
                 return False
             try:
-                self._files[self._watcher.add(f"/proc/self/fd/{fd}", _ANY_USE)] = file
+                self._files[self._watcher.add(f"/proc/self/fd/{fd}", _NEXT_CHANGE | (inotify.IN_OPEN if opens else 0))] = file
             except OSError as e:
                 log.debug("%s is not watched: %s", file, e)
                 return False

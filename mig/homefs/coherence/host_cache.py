@@ -206,7 +206,8 @@ class HostCacheLayer:
             self._opens[number] = _CachedOpen(flags, opened)
             if len(self._opens) > 2 * len(self._o.nodes.by_id):
                 self._opens = {n: cached for n, cached in self._opens.items() if n in self._o.nodes.by_id}
-        return self._changes.watch_file(node.key, node.fd) and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
+        is_watched = self._changes.watch_file(node.key, node.fd, opens=True)
+        return is_watched and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
 
     def _pin(self, handle: int) -> OpenFile | None:
         """Open the file behind a handle that the host has made up, unless that is done.  Returns None if there is no such handle."""
