@@ -104,6 +104,7 @@ class NodeInfo(Mapped):
     everywhere: bool = False  # it listens on all its addresses, and advertises one
     patience: float = 1.0  # its timeout scale factor (mig.timeouts)
     serves: str = ""  # its part in service addresses (omdiscd.services.plan)
+    diskless: bool = False  # it forgets its stored state at a reboot, so it is neither a guard nor a witness
 
 
 @record()

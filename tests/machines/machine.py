@@ -19,7 +19,7 @@ from tests.machines.image import Image
 
 QEMU = Path(sys.prefix) / "qemu" / "qemu-system-x86_64"
 _MARK = "THE WAY IN IS OPEN"
-_QUICK = "fsck.mode=skip mitigations=off cryptomgr.notests no_timer_check nowatchdog random.trust_cpu=on rcupdate.rcu_expedited=1"
+QUICK = "fsck.mode=skip mitigations=off cryptomgr.notests no_timer_check nowatchdog random.trust_cpu=on rcupdate.rcu_expedited=1"
 """What a kernel need not do, or check, in emulation."""
 
 
@@ -35,7 +35,7 @@ class Machine:
         argv: list[str | Path] = [
             QEMU, "-name", self.name, "-nodefaults", "-display", "none", "-machine", "q35", "-accel", "tcg,thread=multi",
             "-cpu", f"{cpu},la57=off", "-smp", "1", "-m", "1280", "-kernel", image.kernel, "-initrd", image.initrd,
-            "-append", f"root=/dev/vda rw console=ttyS0 systemd.hostname={self.name} {_QUICK}",
+            "-append", f"root=/dev/vda rw console=ttyS0 systemd.hostname={self.name} {QUICK}",
             "-serial", f"file:{self._console}", "-qmp", f"unix:{self._monitor},server=on,wait=off",
             "-drive", f"file={image.disk},format=raw,if=none,id=disk,snapshot=on,cache=unsafe", "-device", "virtio-blk-pci,drive=disk",
             "-netdev", f"stream,id=cable,server={end},addr.type=unix,addr.path={cable}",

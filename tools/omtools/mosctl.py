@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from mig.errors import BadInput, NoDaemon
 from omtools import mosctl_checkpoints, mosctl_completion, mosctl_economy, mosctl_metrics, mosctl_pool, mosctl_service, mosctl_setup, output
 from omtools.hpcfs import verb as hpcfs
+from omtools.netboot import verb as netboot
 
 if TYPE_CHECKING:
     import argparse
@@ -101,6 +102,7 @@ def parser() -> argparse.ArgumentParser:
         ("token", {"metavar": "TOKEN", "help": "the invitation"}),
         ("--force", {"action": "store_true", "help": "leave the pool that this machine is in; its key is kept"}),
     )  # fmt: skip
+    netboot.add_verbs(verb)
     verb("reload", _reload, "reload omdiscd's configuration and keys; prints what changed and what needs a restart")
     mosctl_completion.add_verbs(verb)
     return p

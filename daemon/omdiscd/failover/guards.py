@@ -117,8 +117,10 @@ class Guards:
                     await asyncio.wait_for(wire.asend(line, **nodes.Permit(ok=True, free=True).to_map()), MARGIN_S)
 
     def _refusals(self, wish: nodes.WouldGuard, peer: Peer) -> list[str]:
-        """Return the reasons why this node refuses to guard a job. They are the access rules that also apply to guests."""
+        """Return the reasons why this node refuses to guard a job. They include the access rules for guests."""
         me, out = self._me().name, []
+        if self._me().diskless:
+            out.append(f"{me} has no disk, and would lose the job's checkpoints at a reboot")
         home = next((n for n in self._pool() if n.id == peer.id), None)
         if self.config.allow_from and not (home and any(is_named(home, who) for who in self.config.allow_from)):
             out.append(f"{me} does not accept processes of {peer.name} (allow_from: {', '.join(self.config.allow_from)})")
@@ -164,6 +166,8 @@ class Guards:
             if (now := quorum.release(before, number)) != before:
                 guard_state.note_word(job, now)
             return nodes.Word(given=False)
+        if self._me().diskless:  # a reboot would erase the promise; only an older home makes such a node a witness
+            return nodes.Word(given=False, wait=None)
         now, wait = quorum.promise(before, number, self._lease_expiry(job), clock())
         if now != before:
             guard_state.note_word(job, now)

@@ -13,6 +13,7 @@ import sys
 import time
 from pathlib import Path
 
+from mig import paths
 from mig.cpu import features as cpu_features
 from mig.criu import features
 from mig.model import NodeInfo
@@ -33,6 +34,7 @@ class Facts:
         self.info = info
         can = cpu_features.here()
         info.kernel, info.cpu, info.can = platform.release(), cpu(), can.text if can else ""
+        info.diskless = paths.DISKLESS.exists()
         self.look()
 
     async def run(self) -> None:

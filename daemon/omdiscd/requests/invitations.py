@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 
 LONGEST = 24 * 3600
 """Maximum lifetime of an invitation in seconds; it is meant for machines that are being set up now."""
-_MOST = 64
-"""Maximum number of stored invitations."""
+_MOST = 1024
+"""Maximum number of stored invitations. ``mosctl netboot serve`` makes one for each boot."""
 _REMEMBERED = 3600.0
 """Seconds for which an expired invitation is kept, so that a late machine can be told why it is refused."""
 _MESSAGE = 1024
@@ -67,7 +67,10 @@ class Invitations:
             raise BadInput(f"an invitation is good for 1 to {LONGEST} seconds, and for any number of machines or some")
         self._tidy()
         if len(self._all) >= _MOST:
-            raise BadInput(f"{_MOST} invitations are remembered already", hint="the oldest are forgotten an hour after their end")
+            closed = next((i for i in self._all if i.refusal(clock())), None)
+            if closed is None:
+                raise BadInput(f"{_MOST} invitations are open already", hint="mosctl invite withdraw ends them")
+            self._all.remove(closed)
         secret = os.urandom(SECRET)
         made = Invitation.make(secret, clock(), seconds, uses)
         self._all.append(made)

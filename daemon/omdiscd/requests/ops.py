@@ -210,6 +210,8 @@ class Operations:
         if guard.id == me.id:
             raise BadInput(f"{name} is this machine: a guard is another node, which takes the job over if this one is lost")
         reasons = [] if guard.state == "alive" else [f"{guard.name} is {guard.state}"]
+        if me.diskless:
+            reasons.append(f"{me.name} has no disk to which the job could return")
         if not reasons:
             try:
                 wish = WouldGuard(pid=s.pid, uid=s.uids[0], gid=procfs.status(s.pid).gids[0])
@@ -220,7 +222,7 @@ class Operations:
                 reasons = [f"{guard.name} does not answer: {str(e) or type(e).__name__}"]
         if reasons:
             raise CannotMove(f"{guard.name} cannot guard the job", reasons=reasons)
-        nodes = [[n.id, n.name, n.addr, n.port] for n in self.targets.nodes() if n.state == "alive"]
+        nodes = [[n.id, n.name, n.addr, n.port] for n in self.targets.nodes() if n.state == "alive" and not n.diskless]
         return Guarded(home=me.id, guard=guard.id, nodes=nodes).to_map()
 
     async def _first_guard(self, s: Subject) -> dict[str, Any]:

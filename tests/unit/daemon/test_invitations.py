@@ -157,7 +157,14 @@ def test_bad_requests_and_callers_are_refused(now: list[float]) -> None:
         call(i, "withdraw", name="abc")
     with pytest.raises(NoDaemon):
         call(served([]), "invite", seconds=60, uses=0)
-    for _ in range(64):
+
+
+def test_a_full_table_forgets_closed_invitations_but_no_open_one(now: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invitations, "_MOST", 3)
+    i = served()
+    names = [call(i, "invite", seconds=60, uses=1)["name"] for _ in range(3)]
+    with pytest.raises(MigError, match="3 invitations are open already"):
         invite(i)
-    with pytest.raises(MigError, match="remembered already"):
-        invite(i)
+    call(i, "withdraw", name=names.pop(1))
+    names.append(call(i, "invite", seconds=60, uses=1)["name"])
+    assert [row["name"] for row in call(i, "invitations")["invitations"]] == names

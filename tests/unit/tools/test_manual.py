@@ -56,7 +56,7 @@ VERBS = [
     "status", "whois", "isup", "getload", "getspeed", "getmem", "getfree", "getutil", "block", "noblock", "lock", "unlock",
     "why", "setspeed", "stay", "nostay", "lstay", "nolstay",
     "quiet", "noquiet", "mask", "events", "metrics", "checkpoints", "recover", "export", "resume",
-    "pool", "expel", "bring", "pam", "service", "hpcfs", "setup", "doctor", "key", "invite", "join", "reload",
+    "pool", "expel", "bring", "pam", "service", "hpcfs", "setup", "doctor", "key", "invite", "join", "netboot", "reload",
     "completion",
 ]  # fmt: skip
 TOOLS = {

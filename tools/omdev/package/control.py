@@ -9,24 +9,13 @@ import time
 import tomllib
 from pathlib import Path
 
+from omtools.setup import debian
 from omtools.setup.base import SetupError, run
 
 import mig
 
 NAME = "openmosix-userspace"
 SCRIPTS = Path(__file__).parent / "debian"
-PYTHON = {
-    "lz4": "python3-lz4 (>= 4)",
-    "msgpack": "python3-msgpack (>= 1.0)",
-    "prometheus-client": "python3-prometheus-client (>= 0.16)",
-    "protobuf": "python3-protobuf (>= 3.21)",  # as Debian counts: Python's own number of it is 4.21
-    "psutil": "python3-psutil (>= 5.9)",
-    "pynacl": "python3-nacl (>= 1.5)",
-    "pyzmq": "python3-zmq (>= 24)",
-    "xxhash": "python3-xxhash (>= 3)",
-    "zstandard": "python3-zstandard (>= 0.20)",
-}
-"""Maps the dependencies in pyproject.toml to Debian packages."""
 OTHERS = "python3 (>= 3.11), iproute2, procps, init-system-helpers, libpam-runtime"
 LIBRARIES = {"GLIBC": "libc6 (>= {})", "OPENSSL": "libssl3t64 (>= {0}) | libssl3 (>= {0})"}
 """Maps symbol version prefixes to library dependencies. OpenSSL 3's package was renamed in Debian 13 and Ubuntu 24.04."""
@@ -41,7 +30,7 @@ Maintainer: openMosix in userspace <root@localhost>
 Installed-Size: {size}
 Depends: {depends}
 Recommends: criu (>= 4.1), python3-pycriu
-Suggests: cockpit, fuse3, keepalived, nftables
+Suggests: cockpit, debian-archive-keyring, dnsmasq-base, fuse3, keepalived, mmdebstrap, nftables, squashfs-tools
 Description: running processes move between machines, and nobody notices
  A pool of ordinary machines that behaves like one. A process that has been
  moved keeps its PID, its terminal, files, pipes, signals and exit status at
@@ -81,27 +70,27 @@ def depends(root: Path, tree: Path) -> str:
     """Return the package's Depends field, with minimum versions."""
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     wanted = [re.split(r"[^\w-]", d, maxsplit=1)[0] for d in project["dependencies"]]
-    if unknown := [w for w in wanted if w not in PYTHON]:
-        raise SetupError(f"no Debian package is known for {', '.join(unknown)}", f"name it in {__file__}")
+    if unknown := [w for w in wanted if w not in debian.PYTHON]:
+        raise SetupError(f"no Debian package is known for {', '.join(unknown)}", f"name it in {debian.__file__}")
     newest: dict[str, tuple[int, ...]] = {}
     for program in (f for f in (tree / "usr/libexec/mig").iterdir() if f.suffix != ".py"):
         for library, number in re.findall(r" (GLIBC|OPENSSL)_([\d.]+)$", run(["objdump", "-p", program]), re.MULTILINE):
             newest[library] = max(newest.get(library, ()), tuple(int(n) for n in number.split(".")))
     libraries = [LIBRARIES[name].format(".".join(map(str, newest[name]))) for name in sorted(newest)]
-    return ", ".join([OTHERS, *(PYTHON[w] for w in wanted), *libraries])
+    return ", ".join([OTHERS, *(debian.PYTHON[w] for w in wanted), *libraries])
 
 
 def write(root: Path, tree: Path, version: str) -> None:
     """Write ``DEBIAN`` for what is laid out in ``tree``."""
     files = sorted(f for f in tree.rglob("*") if f.is_file() and not f.is_symlink())
     size = sum(f.stat().st_size + 1023 >> 10 for f in files)
-    debian = tree / "DEBIAN"
-    debian.mkdir()
-    (debian / "control").write_text(CONTROL.format(name=NAME, version=version, size=size, depends=depends(root, tree)))
-    (debian / "conffiles").write_text("".join(f"/{f.relative_to(tree)}\n" for f in files if f.is_relative_to(tree / "etc")))
+    directory = tree / "DEBIAN"
+    directory.mkdir()
+    (directory / "control").write_text(CONTROL.format(name=NAME, version=version, size=size, depends=depends(root, tree)))
+    (directory / "conffiles").write_text("".join(f"/{f.relative_to(tree)}\n" for f in files if f.is_relative_to(tree / "etc")))
     sums = ((hashlib.md5(f.read_bytes(), usedforsecurity=False).hexdigest(), f.relative_to(tree)) for f in files)
-    (debian / "md5sums").write_text("".join(f"{digest}  {name}\n" for digest, name in sums if name.parts[0] != "etc"))
-    (debian / "triggers").write_text("interest-noawait /usr/sbin/criu\n")
+    (directory / "md5sums").write_text("".join(f"{digest}  {name}\n" for digest, name in sums if name.parts[0] != "etc"))
+    (directory / "triggers").write_text("interest-noawait /usr/sbin/criu\n")
     for script in ("postinst", "prerm", "postrm"):
-        (debian / script).write_bytes((SCRIPTS / script).read_bytes())
-        (debian / script).chmod(0o755)
+        (directory / script).write_bytes((SCRIPTS / script).read_bytes())
+        (directory / script).chmod(0o755)

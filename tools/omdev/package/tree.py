@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 from omdiscd.service import SLEEP_UNIT, UNIT
-from omtools.setup import helpers, starter
+from omtools.setup import debian, helpers, starter
 from omtools.web import install
 
 from mig.config_file import commented
@@ -18,14 +18,6 @@ from omdev.package import control
 
 PYTHON = "usr/lib/python3/dist-packages"
 PACKAGES = ("mig", "daemon/omdiscd", "tools/omtools")
-START = """\
-#!/usr/bin/python3
-import sys
-
-from {module} import {function}
-
-sys.exit({function}())
-"""
 METADATA = """\
 Metadata-Version: 2.1
 Name: {name}
@@ -40,7 +32,7 @@ def lay(source: Path, root: Path, version: str) -> None:
     _python(source, root / PYTHON, project, version)
     for name, start in project["scripts"].items():
         module, function = start.split(":")
-        _write(root / "usr/bin" / name, START.format(module=module, function=function), 0o755)
+        _write(root / "usr/bin" / name, debian.SCRIPT.format(module=module, function=function), 0o755)
     _helpers(root / "usr/libexec/mig")
     starter.put(root / "usr/bin", root / "usr/libexec/mig")
     _share(source, root / "usr/share", version)

@@ -35,9 +35,12 @@ GROUPS: dict[str, Signs] = {
         "python3-prometheus-client": "",
     },
     # only `make test PART=thorough` needs these; Cockpit is unpacked by omtools.setup.cockpit
-    "thorough": {"chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3"},
+    "thorough": {"chromium-headless-shell": "chromium-headless-shell", **_SERVICE, "fuse3": "fusermount3", "dnsmasq-base": "dnsmasq"},
     # the tests on virtual machines; qemu comes by omdev.setup.emulator
-    "machines": {"mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh"},
+    "machines": {
+        "mmdebstrap": "mmdebstrap", "e2fsprogs": "mke2fs", "openssh-client": "ssh", "dnsmasq-base": "dnsmasq",
+        "squashfs-tools": "mksquashfs", "ovmf": "",
+    },
     "soak": {
         "default-jdk-headless": "javac", "ffmpeg": "ffmpeg", "povray": "povray", "redis-tools": "redis-check-rdb", "xvfb": "Xvfb",
         "lammps": "lmp", "openmpi-bin": "mpirun", "python3-joblib": "", "python3-sklearn": "", "prodigal": "prodigal", "sqlite3": "sqlite3",

@@ -45,6 +45,7 @@ declare -gA _mig_options=(
     ['mosctl key']='-h --help --json'
     ['mosctl invite']='-h --help --minutes --uses --json'
     ['mosctl join']='-h --help --force --json'
+    ['mosctl netboot']='-h --help --include --mirror --config --append --port --json'
     ['mosctl reload']='-h --help --json'
     ['mosctl completion']='-h --help --json'
     [mosmon]='-h --help --version -w -v -V -a -l -L -s -m -r -u -d -t --view'
@@ -69,6 +70,7 @@ declare -gA _mig_valued=(
     ['mosctl expel']=--for=none
     ['mosctl service']='--interface=none --vrid=none'
     ['mosctl invite']='--minutes=none --uses=none'
+    ['mosctl netboot']='--include=none --mirror=none --config=file --append=none --port=none'
     [mosmon]=--view=words:chart,processes,nodes,events
     [moslab]=--lab=none
     ['moslab up']='--link=none --speed=none --cpus=none --set=none --hide=none'
@@ -106,6 +108,7 @@ declare -gA _mig_places=(
     ['mosctl key']='words:new,show,install,use,drop file'
     ['mosctl invite']='words:list,withdraw none'
     ['mosctl join']='none none'
+    ['mosctl netboot']='words:build,serve,list,accept,reject,window none*'
     ['mosctl completion']=words:bash,zsh,fish,nodes,processes
     [mosmon]=none
     ['moslab up']=none
@@ -118,7 +121,7 @@ declare -gA _mig_places=(
     ['moslab heal']=node
 )
 declare -gA _mig_verbs=(
-    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events metrics checkpoints recover export resume pool expel bring pam service hpcfs setup doctor key invite join reload completion'
+    [mosctl]='status whois isup getload getspeed getmem getfree getutil block noblock lock unlock why setspeed stay nostay lstay nolstay quiet noquiet mask events metrics checkpoints recover export resume pool expel bring pam service hpcfs setup doctor key invite join netboot reload completion'
     [moslab]='up run spawn start restart-daemon kill cut heal status down'
 )
 

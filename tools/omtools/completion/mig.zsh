@@ -104,6 +104,7 @@ _mig_mosctl() {
         'key:create, show, install or rotate the cluster key; the manual explains rotation without downtime'
         'invite:print the command that joins other machines to the pool; creates a pool if there is none'
         'join:join this machine to a pool, using the command that mosctl invite printed there'
+        'netboot:let machines without an installation boot from the network into the pool'
         'reload:reload omdiscd'\''s configuration and keys; prints what changed and what needs a restart'
         'completion:print a shell'\''s completion script for all commands'
     )
@@ -360,6 +361,18 @@ _mig_mosctl() {
                         '--json[print JSON]' \
                         '1:ADDR\[\:PORT\]: ' \
                         '2:TOKEN: ' ;;
+                netboot)
+                    _arguments \
+                        '(-h --help)-h[show this help message and exit]' \
+                        '(-h --help)--help[show this help message and exit]' \
+                        '--include[build\: more Debian packages, such as firmware]:PACKAGE,...: ' \
+                        '--mirror[build\: the Debian mirror (default\: this machine'\''s, if it runs Debian)]:URL: ' \
+                        '--config[serve\: the omdiscd.toml of the machines (default\: an empty one)]:FILE:_files' \
+                        '--append[serve\: more arguments for the machines'\'' kernel]:TEXT: ' \
+                        '--port[serve\: the TCP port for HTTP (default\: 7232)]:N: ' \
+                        '--json[print JSON]' \
+                        '1:action:(build serve list accept reject window)' \
+                        '*:ARG: ' ;;
                 reload)
                     _arguments \
                         '(-h --help)-h[show this help message and exit]' \
