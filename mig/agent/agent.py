@@ -13,7 +13,7 @@ import socket
 import time
 from functools import partial
 
-from mig import wire
+from mig import job_stderr, wire
 from mig.agent import cgroups, keeper_link
 from mig.agent import lifecycle as lc
 from mig.agent.children.children import Children
@@ -40,9 +40,9 @@ from mig.agent.termination.exit_report import ExitReport
 from mig.agent.termination.root_exit import RootExit
 from mig.agent.termination.terminator import Terminator
 from mig.control_socket import Reply
-from mig.deputy import link
+from mig.deputy import link, short_writes
 from mig.errors import BadInput, CannotMove
-from mig.kernel import reserve
+from mig.kernel import pidfd, reserve
 from mig.messages import home, orders, split, watch
 from mig.messages.message import read
 from mig.model import NodeInfo
@@ -72,11 +72,11 @@ class Agent:
         )  # fmt: skip
         self.externals = Externals(
             pid, self.deputy.close_descriptors, lambda on: self.keepers.send(home.Foreground(on=on)),
-            lambda *what: self.supervisor.on_output_differs(*what), lambda why: g.emit("connection", "failed", reason=why),
+            lambda *what: self.supervisor.on_output_differs(*what), self._on_connection_failed,
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.keepers, self.deputy, self.externals)
-        self.network = NetworkLink(g, self.keepers)
+        self.network = NetworkLink(g, self.keepers, lambda why: self.exit_report.warn(why, unreliable=True))
         self.conflicts = ConflictResolver(
             g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed,
             self._notify,
@@ -124,6 +124,9 @@ class Agent:
         self.deputy.close()
         await self.resources.stop()
         g.watchers.close()
+        await short_writes.wait_for_background()
+        if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
+            job_stderr.warn(g.pid, g.name, short_writes.take_losses())
 
     # -- instructions of the life cycle ----------------------------------------------------------------------------------------
 
@@ -210,6 +213,10 @@ class Agent:
             self.guest.emit(notice.kind, "warning", reason=notice.text)
         if notice.unreliable or notice.prints:
             self.exit_report.warn(notice.text, unreliable=notice.unreliable)
+
+    def _on_connection_failed(self, why: str) -> None:
+        self.guest.emit("connection", "failed", reason=why)
+        self.exit_report.warn(why, unreliable=False)
 
     def _on_keeper_closed(self, k: KeeperLink) -> None:
         self.children.on_keeper_closed(k.epoch)

@@ -234,8 +234,9 @@ class Keeper(DestinationKeeper):
             await asyncio.sleep(1)
 
     async def _send_warnings(self) -> None:
-        """Tell home of the file operations that may have had another effect than without a move."""
+        """Tell home of the system calls that may have had another effect than without a move."""
         notices = []
+        self.doubts += short_writes.take_losses()
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 
 from mig.cell.agent_link import AgentLink
 from mig.checkpoints.lease import may_run
+from mig.deputy import short_writes
 from mig.errors import MigError
 from mig.kernel.cgroup import Cgroup
 from mig.messages.home import AskMayRun, MayRun
@@ -81,7 +82,7 @@ class Lease:
             return  # CRIU may be freezing and thawing the guest itself
         if self.is_frozen and allowed:
             log.info("the lease is renewed: resuming the guest")
-            self._group.thaw()
+            short_writes.thaw(self._group)
             self.is_frozen = False
         elif not allowed:
             if not self.is_frozen and not self.paused:

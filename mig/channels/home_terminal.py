@@ -84,6 +84,11 @@ class HomeTerminal:
         self._next.append(sock)
         self._switch()
 
+    @property
+    def fd(self) -> int:
+        """Our descriptor of the terminal; -1 once it is closed."""
+        return self._screen.fd
+
     def set_deputy(self, pid: int) -> None:
         """Judge by this process from now on whether the guest has the terminal."""
         self._deputy = pid

@@ -3,7 +3,9 @@
 A write to a full pipe, socket or terminal blocks until all data is written. The freezer or ptrace wakes the thread, and the kernel
 returns the partial count, as after Ctrl-Z and ``fg``. A program that ignores the count loses data. So the rest is written on its behalf
 before it sees the result: by enlarging the buffer if possible, and otherwise as fast as the reader allows. A receive with MSG_WAITALL
-is completed likewise, and a short read of /dev/zero or of random bytes is repeated.
+is completed likewise, and a short read of /dev/zero or of random bytes is repeated. :mod:`.short_copies` has the other calls.
+
+A process that calls these functions serves one guest, and tells its user what :func:`take_losses` returns.
 """
 
 from __future__ import annotations
@@ -17,13 +19,15 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from mig.deputy import short_copies
 from mig.deputy.restart_syscalls import Call, calls
+from mig.deputy.short_copies import MOST, Rest
 from mig.deputy.transfer_ends import End, StreamSocket, blocking_end
 from mig.errors import CannotMove, MoveFailed
 from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.libc import process_vm_readv, process_vm_writev
-from mig.kernel.ptrace import NO_SYSCALL, Tracee, user_regs_struct
+from mig.kernel.ptrace import NO_SYSCALL, Tracee, reaped, user_regs_struct
 from mig.os_errors import shortage
 from mig.timeouts import WRITTEN
 
@@ -33,9 +37,11 @@ PIECE = 1 << 16
 POLL = 0.002
 _FLAGS = {NR_SENDTO: 3, NR_RECVFROM: 3, NR_SENDMSG: 2, NR_RECVMSG: 2}
 """The index of the flags among the arguments of each socket call."""
-_MOST = 0x7FFFF000
-"""The most bytes that Linux transfers in one call."""
 _GENERATORS = ("/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
+_COPY_S = 120.0
+"""Seconds for the rest of a copy to a regular file, which is at most 2 GiB and waits for no reader."""
+_losses: list[str] = []
+_completing: set[asyncio.Task[None]] = set()
 
 
 class CutShort(MoveFailed):
@@ -48,6 +54,19 @@ class _Request(NamedTuple):
     end: End
     parts: list[tuple[int, int]]
     receives: bool
+    has_control: bool = False
+    """Whether it is a receive with a buffer for ancillary data."""
+
+    @property
+    def room(self) -> int:
+        return self.end.room
+
+    @property
+    def noun(self) -> str:
+        return self.end.noun
+
+    def __str__(self) -> str:
+        return f"one write of {self.size} bytes to a {self.noun}"
 
     @property
     def size(self) -> int:
@@ -65,18 +84,18 @@ def _transfers_all(nr: int, args: Sequence[int]) -> bool:
 def _request(tid: int, nr: int, args: Sequence[int]) -> _Request | None:
     if not _transfers_all(nr, args) or (end := blocking_end(tid, args[0] & 0xFFFFFFFF)) is None:
         return None
-    parts = [(args[1], args[2])]
+    parts, control = [(args[1], args[2])], 0
     try:
         if nr in (NR_SENDMSG, NR_RECVMSG):
-            *vector, control = struct.unpack("16xQQQ", process_vm_readv(tid, args[1], 40))
-            if nr == NR_RECVMSG and control:
-                return None  # ancillary data ends the call early in any case
+            *vector, control, used = struct.unpack("16xQQQQ", process_vm_readv(tid, args[1], 48))
+            if nr == NR_RECVMSG and used and isinstance(end, StreamSocket) and end.is_unix:
+                return None  # ancillary data has ended the call; an interrupted one returns none
             parts = _vector(tid, *vector)
         elif nr == NR_WRITEV:
             parts = _vector(tid, args[1], args[2])
     except OSError:
         return None  # the thread has exited
-    return _Request(end, parts, nr not in CALLS)
+    return _Request(end, parts, nr not in CALLS, bool(control))
 
 
 def _vector(tid: int, address: int, n: int) -> list[tuple[int, int]]:
@@ -93,6 +112,8 @@ def _generates(tid: int, nr: int, args: Sequence[int]) -> int:
 
 class Transfer:
     """A short write or receive by ``thread``, which is in a ptrace stop at the call's exit."""
+
+    is_to_file = False
 
     def __init__(self, thread: Tracee, regs: user_regs_struct, request: _Request) -> None:
         self.thread, self._regs, self._request = thread, regs, request
@@ -122,18 +143,18 @@ class Transfer:
                 size = min(n - at, PIECE)
                 if not (self._request.receives and isinstance(end, StreamSocket)):
                     return end.write(fd, process_vm_readv(tid, address + at, size))
-                process_vm_writev(tid, address + at, data := end.read(fd, size))
+                process_vm_writev(tid, address + at, data := end.read(fd, size, keeps_control=self._request.has_control))
                 return len(data)
             at -= n
         raise AssertionError("nothing is left")
 
+    def stop(self) -> None:
+        """Do nothing: unlike that of a :class:`Rest`, this thread is always stopped and has its count."""
+
     def __str__(self) -> str:
         request, tid = self._request, self.thread.tid
-        what = "a receive from" if request.receives else "a write to"
-        return (
-            f"{what} a {request.end.noun} in process {procfs.inner(tid, tid)} was interrupted and returned {self._regs.rax} of "
-            f"{request.size} bytes, because the other end stalled; a program that ignores this count has lost data"
-        )
+        what = f"{'a receive from' if request.receives else 'a write to'} a {request.noun} in process {procfs.inner(tid, tid)}"
+        return f"{what} was interrupted and returned {self._regs.rax} of {request.size} bytes"
 
 
 def ended_early(thread: Tracee) -> Transfer | None:
@@ -142,12 +163,12 @@ def ended_early(thread: Tracee) -> Transfer | None:
     if not 0 < regs.rax < 1 << 63:
         return None
     args = regs.rdi, regs.rsi, regs.rdx, regs.r10
-    if regs.rax < min(_generates(thread.tid, regs.orig_rax, args), _MOST):
+    if regs.rax < min(_generates(thread.tid, regs.orig_rax, args), MOST):
         regs.rax, regs.orig_rax, regs.rip = regs.orig_rax, NO_SYSCALL, regs.rip - 2
         thread.setregs(regs)
         return None
     request = _request(thread.tid, regs.orig_rax, args)
-    return Transfer(thread, regs, request) if request is not None and regs.rax < min(request.size, _MOST) else None
+    return Transfer(thread, regs, request) if request is not None and regs.rax < min(request.size, MOST) else None
 
 
 async def wait_for_large(pids: Iterable[int], timeout: float | None = None, *, only_pipes: bool = False) -> None:
@@ -156,17 +177,22 @@ async def wait_for_large(pids: Iterable[int], timeout: float | None = None, *, o
     Raises :class:`CannotMove` if one is still blocked after ``timeout`` seconds, because a freeze would cut it short.
     """
     deadline = time.monotonic() + (timeout or WRITTEN())
-    requests = {c: _request(c.tid, c.nr, c.args) for c in calls((p, t) for p in pids for t in _threads(p)) if c.nr in CALLS}
-    large = {c: (r, _completed(c)) for c, r in requests.items() if r and r.size > r.end.room and (r.end.noun == "pipe" or not only_pipes)}
+    requests = {c: _sending(c) for c in calls((p, t) for p in pids for t in _threads(p))}
+    large = {c: (r, _completed(c)) for c, r in requests.items() if r and r.size > r.room and (r.noun == "pipe" or not only_pipes)}
     while large := {c: (r, n) for c, (r, n) in large.items() if n >= 0 and _completed(c) == n}:
         if time.monotonic() > deadline:
             c, (r, _) = next(iter(large.items()))
             raise CannotMove(
-                f"process {procfs.inner(c.pid, c.pid)} is blocked in one write of {r.size} bytes to a {r.end.noun}, "
-                "which a move would cut short",
-                hint=f"it runs on; try again when the reader of that {r.end.noun} has caught up",
+                f"process {procfs.inner(c.pid, c.pid)} is blocked in {r}, which a move would cut short",
+                hint="it runs on; try again when that call has returned",
             )
         await asyncio.sleep(10 * POLL)
+
+
+def _sending(c: Call) -> _Request | short_copies.Call | None:
+    if c.nr in CALLS:
+        return _request(c.tid, c.nr, c.args)
+    return None if c.nr == short_copies.NR_SPLICE else short_copies.examine(c.tid, c.nr, c.args)  # a splice sends at most one pipe
 
 
 def _threads(pid: int) -> list[int]:
@@ -181,7 +207,7 @@ def _completed(c: Call) -> int:
 
     Sends are not counted, so for them it is 0 while the thread is blocked in that call.
     """
-    if c.nr in _FLAGS:
+    if c.nr in (*_FLAGS, short_copies.NR_SENDMMSG):
         return 0 if calls([(c.pid, c.tid)]) == [c] else -1
     try:
         return int(procfs.read(f"/proc/{c.pid}/task/{c.tid}/io").partition(b"syscw:")[2].split()[0])
@@ -189,32 +215,138 @@ def _completed(c: Call) -> int:
         return -1
 
 
+class _Held:
+    """The threads that stay in a ptrace stop until their short transfers are complete, for at most ``timeout`` seconds each."""
+
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout = timeout or WRITTEN()
+        self._transfers: dict[int, tuple[Transfer | Rest, float]] = {}
+        self.killed: list[int] = []
+        """The threads that were killed meanwhile, and have to be reaped by their tracer."""
+
+    def __bool__(self) -> bool:
+        return bool(self._transfers)
+
+    def add(self, thread: Tracee) -> None:
+        """Hold a stopped thread if its call was cut short, and otherwise detach from it."""
+        transfer = None
+        try:
+            with contextlib.suppress(ProcessLookupError):  # not in a stop yet, or killed
+                transfer = ended_early(thread) or short_copies.ended_early(thread)
+        finally:
+            if transfer is None:
+                _detach(thread)
+            else:
+                self._transfers[thread.tid] = transfer, time.monotonic() + (_COPY_S if transfer.is_to_file else self._timeout)
+
+    def seize(self, waiting: Iterable[Call]) -> bool:
+        """Examine the frozen threads whose calls may have been cut short, and return whether there were any."""
+        suspects = [c.tid for c in waiting if c.tid not in self._transfers and _is_suspect(c)]
+        for tid in suspects:
+            with contextlib.suppress(ProcessLookupError, ChildProcessError):  # killed
+                (thread := Tracee(tid, suspend_seccomp=False)).stop()
+                self.add(thread)
+        return bool(suspects)
+
+    def advance(self) -> bool:
+        """Continue each transfer, and return whether any has both data and time left."""
+        for transfer, deadline in self._transfers.values():
+            transfer.advance() if time.monotonic() < deadline else transfer.stop()
+        return any(t.left and time.monotonic() < deadline for t, deadline in self._transfers.values())
+
+    def release(self) -> list[str]:
+        """Detach from all threads, and return a message for each transfer that stays short."""
+        short = []
+        while self._transfers:
+            tid, (transfer, _) = self._transfers.popitem()
+            transfer.stop()
+            if not _detach(transfer.thread):
+                self.killed.append(tid)
+            elif transfer.left:
+                short.append(f"{transfer}, because the other end stalled; a program that ignores this count has lost data")
+        return short
+
+
+def _is_suspect(c: Call) -> bool:
+    return c.nr in short_copies.CALLS or _transfers_all(c.nr, c.args) or bool(_generates(c.tid, c.nr, c.args))
+
+
+def _detach(thread: Tracee) -> bool:
+    try:
+        thread.detach()
+    except ProcessLookupError:  # not in a stop yet, or killed
+        return False
+    return True
+
+
 async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     """Freeze ``group`` like :meth:`Cgroup.freeze`, but complete short transfers. Return the system calls that its threads are in.
 
     If a peer has to make room first, the group is thawed meanwhile and only the affected threads stay stopped. Raises :class:`CutShort`
-    if that takes more than ``timeout`` seconds; the group is frozen then too.
+    if that takes more than ``timeout`` seconds; the group is frozen then too. If this is cancelled, the group stays thawed and the
+    transfers are completed in the background.
     """
-    deadline = time.monotonic() + (timeout or WRITTEN())
-    held: dict[int, Transfer] = {}
+    await wait_for_background()
+    held = _Held(timeout)
     try:
         while True:
             group.freeze()
             waiting = calls((p, t) for p in group.procs() for t in procfs.threads(p))
-            suspects = [c.tid for c in waiting if c.tid not in held and (_transfers_all(c.nr, c.args) or _generates(c.tid, c.nr, c.args))]
-            held |= {tid: w for tid in suspects if (w := _hold(tid)) is not None}
-            if not _advance(held) or time.monotonic() > deadline:
+            has_seized = held.seize(waiting)
+            if not held.advance():
                 break
             group.thaw()
-            while _advance(held) and time.monotonic() < deadline:
+            while held.advance():
                 await asyncio.sleep(POLL)
+        has_seized |= bool(held)
+        report(short := held.release())
     finally:
-        _detach(w.thread for w in held.values())
-    if suspects or held:
+        _complete_in_background(held)
+    if has_seized:
         group.freeze()  # the detached threads have yet to enter the freezer
-    if short := [str(w) for w in held.values() if w.left]:
+    if short:
         raise CutShort(short[0], reasons=short[1:], hint="check the program's output before you rely on it")
     return waiting
+
+
+def thaw(group: Cgroup) -> None:
+    """Thaw a group whose freeze could not wait (:meth:`Cgroup.begin_to_freeze`), and complete its short transfers in the background."""
+    held = _Held(None)
+    try:
+        # A thread in state D still waits for a file, and would block us. One that has a tracer is being completed already.
+        held.seize(c for c in calls((p, t) for p in group.procs() for t in _threads(p)) if _is_suspect(c) and _is_seizable(c))
+    finally:
+        group.thaw()
+        _complete_in_background(held)
+
+
+def _is_seizable(c: Call) -> bool:
+    try:
+        status = procfs.status(c.pid, c.tid)
+    except ProcessLookupError:
+        return False
+    return status.fields["State"][0] == "S" and not status.tracer
+
+
+def _complete_in_background(held: _Held) -> None:
+    async def complete() -> None:
+        try:
+            while held.advance():
+                await asyncio.sleep(POLL)
+        finally:
+            report(held.release())
+        while not all([reaped(tid) for tid in held.killed]):
+            await asyncio.sleep(POLL)
+
+    if held or held.killed:
+        _completing.add(task := asyncio.ensure_future(complete()))
+        task.add_done_callback(_completing.discard)
+
+
+async def wait_for_background() -> None:
+    """Wait for the transfers that :func:`thaw` or a cancelled :func:`freeze` still completes."""
+    while _completing:
+        await asyncio.wait(_completing)
 
 
 def detach_all(threads: Iterable[Tracee], timeout: float | None = None) -> list[str]:
@@ -222,46 +354,20 @@ def detach_all(threads: Iterable[Tracee], timeout: float | None = None) -> list[
 
     Return a message for each transfer that stays short.
     """
-    deadline = time.monotonic() + (timeout or WRITTEN())
-    held: dict[int, Transfer] = {}
+    held = _Held(timeout)
     for t in threads:
-        try:
-            if (transfer := ended_early(t)) is not None:
-                held[t.tid] = transfer
-                continue
-        except ProcessLookupError:
-            pass  # not in a stop yet, or killed
-        _detach([t])
-    while _advance(held) and time.monotonic() < deadline:
+        held.add(t)
+    while held.advance():
         time.sleep(POLL)
-    _detach(w.thread for w in held.values())
-    return [str(w) for w in held.values() if w.left]
+    return held.release()
 
 
-def _detach(threads: Iterable[Tracee]) -> None:
-    for t in threads:
-        with contextlib.suppress(ProcessLookupError):  # not in a stop yet, or killed
-            t.detach()
+def report(losses: Iterable[str]) -> None:
+    """Keep messages about transfers that have stayed short for :func:`take_losses`."""
+    _losses.extend(losses)
 
 
-def _hold(tid: int) -> Transfer | None:
-    """Seize a frozen thread and return its short transfer. If it has none, detach again and return None."""
-    try:
-        thread = Tracee(tid, suspend_seccomp=False)
-        thread.stop()
-        transfer = None
-        try:
-            transfer = ended_early(thread)
-        finally:
-            if transfer is None:
-                thread.detach()
-        return transfer
-    except (ProcessLookupError, ChildProcessError):
-        return None  # killed
-
-
-def _advance(held: dict[int, Transfer]) -> bool:
-    """Continue each of the short transfers, and return whether any data is left."""
-    for w in held.values():
-        w.advance()
-    return any(w.left for w in held.values())
+def take_losses() -> list[str]:
+    """Return and forget the messages about the transfers that have stayed short."""
+    taken, _losses[:] = list(_losses), []
+    return taken

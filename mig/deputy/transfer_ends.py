@@ -106,8 +106,8 @@ class StreamSocket(End):
         with socket.socket(fileno=self._duplicate()) as s:
             self._socket = s
             self.is_stream = s.type == socket.SOCK_STREAM and s.family in (socket.AF_UNIX, socket.AF_INET, socket.AF_INET6)
-            self._is_unix = s.family == socket.AF_UNIX
-        self.room = MAX_PIPE_SIZE if self._is_unix else MAX_TCP_GROWTH
+            self.is_unix = s.family == socket.AF_UNIX
+        self.room = MAX_PIPE_SIZE if self.is_unix else MAX_TCP_GROWTH
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[int]:
@@ -131,11 +131,19 @@ class StreamSocket(End):
         self._check(fd)
         who = procfs.status(self._tid)
         sender = socket.SOL_SOCKET, socket.SCM_CREDENTIALS, struct.pack("iII", who.tgid, who.uids[0], who.gids[0])
-        return self._socket.sendmsg([data], [sender] if self._is_unix else [], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        return self._socket.sendmsg([data], [sender] if self.is_unix else [], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
-    def read(self, fd: int, size: int) -> bytes:
-        """Read up to ``size`` bytes; b"" at the end of the stream. Raises ``BlockingIOError``."""
+    def read(self, fd: int, size: int, *, keeps_control: bool) -> bytes:
+        """Read up to ``size`` bytes; b"" at the end of the stream. Raises ``BlockingIOError``.
+
+        With ``keeps_control``, data that comes with descriptors or credentials stays unread: only the process itself can receive those.
+        """
         self._check(fd)
+        if keeps_control and self.is_unix:
+            data, _, flags, _ = self._socket.recvmsg(size, 0, socket.MSG_DONTWAIT | socket.MSG_PEEK)
+            if flags & socket.MSG_CTRUNC:
+                raise BlockingIOError(errno.EAGAIN, "ancillary data is next")
+            size = len(data)
         return self._socket.recv(size, socket.MSG_DONTWAIT)
 
     @staticmethod
@@ -147,12 +155,17 @@ class StreamSocket(End):
             raise OSError(errno.EIO, "the connection has failed")
 
 
+def is_blocking(tid: int, fd: int) -> bool:
+    """Return whether the descriptor lacks O_NONBLOCK. Raises ``ProcessLookupError``."""
+    return not procfs.descriptor(tid, fd).flags & os.O_NONBLOCK
+
+
 def blocking_end(tid: int, fd: int) -> End | None:
     """Return the descriptor as an :class:`End` if it is in blocking mode and a transfer on it can be cut short, otherwise None."""
     try:
         st = os.stat(f"/proc/{tid}/fd/{fd}")
         is_terminal = stat.S_ISCHR(st.st_mode) and os.major(st.st_rdev) in _TERMINAL_MAJORS
-        if not (is_terminal or stat.S_ISFIFO(st.st_mode) or stat.S_ISSOCK(st.st_mode)) or procfs.descriptor(tid, fd).flags & os.O_NONBLOCK:
+        if not (is_terminal or stat.S_ISFIFO(st.st_mode) or stat.S_ISSOCK(st.st_mode)) or not is_blocking(tid, fd):
             return None
         if stat.S_ISSOCK(st.st_mode):
             return end if (end := StreamSocket(tid, fd)).is_stream else None

@@ -6,12 +6,13 @@ for a millisecond. Only processes with no_new_privs or a seccomp filter are prob
 
 A seccomp filter survives the conversion into a deputy. So the filters are read and evaluated for the deputy's system calls.
 
-``python -m mig.inspect.sandbox PID`` runs the probe and exits with 3 to 5 for a sandbox. It is a separate process because a tracer must
+``python -m mig.inspect.sandbox PID`` runs the probe and exits with 3 to 6 for a sandbox. It is a separate process because a tracer must
 not die while it has changed a thread's registers.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -21,18 +22,25 @@ import sys
 import time
 from pathlib import Path
 
-from mig import process_names, spawn, timeouts
+from mig import job_stderr, process_names, spawn, timeouts
+from mig.deputy import short_writes
+from mig.errors import CannotMove
 from mig.kernel import cgroup, libc, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.ptrace import InjectedError, Tracee
 
-LANDLOCK, FILTER, PROFILE = 3, 4, 5
-BY = {LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArmor or SELinux profile hides whether it is"}
+LANDLOCK, FILTER, PROFILE, WRITES = 3, 4, 5, 6
+BY = {
+    LANDLOCK: "Landlock", FILTER: "seccomp", PROFILE: "Landlock, or its AppArmor or SELinux profile hides whether it is",
+    WRITES: "Landlock, or is blocked in a large write, during which that cannot be checked",
+}  # fmt: skip
 _DEPUTY = ((0,), (3,), (7,), (13,), (14,), (38,), (39,), (44,), (61,), (62,), (127,), (128,), (157, 15), (157, 36), (160,), (231,), (289,))
 """The calls of mig/deputy/deputy.c: read, close, poll, rt_sigaction, rt_sigprocmask, setitimer, getpid, sendto, wait4, kill, rt_sigpending,
 rt_sigtimedwait, prctl, setrlimit, exit_group, signalfd4."""
 _STOP_TIMEOUT_S = 5
 """Timeout in seconds for the probed thread to stop."""
+_WRITE_S = 0.3
+"""Seconds to wait for a write that stopping the thread would cut short."""
 _POLL_S = 0.5
 """Seconds between checks whether the probed process has been frozen, which would stall the probe."""
 _probes: list[spawn.Process] = []
@@ -76,6 +84,10 @@ def _frozen(pid: int) -> bool:
 def _probe(pid: int) -> int:
     """Probe ``pid`` against a forked, unprivileged child, and return the exit status for the result."""
     status = procfs.status(pid)
+    try:
+        asyncio.run(short_writes.wait_for_large([pid], _WRITE_S))
+    except CannotMove:
+        return WRITES
     ready, tell = os.pipe()
     child = os.fork()
     if not child:
@@ -111,7 +123,7 @@ def _probe(pid: int) -> int:
             return 1 if e.errno != errno.EPERM else PROFILE if is_enforced(_label(pid)) else LANDLOCK
         finally:
             t.undo()
-            t.detach()
+            job_stderr.warn(pid, f"process {pid}", short_writes.detach_all([t]))
         return FILTER if filtered else 0
     finally:
         os.kill(child, signal.SIGKILL)

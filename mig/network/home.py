@@ -68,6 +68,9 @@ class Owner(Protocol):
     def network_failed(self, reason: str) -> None:
         """Report a network failure of the guest to its user."""
 
+    def packets_lost(self, reason: str) -> None:
+        """Report that datagrams for the guest were dropped, which puts its result in doubt."""
+
 
 @dataclass(frozen=True)
 class _Late:
@@ -499,7 +502,7 @@ class HomeNetwork:
         queue.release(verdict, replace)
         if lost:
             why = "a firewall chain at home was removed while they waited for its move"
-            self._owner.network_failed(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
+            self._owner.packets_lost(f"{len(lost)} UDP packet(s) for port {', '.join(map(str, sorted(set(lost))))} are lost: {why}")
 
     def _keep_ports(self) -> None:
         """After the guest has left home, turn its listeners and UDP sockets into port reservations, and silently drop its connections

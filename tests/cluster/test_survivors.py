@@ -153,6 +153,29 @@ def test_sigkill_spares_the_processes_that_it_was_not_sent_to(lab: Any, target: 
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("state", ["moving", "stopped"])
+def test_sigkill_that_also_kills_the_children_says_so_on_standard_error(lab: Any, state: str) -> None:
+    point = lab.path("n2", "/run/mig/faults/after_dump")
+    lab.admit_as_real(True)
+    script = f'mosrun -q -N n2 sh -c "sleep 1000 & wait" 2>&1 & echo $! > /tmp/killed-{state}; wait $! 2> /dev/null'
+    shell = lab.spawn("n1", ["sh", "-c", f"{{ {script}; }} | cat; echo closed"], uid=1000)
+    root = int(lab.wait_for(lambda: file_text(lab, f"/tmp/killed-{state}")))
+    (child,) = lab.wait_for(lambda: child_deputies(lab, root), "the child has a deputy")
+    if state == "moving":
+        point.write_text("hang")
+        lab.spawn("n1", ["migrate", str(root), "n3"], uid=1000)
+        lab.wait_for(point.with_suffix(".hit").exists, "it is dumped")
+    else:
+        lab.run("n1", f"kill -STOP {root} {child}", 1000, check=True)
+        lab.wait_for(lambda: "T (stopped)" in lab.path("n1", f"/proc/{child}/status").read_text(), "the child's deputy is stopped")
+    lab.signal("n1", root, signal.SIGKILL)
+    lab.wait_for(lambda: not lab.alive("n1", child), "the child has ended")
+    point.unlink(missing_ok=True)
+    lab.wait_for(lambda: "closed" in lab.output("n1", shell), "all of it has ended")
+    assert "has killed all of its processes" in lab.output("n1", shell)
+
+
+@pytest.mark.thorough
 def test_sigkill_stops_all_of_a_batch_job(lab: Any) -> None:
     lab.admit_as_real(True)
     script = 'cd "$(mktemp -d /var/tmp/batch.XXXXXX)"; exec mosbatch run --output out saved sh -c "sleep 1000 & wait"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -55,6 +56,7 @@ def test_waiting_datagrams_outlive_the_removal_of_a_chain(lab: LabUnderTest, fau
             assert guest.ask("until_end(d)") == [b"one", b"two", b"three"]
         (reason,) = told(lab, guest.pid)
         assert "1 UDP packet(s) for port 7701 are lost" in reason
+        assert guest.end() == os.EX_IOERR
 
 
 def test_a_broadcast_reaches_all_who_share_the_port(lab: LabUnderTest) -> None:

@@ -184,6 +184,16 @@ class Children:
         await self.update()
 
     @property
+    def exist(self) -> bool:
+        """Whether the guest had other processes than its root at the last scan, or else when it left home."""
+        return bool(self._deputies.processes) if self._epoch else len(self._guest.facts.tree) > 1
+
+    @property
+    def were_spared(self) -> bool:
+        """Whether there are children that the root's SIGKILL may not have been meant for, as it is if it went to their process group."""
+        return self.exist and (self._deputy.has_originals or self._deputies.has_survivor)
+
+    @property
     def have_living_deputies(self) -> bool:
         return bool(self._deputies.living())
 

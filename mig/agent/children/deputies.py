@@ -113,6 +113,15 @@ class ChildDeputies:
         return [deputy for _, _, deputy in sorted(ranked)]
 
     @property
+    def has_survivor(self) -> bool:
+        """Whether the deputy of some child has not been killed."""
+        for deputy in filter(None, (child.deputy for child in self._children.values())):
+            with contextlib.suppress(ProcessLookupError):
+                if not is_dying(deputy.deputy.pid):
+                    return True
+        return False
+
+    @property
     def root_group(self) -> int:
         """The process group of the root's deputy."""
         return self._root_ids[0]

@@ -157,6 +157,13 @@ class Externals:
         """Return our descriptors of the open files whose offset the guest shares with processes at home, by index in its facts."""
         return dict(self._files)
 
+    def stderr(self, facts: ProcessFacts) -> int:
+        """Return our descriptor of the standard error with which the root left home, or -1 if we have none."""
+        for e in facts.externals:
+            if [facts.pid, 2] in e.holders and isinstance(end := self._ends.get(e.id), HomePipe | HomeTerminal):
+                return end.fd
+        return next((self._files.get(i, -1) for i, f in enumerate(facts.shared_files) if (f.pid, f.fd) == (facts.pid, 2)), -1)
+
     def add_file(self, index: int, fd: int) -> None:
         """Take ownership of a description whose offset the guest has come to share while it was away."""
         self._files[index] = fd

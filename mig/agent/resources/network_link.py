@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from mig.agent.guest import HomeGuest
 from mig.agent.keeper_link import KeeperLink
@@ -17,10 +18,13 @@ log = logging.getLogger(__name__)
 
 
 class NetworkLink:
-    """Owns the guest's ``network`` at home, and connects it to each cell.  Implements :class:`mig.network.home.Owner`."""
+    """Owns the guest's ``network`` at home, and connects it to each cell.  Implements :class:`mig.network.home.Owner`.
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers) -> None:
-        self._guest, self._keepers = guest, keepers
+    ``on_loss`` takes a message that puts the guest's result in doubt.
+    """
+
+    def __init__(self, guest: HomeGuest, keepers: Keepers, on_loss: Callable[[str], None]) -> None:
+        self._guest, self._keepers, self._on_loss = guest, keepers, on_loss
         self.network = HomeNetwork(guest.pid, 0 in procfs.status(guest.pid).uids, self)
 
     def join(self, epoch: int) -> None:
@@ -53,6 +57,10 @@ class NetworkLink:
 
     def network_failed(self, reason: str) -> None:
         self._guest.emit("network", "failed", reason=reason)
+
+    def packets_lost(self, reason: str) -> None:
+        self.network_failed(reason)
+        self._on_loss(reason)
 
     def keeps(self, ports: list[str]) -> None:
         self._guest.update(ports=ports)

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-import select
 import signal
-import stat
 from collections.abc import Awaitable
 
+from mig import job_stderr
 from mig.agent.guest import HomeGuest
 from mig.agent.stall_reason import Cause
-from mig.kernel import libc
-from mig.kernel.fullio import write_all
-
-log = logging.getLogger(__name__)
 
 UNRELIABLE = os.EX_IOERR
 """The exit status of a job that exited with 0, but whose output is incomplete or inconsistent."""
@@ -72,21 +66,5 @@ class ExitReport:
         return UNRELIABLE << 8 if self._unreliable and not status else status
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
-        """Print the warnings on the deputy's standard error, prefixed with the guest's name ``what``.
-
-        ``into_files`` must be false while a checkpoint remains: the undo would take our write to a regular file for another program's.
-        """
-        if not self._warnings:
-            return
-        text = "".join(f"mosrun: {what}: {line}\n" for line in dict.fromkeys(self._warnings))
-        try:
-            fd = libc.pidfd_getfd(self._guest.pid, 2)
-            try:
-                writable = select.poll()
-                writable.register(fd, select.POLLOUT)
-                if (into_files or not stat.S_ISREG(os.fstat(fd).st_mode)) and writable.poll(0):
-                    write_all(fd, text.encode(errors="replace")[: select.PIPE_BUF])
-            finally:
-                os.close(fd)
-        except OSError as e:  # the deputy has no standard error; the events carry the same text
-            log.info("nothing can be printed on the guest's standard error: %s", e)
+        """Print the warnings on the deputy's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
+        job_stderr.warn(self._guest.pid, what, dict.fromkeys(self._warnings), into_files=into_files)

@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 
-from mig import timeouts
+from mig import job_stderr, timeouts
 from mig.agent.children.children import Children
 from mig.agent.deputy_handle import DeputyHandle
 from mig.agent.guest import HomeGuest
@@ -96,8 +96,11 @@ class Terminator:
         with self._guest.reporting_errors():
             self._supervisor.on_exit(signal.SIGKILL)
         self._keepers.send(home.Kill())
-        if (row := self._guest.row).children or row.survivors:
-            self._guest.emit("end", "ended", status=int(signal.SIGKILL), reason="SIGKILL for its deputy has killed all of its processes")
+        g, all_killed = self._guest, "SIGKILL for its deputy has killed all of its processes"
+        if g.row.children or g.row.survivors or self._children.exist:
+            g.emit("end", "ended", status=int(signal.SIGKILL), reason=all_killed)
+        if g.life.root is Root.ALIVE and self._children.were_spared and (fd := self._resources.externals.stderr(g.facts)) >= 0:
+            job_stderr.warn(os.getpid(), g.name, [f"{all_killed}, not only the first"], fd=fd, into_files=not g.can_restart)
         asyncio.get_running_loop().call_later(_KILL_S, self._guest.post, Finished())
 
     async def _end_deputy(self, status: int) -> None:

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
+from mig.deputy import short_writes
 from mig.homefs.client.prefetch import is_homes
 from mig.homefs.inode_numbers import may_be
 from mig.kernel import procfs
@@ -28,7 +29,7 @@ async def answer(guest: Guest, m: Mapped | StandStill, tell: Callable[[Message],
     elif not stands:
         on = m.on
         group = guest.cell.guest_cgroup
-        group.begin_to_freeze() if on else group.thaw()
+        group.begin_to_freeze() if on else short_writes.thaw(group)
     await tell(Answer(id=m.id, on=on))
 
 

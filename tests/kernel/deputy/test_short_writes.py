@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import select
 import socket
 import struct
 import threading
 import tty
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+from mig.cell.lease import Lease
 from mig.criu.hide_memory import read_areas
 from mig.deputy import short_writes
 from mig.deputy.transfer_ends import MAX_PIPE_SIZE
 from mig.errors import CannotMove, MoveFailed
+from mig.inspect import sandbox
 from mig.kernel import procfs
 from mig.memory import inject
 from tests.support.kernel.deputy_lab import Start, Target, built, start
@@ -26,7 +30,7 @@ from tests.support.waiting import until
 __all__ = ["built", "start"]
 
 WRITER = """
-import fcntl, os, socket, sys, termios
+import ctypes, fcntl, os, socket, sys, termios
 w, how, n = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 data = bytes(i * 7 % 251 for i in range(n))
 parts = [data[:70001], b"", data[70001:]]
@@ -35,6 +39,8 @@ if how == "/dev/tty":
     fcntl.ioctl(w, termios.TIOCSCTTY, 0)
     os.dup2(os.open(how, os.O_WRONLY), w)
 s = socket.socket(fileno=w) if how.startswith("send") else None
+if how == "no_new_privs":
+    ctypes.CDLL(None).prctl(38, 1, 0, 0, 0)
 os.setuid(1000)
 print("up", flush=True)
 calls = {"writev": lambda: os.writev(w, parts), "send": lambda: s.send(data), "sendmsg": lambda: s.sendmsg(parts)}
@@ -44,6 +50,11 @@ print(calls.get(how, lambda: os.write(w, data))(), flush=True)
 
 def data(n: int) -> bytes:
     return bytes(i * 7 % 251 for i in range(n))
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_losses() -> None:
+    short_writes.take_losses()
 
 
 @pytest.fixture
@@ -111,6 +122,7 @@ def test_a_write_that_nobody_reads_tells_what_it_has_written(start: Start, pipe:
     assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
     t.group.thaw()
     assert t.line() == str(MAX_PIPE_SIZE)
+    assert len(short_writes.take_losses()) == 1
     assert read(pipe[0]) == data(MAX_PIPE_SIZE)
 
 
@@ -220,3 +232,197 @@ def test_a_read_of_random_bytes_is_repeated(start: Start, pipe: tuple[int, int])
         t.group.thaw()
     os.close(pipe[1])
     assert t.line() == str(4 << 20)
+
+
+def blocked(t: Target, nr: int) -> None:
+    until(lambda: (c := procfs.syscall(t.pid, t.pid)) is not None and c.nr == nr, "in its call")
+
+
+@pytest.mark.thorough
+def test_a_write_is_completed_although_the_move_is_cancelled(start: Start, pipe: tuple[int, int]) -> None:
+    t = writer(start, pipe, "write", 3_000_000)
+
+    async def cancel() -> bytes:
+        freezing = asyncio.create_task(short_writes.freeze(t.group, timeout=120))
+        await asyncio.sleep(0)
+        assert freezing.cancel()
+        await asyncio.wait([freezing])
+        return await asyncio.to_thread(read, pipe[0])
+
+    assert len(asyncio.run(cancel())) == 3_000_000
+    assert t.line() == "3000000" and not short_writes.take_losses()
+
+
+@pytest.mark.parametrize(("size", "checked"), [(500_000, True), (3_000_000, False)])
+@pytest.mark.thorough
+def test_the_probe_for_a_sandbox_cuts_no_write_short(start: Start, pipe: tuple[int, int], size: int, checked: bool) -> None:
+    t = writer(start, pipe, "no_new_privs", size)
+    found = sandbox.shut_in(t.pid, procfs.status(t.pid))
+    assert len(read(pipe[0])) == size
+    assert found == ("" if checked else sandbox.BY[sandbox.WRITES])
+
+
+COPIER = """
+import ctypes, fcntl, os, signal, sys
+how, n = sys.argv[1], int(sys.argv[2])
+file, (r, w) = os.open(sys.argv[3], os.O_RDONLY), os.pipe()
+fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 20)
+os.write(w, os.pread(file, 900_000, 0))
+os.setuid(1000)
+print("up", flush=True)
+calls = {"offset": lambda: os.sendfile(0, file, 0, n), "position": lambda: os.sendfile(0, file, None, n)}
+print(calls.get(how, lambda: os.splice(r, 0, n))(), *signal.pthread_sigmask(signal.SIG_BLOCK, []), flush=True)
+"""
+
+
+@pytest.mark.parametrize(("kind", "how", "n"), [("tcp", "offset", 800_000), ("unix", "position", 1 << 30), ("tcp", "splice", 1 << 20)])
+def test_sendfile_and_splice_to_a_stalled_socket_are_completed(start: Start, tmp_path: Path, kind: str, how: str, n: int) -> None:
+    (tmp_path / "file").write_bytes(data(900_000))
+    r, w = connection(kind)
+    with r, w:
+        t = start(COPIER, how, str(n), str(tmp_path / "file"), stdin=w)
+        blocked(t, 275 if how == "splice" else 40)
+        asyncio.run(short_writes.freeze(t.group, timeout=120))
+        assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
+        t.group.thaw()
+        n = min(n, 900_000)
+        assert t.line() == str(n)
+        assert read(r.fileno(), n) == data(n)
+
+
+@pytest.mark.thorough
+def test_a_sendfile_that_nobody_reads_is_refused_or_tells_what_it_has_sent(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(content := os.urandom(8 << 20))
+    r, w = connection("unix")
+    with r:
+        with w:
+            t = start(COPIER, "position", str(len(content)), str(tmp_path / "file"), stdin=w)
+        blocked(t, 40)
+        with pytest.raises(CannotMove, match=f"sends {len(content)} bytes to a socket"):
+            asyncio.run(short_writes.wait_for_large([t.pid], timeout=0.05))
+        with pytest.raises(short_writes.CutShort) as cut:
+            asyncio.run(short_writes.freeze(t.group, timeout=0.1))
+        t.group.thaw()
+        count = int(t.line())
+        assert f"returned {count}," in cut.value.message and read(r.fileno()) == content[:count]
+
+
+FILE_COPIER = """
+import os, select, sys
+source, sink, counts = os.memfd_create("source"), os.memfd_create("sink"), set()
+os.write(source, content := os.urandom(1 << 16) * 256)
+print("up", flush=True)
+while not select.select([0], [], [], 0)[0] or not counts:
+    os.ftruncate(sink, os.lseek(sink, 0, os.SEEK_SET))
+    counts.add(os.sendfile(sink, source, 0, 16 << 20) if sys.argv[1] == "sendfile" else os.copy_file_range(source, sink, 16 << 20, 0))
+print(*counts, os.pread(sink, 32 << 20, 0) == content, flush=True)
+"""
+
+
+@pytest.mark.parametrize("how", ["sendfile", "copy_file_range"])
+@pytest.mark.thorough
+def test_a_copy_between_files_is_completed(start: Start, pipe: tuple[int, int], how: str) -> None:
+    t = start(FILE_COPIER, how, stdin=pipe[0])
+    for _ in range(10):
+        used = procfs.cpu_s(t.pid)
+        until(lambda used=used: procfs.cpu_s(t.pid) > used, "it copies")
+        asyncio.run(short_writes.freeze(t.group))
+        t.group.thaw()
+    os.close(pipe[1])
+    assert t.line() == f"{16 << 20} True"
+
+
+MESSAGES = """
+import ctypes, struct, sys
+count, size = map(int, sys.argv[1:])
+buffers = [ctypes.create_string_buffer(b"%d" % i, size) for i in range(count)]
+vectors = [ctypes.create_string_buffer(struct.pack("QQ", ctypes.addressof(b), size)) for b in buffers]
+headers = ctypes.create_string_buffer(b"".join(struct.pack("16xQQ32x", ctypes.addressof(v), 1) for v in vectors))
+print("up", flush=True)
+print(ctypes.CDLL(None).sendmmsg(0, headers, count, 0), flush=True)
+"""
+
+
+@pytest.mark.thorough
+def test_sendmmsg_is_completed(start: Start) -> None:
+    r, w = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with r, ThreadPoolExecutor(1) as other:
+        with w:
+            t = start(MESSAGES, "1000", "4096", stdin=w)
+        blocked(t, 307)
+        t.group.freeze()  # before the reader begins
+        got = other.submit(lambda: [int(m.rstrip(b"\0")) for m in iter(lambda: r.recv(4096), b"")])
+        try:
+            asyncio.run(short_writes.freeze(t.group, timeout=120))
+        finally:
+            t.group.thaw()
+        assert t.line() == "1000" and got.result() == list(range(1000))
+
+
+@pytest.mark.thorough
+def test_a_message_that_sendmmsg_has_sent_in_part_is_reported(start: Start) -> None:
+    r, w = connection("unix")
+    with r, w:
+        t = start(MESSAGES, "1", "900000", stdin=w)
+        blocked(t, 307)
+        with pytest.raises(short_writes.CutShort):
+            asyncio.run(short_writes.freeze(t.group, timeout=0.05))
+
+
+TCP_INQ = 36
+RECEIVER = """
+import socket
+print("up", flush=True)
+receive = lambda n: (lambda data, control, *_: (data, [kind for _, kind, _ in control]))(*s.recvmsg(n, 64, socket.MSG_WAITALL))
+s = socket.socket(fileno=0)
+print(first := receive(10), flush=True)
+print(receive(10 - len(first[0])), flush=True)
+"""
+
+
+@pytest.mark.parametrize("kind", ["unix", "tcp"])
+@pytest.mark.thorough
+def test_a_receive_with_a_control_buffer_is_completed(start: Start, kind: str) -> None:
+    r, w = connection(kind)
+    with r, w:
+        if kind == "tcp":
+            r.setsockopt(socket.IPPROTO_TCP, TCP_INQ, 1)
+        w.sendall(b"first ")
+        select.select([r], [], [])
+        t = start(RECEIVER, stdin=r)
+        blocked(t, 47)
+        t.group.freeze()
+        w.sendall(b"half")
+        asyncio.run(short_writes.freeze(t.group, timeout=120))
+        t.group.thaw()
+        assert t.line() == repr((b"first half", [TCP_INQ] * (kind == "tcp")))
+
+
+@pytest.mark.thorough
+def test_a_receive_leaves_descriptors_to_its_process_and_is_reported(start: Start) -> None:
+    r, w = connection("unix")
+    with r, w:
+        w.sendall(b"first ")
+        t = start(RECEIVER, stdin=r)
+        blocked(t, 47)
+        t.group.freeze()
+        socket.send_fds(w, [b"half"], [w.fileno()])
+        with pytest.raises(short_writes.CutShort):
+            asyncio.run(short_writes.freeze(t.group, timeout=0.05))
+        t.group.thaw()
+        assert (t.line(), t.line()) == ("(b'first ', [])", f"(b'half', [{socket.SCM_RIGHTS:d}])")
+
+
+def test_a_write_is_completed_when_a_lease_is_renewed(start: Start, pipe: tuple[int, int]) -> None:
+    t = writer(start, pipe, "write", 500_000)
+
+    async def pause() -> None:
+        lease = Lease(t.group, 0, lambda: False)
+        for lease.paused in (True, False):
+            lease.enforce()
+            until(lambda: t.group.is_frozen() == lease.paused, "the freezer has followed")
+        await short_writes.wait_for_background()
+
+    asyncio.run(pause())
+    assert t.line() == "500000"
+    assert read(pipe[0]) == data(500_000)

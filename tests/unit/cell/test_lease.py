@@ -17,7 +17,7 @@ AHEAD = 7_000_000_000
 
 def lease(held: Callable[[], bool] = lambda: False) -> tuple[Lease, list[str]]:
     said: list[str] = []
-    group: Any = SimpleNamespace(thaw=lambda: said.append("on"), begin_to_freeze=lambda: said.append("still"))
+    group: Any = SimpleNamespace(thaw=lambda: said.append("on"), begin_to_freeze=lambda: said.append("still"), procs=list)
     return Lease(group, AHEAD, held), said
 
 
