@@ -16,14 +16,14 @@ SOURCES = {
     "deputy-reverse": ("deputy/reverse.c", "deputy/syscalls.h"),
     "deputy-spawn": ("deputy/spawn.c", "deputy/syscalls.h"),
     "mig-cell": ("cell/namespaces/program.c",),
-    "mig-homefs-pump": ("homefs/client/pump.c",),
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
+    "pump.so": ("homefs/client/pump.c",),
     "shim.so": ("criu/shim.c",),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
-        *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "cache", "confine", "fuse", "resume", "stream", "tunnel")),
+        *(f"relay/{f}.c" for f in ("relay", "barrier", "busy_poll", "cache", "confine", "fuse", "resume", "stream", "tunnel", "watchdog")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),
     ),
 }

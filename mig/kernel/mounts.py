@@ -85,9 +85,9 @@ def root_of(created: int) -> int:
     return fd
 
 
-def open_in(kind: str, path: str) -> int:
-    """Open ``path`` for reading in the kernel's file system ``kind`` (tracefs, fusectl), mounted or not. Raises ``OSError``."""
+def open_in(kind: str, path: str, flags: int = os.O_RDONLY) -> int:
+    """Open ``path`` in the kernel's file system ``kind`` (tracefs, fusectl), mounted or not. Raises ``OSError``."""
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, created := superblock(kind))
         stack.callback(os.close, root := root_of(created))
-        return os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=root)
+        return os.open(path, flags | os.O_CLOEXEC, dir_fd=root)

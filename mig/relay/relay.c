@@ -16,6 +16,7 @@
  *   'P', 'R'  Pause or resume a packet tunnel. The descriptor is an eventfd that is signaled on completion.
  *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
+ *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
@@ -541,6 +542,10 @@ static int handle_command(void)
 			die("epoll_ctl");
 		return 1;
 	}
+	if (order.what == 'W' && given == 3) {
+		watchdog_arm(fds);
+		return 1;
+	}
 	if (order.what == 'F' && given >= 2) {
 		carry_fuse(find_conn(order.number), fds[0], fds[1], given > 2 ? fds[2] : -1);
 		if (given > 2)
@@ -624,7 +629,7 @@ static void serve(void)
 			if (pin >= 0 && (overdue < 0 || pin < overdue))
 				overdue = pin ? pin : 10; /* 0: the connection was full at the last attempt */
 		}
-		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : overdue >= 0 ? overdue : all ? soon : -1);
+		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : overdue >= 0 ? overdue : all || watchdog_is_armed() ? soon : -1);
 		for (int i = 0; i < n; i++) {
 			if (events[i].data.u64 == BARRIER_EVENT) {
 				barrier_receive();
@@ -642,6 +647,7 @@ static void serve(void)
 					busy_poll_packet();
 			}
 			if (!c && !handle_command()) {
+				watchdog_fire();
 				close(control);
 				control = -1;
 				for (c = all; c; c = c->next)
@@ -653,6 +659,7 @@ static void serve(void)
 				pump(c);
 		if (now_ms() - looked >= soon) {
 			looked = now_ms(), soon = LOOK_MS;
+			watchdog_check();
 			for (struct conn *c = all; c; c = c->next) {
 				tunnel_report(c, 1);
 				if (!c->dead && check_tcp(c))

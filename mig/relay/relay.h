@@ -89,6 +89,12 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* remov
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */
 size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages for home, and returns their length */
 
+/* watchdog.c */
+void watchdog_arm(const int fds[3]);
+int watchdog_is_armed(void);
+void watchdog_check(void); /* fire if the owner is dead; call this every few seconds */
+void watchdog_fire(void);  /* wait briefly for the owner's exit, and abort its mount */
+
 /* confine.c */
 int confine(void); /* 0: some privilege could not be dropped; see errno */
 

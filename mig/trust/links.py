@@ -38,7 +38,7 @@ HEADER = 1 + _DIGEST + _TEXT
 """The size in bytes of the relay's handshake report."""
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
-_BARRIER, _HOLD, _FILE_SERVER = b"B", b"H", b"D"
+_BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -244,6 +244,14 @@ def carry_fuse(ours: socket.socket, device: int, down: int, generations: int) ->
     ``OSError`` if the connection has ended.
     """
     return _carry(ours, _ORDER.pack(_number(ours), _FUSE), [device, down, generations])
+
+
+def abort_on_death(abort: int) -> None:
+    """Make the relay write to ``abort``, that file of a mount in fusectl, when this process dies (``watchdog.c``). Raises ``OSError``."""
+    with contextlib.ExitStack() as stack, _lock:
+        stack.callback(os.close, owner := os.pidfd_open(os.getpid()))
+        stack.callback(os.close, stat := os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC))
+        socket.send_fds(_running().control, [_ORDER.pack(0, _WATCHDOG)], [owner, stat, abort])
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

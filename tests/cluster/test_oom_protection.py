@@ -7,7 +7,7 @@ from typing import Any
 from mig.kernel import oom
 from tests.support.lab.helpers import servant
 
-HELPERS = {"n1": {"mig-agent", "mig-fileserver"}, "n2": {"mig-keeper", "mig-cell", "mig-homefs-pump"}}
+HELPERS = {"n1": {"mig-agent", "mig-fileserver"}, "n2": {"mig-keeper", "mig-cell"}}
 PROTECT = f"exec 2> /dev/null; echo {oom.HELPER} > /proc/self/oom_score_adj"
 
 

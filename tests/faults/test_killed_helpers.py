@@ -22,9 +22,7 @@ from tests.support.lab.helpers import servant, where
 __all__ = ["expected"]  # a fixture
 
 
-@pytest.mark.parametrize(
-    ("node", "kind"), [(HOME, "mig.agent.fileserver"), ("n2", "mig-homefs-pump"), ("n2", "mig-cell")], ids=lambda x: x.rpartition(".")[2]
-)
+@pytest.mark.parametrize(("node", "kind"), [(HOME, "mig.agent.fileserver"), ("n2", "mig-cell")], ids=lambda x: x.rpartition(".")[2])
 def test_a_guest_that_cannot_go_on(lab: LabUnderTest, job: Job, node: str, kind: str) -> None:
     """It would end by SIGBUS, or go on with what it could not write."""
     job.move("n2")

@@ -19,7 +19,7 @@ def sanitized_libexec(tmp_path_factory: pytest.TempPathFactory) -> Path:
     options = ["-O1", "-g", "-no-pie", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     sources = [f for f in binaries.sources("relay") if f.suffix == ".c"]
     subprocess.run(["gcc", *options, "-o", libexec / "relay", *sources, "-lssl", "-lcrypto"], check=True)
-    (libexec / pump.NAME).symlink_to(paths.libexec() / pump.NAME)
+    (libexec / pump.LIBRARY).symlink_to(paths.libexec() / pump.LIBRARY)
     return libexec
 
 

@@ -56,7 +56,7 @@ def diagnose() -> list[Check]:
         _program("deputy-reverse", "children of guests move only with their guest"),
         _program("deputy-spawn", "children of guests are not shown at home"),
         _program("mig-cell"),
-        _program("mig-homefs-pump"),
+        _program("pump.so"),
         _program("relay"),
         _program("pages.so"),
         _program("mospam", "logins are not reported to omdiscd"),

@@ -15,6 +15,7 @@ import os
 import random
 import signal
 import socket
+import threading
 import time
 from collections.abc import Callable, Sequence
 
@@ -22,7 +23,8 @@ from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs.client import pump
-from mig.kernel import anon_devices, libc
+from mig.kernel import anon_devices, libc, mounts, tracepoints
+from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
 from mig.trust import links
 
@@ -83,7 +85,8 @@ class FuseMount:
     """Home's files mounted at ``mountpoint`` in our mount namespace, over connections from :func:`connect`.
 
     The constructor takes ownership of the sockets, blocks for a few milliseconds and raises :class:`MountError`.  ``pids`` are the
-    pumps, our children, which exit with us.  The eventfd ``down`` becomes readable when the mount has failed: poll it, do not read it.
+    request pumps of unencrypted connections, which exit with us.  The eventfd ``down`` becomes readable when the mount has failed: poll it,
+    do not read it.
 
     ``checked``: this kernel checks permissions too.  Processes with different credentials need that, because they share cached entries;
     but the check ignores ACLs and knows only the groups that the guest has here.
@@ -99,57 +102,61 @@ class FuseMount:
         self.mountpoint = os.fspath(mountpoint)
         self.pids: list[int] = []
         self._carried: list[int] = []
-        self._numbers: list[int] = []
-        """Descriptor numbers of /dev/fuse and its clones in the notification pump."""
         self._devices: list[int] = []
-        """Our own duplicates of those descriptors, held while a guest runs."""
+        """Descriptors of /dev/fuse and its clones. The kernel fails the requests that were read from one when that is closed."""
+        self._notify = notify
+        self._notifications: pump.NotificationPump | None = None
+        self._watcher: threading.Thread | None = None
+        self._abort_lock = threading.Lock()
+        self._abort_file = self._generations = -1
         self._held = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self.down = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        devices: list[int] = []
-        mounted = False
         try:
             fuse, self.device = _mount(self.mountpoint, ",default_permissions" * checked, wanted, tries)
-            devices.append(fuse)
-            mounted = True
-            # alone: a clone cannot read before the connection is initialised
-            _initialise(devices[0], connections[0])
-            for _ in connections[1:]:
-                clone = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
-                devices.append(clone)
-                fcntl.ioctl(clone, FUSE_DEV_IOC_CLONE, devices[0].to_bytes(4, "little"))
-            self._numbers = [*devices]
-            with pump.generations() as generations:
-                self.pids.append(pump.spawn_notified(self.mountpoint, devices, notify, self.down, self._held, generations))
-                for device, connection in zip(devices, connections, strict=True):
-                    if connection.family == socket.AF_UNIX:  # our end of an encrypted connection, whose relay forwards the messages
-                        self._carried.append(links.carry_fuse(connection, device, self.down, generations))
-                    else:
-                        self.pids.append(pump.spawn(device, connection, self.down))
-        except (OSError, EOFError) as e:
-            if mounted:
+            self._devices.append(fuse)
+            self._start(connections)
+        except (OSError, EOFError, RuntimeError) as e:  # RuntimeError: no thread can be started
+            if self._devices:
                 libc.umount2(self.mountpoint, libc.MNT_DETACH)
             self.abort()
             os.close(self.down)
             os.close(self._held)
             raise MountError(f"home's files cannot be mounted at {self.mountpoint}: {e}") from e
         finally:
-            # the pumps' copies alone keep the mount alive: when they are gone, the kernel fails what waits
-            for device in devices:
-                os.close(device)
-            for s in (*connections, notify):
+            for s in connections:
                 s.close()
+
+    def _start(self, connections: Sequence[socket.socket]) -> None:
+        """Initialize the new mount, and start forwarding its requests and notifications."""
+        first = self._devices[0]
+        self._abort_file = mounts.open_in("fusectl", f"{tracepoints.kernel_device(self.device)}/abort", os.O_WRONLY)
+        self._generations = pump.generations()
+        _initialise(first, connections[0])  # alone: a clone cannot read before the connection is initialised
+        for _ in connections[1:]:
+            self._devices.append(clone := os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC))
+            fcntl.ioctl(clone, FUSE_DEV_IOC_CLONE, first.to_bytes(4, "little"))
+        for device, connection in zip(self._devices, connections, strict=True):
+            if connection.family == socket.AF_UNIX:  # our end of an encrypted connection, whose relay forwards the messages
+                self._carried.append(links.carry_fuse(connection, device, self.down, self._generations))
+            else:
+                self.pids.append(pump.spawn(device, connection, self.down, self._abort_file))
+        if self._carried:
+            links.abort_on_death(self._abort_file)
+        self._notifications = pump.NotificationPump(first, self._notify, self.down, self._generations)
+        watcher = threading.Thread(target=self._release_unless_held, name="mount", daemon=True)
+        watcher.start()
+        self._watcher = watcher
+
+    def _release_unless_held(self) -> None:
+        if self._held not in readable(self.down, self._held):
+            self.release()
 
     def hold(self) -> None:
         """Make accesses block until :meth:`abort`, instead of failing, if the mount goes down.
 
         Call this before the guest runs, and kill the guest before aborting.  Raises :class:`MountError` if the mount is already down.
         """
-        os.eventfd_write(self._held, 1)  # in this order: the pump looks whether we hold it when it has seen that the mount is down
-        try:
-            for number in self._numbers:  # each: the kernel fails the requests that were read from one when that is closed
-                self._devices.append(libc.pidfd_getfd(self.pids[0], number))
-        except OSError as e:
-            raise MountError(f"the connection to home's files has ended: {e.strerror}") from e
+        os.eventfd_write(self._held, 1)  # in this order: if the watcher has seen only that the mount is down, we see it too
         if readable(self.down, seconds=0):
             raise MountError("the connection to home's files has ended")
 
@@ -163,15 +170,26 @@ class FuseMount:
 
     def release(self) -> None:
         """Fail all pending and future accesses to the mount; callable from any thread."""
-        pump.abort(self.mountpoint)
+        with self._abort_lock:
+            if self._abort_file >= 0:
+                write_all(self._abort_file, b"1")
 
     def abort(self) -> None:
-        """Kill the pumps and fail all pending and future accesses to the mount.  Idempotent."""
-        if self.pids:
-            pump.abort(self.mountpoint)
-        for device in self._devices:
-            os.close(device)
-        self._devices = []
+        """Stop the pumps and fail all pending and future accesses to the mount.  Idempotent."""
+        self.release()
+        if self.down >= 0:
+            os.eventfd_write(self.down, 1)
+        if self._notifications is not None:
+            self._notifications.stop()
+        if self._watcher is not None:
+            self._watcher.join()
+        self._notifications = self._watcher = None
+        self._notify.close()
+        with self._abort_lock:
+            for fd in (*self._devices, self._generations, self._abort_file):
+                if fd >= 0:
+                    os.close(fd)
+            self._devices, self._generations, self._abort_file = [], -1, -1
         for number in self._carried:
             links.end(number)
         self._carried = []
@@ -186,11 +204,9 @@ class FuseMount:
             except ChildProcessError:
                 continue
         self.pids = []
-        if self.down >= 0:
-            os.eventfd_write(self.down, 1)
 
     def close(self) -> None:
-        """Unmount lazily from our namespace and kill the pumps.  Idempotent."""
+        """Unmount lazily from our namespace and stop the pumps.  Idempotent."""
         if self.down < 0:
             return
         try:

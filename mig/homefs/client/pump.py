@@ -1,25 +1,31 @@
-"""Pumps: processes on the host that forward whole FUSE messages between /dev/fuse and a connection without interpreting them.
+"""Pumps forward whole FUSE messages between /dev/fuse and a connection without interpreting them.
 
-Notifications have a pump in C (``pump.c``). Requests pass the relay, and need a pump only on an unencrypted connection. Each such pump has
-its own clone of the device, and keeps reading replies while its send buffer is full, because the server may be blocked sending them.
+The notification pump is a thread of the mount's owner (``pump.c``). Requests pass the relay, and need a pump only on an unencrypted
+connection. Each such pump is a process with its own clone of the device, and keeps reading replies while its send buffer is full, because
+the server may be blocked sending them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
+import logging
 import os
 import select
 import signal
 import socket
-from collections.abc import Iterator, Sequence
+import threading
+from functools import cache
 
 from mig import binaries, installation, paths
 from mig.homefs import protocol as p
 from mig.kernel import libc
 from mig.kernel.fullio import write_all
 
-NAME = "mig-homefs-pump"
+log = logging.getLogger(__name__)
+
+LIBRARY = "pump.so"
 _GONE = (errno.ENODEV, errno.ECONNABORTED)
 """Errors of /dev/fuse that mean the file system was unmounted or aborted."""
 _UNWANTED = (errno.ENOENT, errno.EINVAL)
@@ -30,42 +36,55 @@ class _Ended(Exception):
     """The mount or the connection is gone."""
 
 
-@contextlib.contextmanager
-def generations() -> Iterator[int]:
-    """Yield a descriptor of new shared memory, in which the notification pump counts each node's invalidations for the relay's cache."""
+def generations() -> int:
+    """Return a descriptor of new shared memory, in which the notification pump counts each node's invalidations for the relay's cache."""
     fd = os.memfd_create("mig-generations")
     try:
         write_all(fd, os.urandom(p.U64.size))  # identifies the mount
         os.ftruncate(fd, p.U64.size + p.GENERATIONS * p.U32.size)
-        yield fd
-    finally:
+    except OSError:
         os.close(fd)
+        raise
+    return fd
 
 
-def spawn_notified(mountpoint: str, devices: Sequence[int], sock: socket.socket, down: int, held: int, generations: int) -> int:
-    """Start the pump that forwards notifications from ``sock`` to the first of ``devices``, and return its PID. Raises ``OSError``.
-
-    It aborts the mount and exits when the connection, the mount or this process ends, or when the eventfd ``down`` is signalled, which it
-    does itself too. Once the eventfd ``held`` is signalled, it waits for our death first. All ``devices`` stay open in it, under the same
-    numbers.
-    """
-    if problem := binaries.problem(NAME):
+@cache
+def library() -> ctypes.CDLL:
+    """Load ``pump.so``. Raises ``OSError`` if it is missing or was built for another version."""
+    if problem := binaries.problem(LIBRARY):
         raise OSError(f"{problem}: {installation.remedy('helpers')}")
-    owner = os.pidfd_open(os.getpid())
-    try:
-        fds = [devices[0], sock.fileno(), down, held, owner, generations, *devices[1:]]
-        inherit = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in fds]
-        argv, fatal = [NAME, mountpoint, *map(str, fds)], (signal.SIGTERM, signal.SIGHUP)
-        return os.posix_spawn(paths.libexec() / NAME, argv, {}, file_actions=inherit, setsigmask=(), setsigdef=fatal)
-    finally:
-        os.close(owner)
+    return ctypes.CDLL(str(paths.libexec() / LIBRARY))
 
 
-def spawn(fuse: int, sock: socket.socket, down: int) -> int:
+class NotificationPump:
+    """The thread that forwards notifications from ``sock`` to ``device``, and signals the eventfd ``down`` when either has ended.
+
+    The caller keeps all descriptors open until :meth:`stop`. Raises ``OSError``, or ``RuntimeError`` if no thread can be started.
+    """
+
+    def __init__(self, device: int, sock: socket.socket, down: int, generations: int) -> None:
+        self._sock, self._down, self._pump = sock, down, library().pump_notifications
+        self._thread = threading.Thread(target=self._run, args=(device, generations), name="notifications", daemon=True)
+        self._thread.start()
+
+    def _run(self, device: int, generations: int) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        if error := self._pump(device, self._sock.fileno(), generations):
+            log.error("home's notifications cannot be received: %s", os.strerror(error))
+        os.eventfd_write(self._down, 1)
+
+    def stop(self) -> None:
+        """End the thread. Abort the mount first, because a notification may be waiting for one of its requests."""
+        with contextlib.suppress(OSError):  # the connection has ended already
+            self._sock.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+
+
+def spawn(fuse: int, sock: socket.socket, down: int, abort: int) -> int:
     """Fork a pump for requests between the device ``fuse`` and the unencrypted connection ``sock``, and return its PID.
 
-    The pump exits when the connection, the mount or its parent ends, or when the eventfd ``down`` is signalled; it then signals ``down``
-    itself.
+    The pump exits when the connection or the mount ends, or when the eventfd ``down`` is signalled; it then signals ``down`` itself. If
+    its parent dies, it writes to ``abort``, that file of the mount in fusectl, as the relay would.
     """
     parent = os.getpid()
     pid = os.fork()
@@ -73,9 +92,10 @@ def spawn(fuse: int, sock: socket.socket, down: int) -> int:
         return pid
     status = 1
     try:
-        libc.pdeathsig()
+        _become_plain(fuse, sock.fileno(), down, abort)
+        signal.signal(signal.SIGTERM, lambda *_: write_all(abort, b"1"))
+        libc.pdeathsig(signal.SIGTERM)
         if os.getppid() == parent:
-            _become_plain(fuse, sock.fileno(), down)
             _carry(fuse, sock, down)
         status = 0
     except (_Ended, OSError):
@@ -91,7 +111,7 @@ def spawn(fuse: int, sock: socket.socket, down: int) -> int:
 def _become_plain(*keep: int) -> None:
     """Drop what was inherited: descriptors (a peer of another connection must see its end), signal handlers, the name."""
     signal.set_wakeup_fd(-1)
-    for s in (signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD):
+    for s in (signal.SIGHUP, signal.SIGCHLD):
         signal.signal(s, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -101,7 +121,7 @@ def _become_plain(*keep: int) -> None:
             os.closerange(low, fd)
         low = fd + 1
     libc.close_range(low)
-    libc.set_name(NAME)
+    libc.set_name("mig-homefs-pump")
 
 
 def _read_request(fuse: int, buffer: memoryview) -> int:
@@ -206,12 +226,3 @@ def _send(sock: socket.socket, data: memoryview) -> memoryview:
         return data[sock.send(data) :]
     except BlockingIOError:
         return data
-
-
-def abort(where: str) -> None:
-    """Abort the mount at ``where``, which fails all pending and future accesses."""
-    try:
-        libc.umount2(where, libc.MNT_FORCE)
-    except OSError as e:
-        if e.errno not in (errno.EBUSY, errno.EINVAL, errno.ENOENT):  # it stays where it is used; not mounted any more
-            raise

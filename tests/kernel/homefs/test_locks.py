@@ -175,7 +175,7 @@ def test_all_locks_and_handles_go_with_the_mount(home: Home, host: Host) -> None
     home.run('open("file", "wb").write(b"x" * 1000)')
     flock, posix = host.start(HOLD_FLOCK), host.start(HOLD_POSIX)
     assert flock.line() == posix.line() == "held"
-    os.kill(host.pumps[1], 9)
+    os.kill(host.pumps[0], 9)
     eventually(lambda: home.ask("mounts")["mounts"], [])
     assert home.ask("locks")["locks"] == []
     eventually(lambda: home.run(TRY_POSIX), "free free free free free free")

@@ -136,8 +136,8 @@ def test_the_answer_to_a_waiting_request_is_an_error_when_the_server_stops(home:
     home.proc.send_signal(signal.SIGSTOP)
     guest = host.start('assert fails(os.stat, "anything") in ("ENOTCONN", "ECONNABORTED", "EIO")', cwd="/")
     time.sleep(0.2)
+    os.kill(host.pumps[0], signal.SIGKILL)
     os.kill(host.pumps[1], signal.SIGKILL)
-    os.kill(host.pumps[2], signal.SIGKILL)
     home.proc.send_signal(signal.SIGCONT)
     guest.communicate()
 

@@ -17,7 +17,7 @@ from mig import process_names
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
-FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-homefs-pump", "mig-relay", "criu"}
+FATAL = {"mig.agent.main", "mig.agent.fileserver", "mig.cell.keeper", "mig-cell", "mig-foster", "mig-relay", "criu"}
 """Without one of these a guest that is away cannot go on, but from a checkpoint; without CRIU in some moments of a dump."""
 _MODULE = re.compile(rb"-m\0((?:mig|omdiscd)[.][\w.]+)\0(.*)", re.DOTALL)
 
@@ -77,7 +77,7 @@ def _kind(pid: int) -> str:
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
-    return name if name in ("mig-relay", "mig-guardian", "mig-cell", "mig-foster", "mig-stand-in", "mig-homefs-pump") else ""
+    return name if name in ("mig-relay", "mig-guardian", "mig-cell", "mig-foster", "mig-stand-in") else ""
 
 
 def kill(lab: LabUnderTest, node: str, kind: str) -> None:

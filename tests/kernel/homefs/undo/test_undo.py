@@ -88,7 +88,7 @@ def test_the_locks_of_a_dead_host_wait_for_the_guest(home: Home, host: Host, log
     home.host()  # a node to which it might go
     if then == "it was leaving":
         assert home.ask("hand over") == {"op": "handed over"}
-    os.kill(host.pumps[1], signal.SIGKILL)
+    os.kill(host.pumps[0], signal.SIGKILL)
     until(lambda: len(home.ask("mounts")["mounts"]) == 1, "the mount is gone")
     assert home.run(TRY_FLOCK) == "taken"
     stop(guest)
