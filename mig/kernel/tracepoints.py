@@ -15,7 +15,7 @@ from mig.kernel import mounts
 from mig.kernel.libc import oserror
 
 _NR_PERF_EVENT_OPEN = 298
-_PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT = 2, 1, 2
+_PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 36
 _PERF_FLAG_PID_CGROUP, _PERF_FLAG_FD_CLOEXEC = 4, 8
 _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
 _ATTR = struct.Struct("=IIQ24xQ16x")  # type, size, config, flags
@@ -25,13 +25,17 @@ _libc = ctypes.CDLL(None, use_errno=True)
 class Counter:
     """The number of hits of the tracepoint ``event`` ("filelock/flock_lock_inode") that match the ftrace filter ``condition``.
 
-    It counts in ``threads`` and in those that they start, or in the cgroup with the path ``cgroup``, or else in all processes. The
-    constructor raises ``OSError`` if the kernel lacks the tracepoint or forbids its use.
+    It counts in ``threads`` and in those that they start, or in the cgroup with the path ``cgroup``, or else in all processes. With
+    ``until_exec`` a thread stops counting when it executes a program. The constructor raises ``OSError`` if the kernel lacks the tracepoint
+    or forbids its use.
     """
 
-    def __init__(self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "") -> None:
+    def __init__(
+        self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False
+    ) -> None:
         self._fds: list[int] = []
-        attr = _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, int(_describe(event, "id")), _DISABLED | _INHERIT * (threads is not None))
+        options = _DISABLED | _INHERIT * (threads is not None) | _REMOVE_ON_EXEC * until_exec
+        attr = _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, int(_describe(event, "id")), options)
         group = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
         flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
         cpus = range(os.sysconf("SC_NPROCESSORS_CONF"))
