@@ -70,6 +70,15 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
     return Forked(pid)
 
 
+def options(*switches: str) -> dict[str, str]:
+    """Return this helper's command line as a map from each ``--option`` to its value, which is "" for the ``switches``.
+
+    Helpers do not use argparse: running it would copy half a MiB of the fork server's pages into each.
+    """
+    words = iter(sys.argv[1:])
+    return {word: "" if word in switches else next(words, "") for word in words}
+
+
 def _fork() -> int:
     for stream in (sys.stdout, sys.stderr):
         stream.flush()  # or the child would write the buffered output again

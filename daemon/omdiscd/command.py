@@ -82,6 +82,10 @@ def _escaped(e: UnicodeError) -> tuple[str, int]:
 
 
 def _run(args: argparse.Namespace) -> int:
+    from mig import heap
+
+    heap.intern_attribute_names()
+
     import asyncio
     import logging
     import resource

@@ -2,20 +2,26 @@
 
 The token is read from ``--token-fd``. ``--control-fd`` is a unix stream socket for the agent's orders (:mod:`mig.messages.file_server`);
 the server exits on ``quit`` or EOF there. ``--ask-fd`` is a socket for the server's own queries
-(:mod:`mig.agent.resources.fileserver_queries`).
+(:mod:`mig.agent.resources.fileserver_queries`). It listens on the address ``--listen``. Further options:
+
+* ``--barrier-fd``: the socket to the agent's relay (:mod:`mig.homefs.coherence.barrier`).
+* ``--relay-fd``: the control socket of the agent's relay. Without it, the server starts its own.
+* ``--stand-in``: the PID of the guest's deputy.
+* ``--root``: the tree that is served, and ``--partial`` if that is incomplete (:mod:`mig.guard.files.partial`).
+* ``--bare``: no encryption, for tests whose client is on this machine.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 
-from mig import logs, process_names, timeouts, wire
+from mig import logs, process_names, spawn, timeouts, wire
 from mig.agent.resources.fileserver_queries import QueryClient
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
@@ -183,51 +189,42 @@ def serve(server: HomeServer, listener: ClientListener, recorder: Recorder, cont
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="mig.agent.fileserver")
-    parser.add_argument("--listen", required=True, metavar="ADDR")
-    parser.add_argument("--token-fd", required=True, type=int, metavar="N")
-    parser.add_argument("--control-fd", required=True, type=int, metavar="N")
-    parser.add_argument("--ask-fd", type=int, metavar="N")
-    parser.add_argument("--barrier-fd", type=int, metavar="N", help="the socket to the agent's relay (mig.homefs.coherence.barrier)")
-    parser.add_argument("--relay-fd", type=int, metavar="N", help="the control socket of the agent's relay (default: start one)")
-    parser.add_argument("--stand-in", type=int, default=0, metavar="PID", help="the guest's deputy")
-    parser.add_argument("--root", default="/", help="the tree that is served")
-    parser.add_argument("--partial", action="store_true", help="that tree is incomplete (mig.guard.files.partial)")
-    parser.add_argument("--bare", action="store_true", help="without encryption: for tests, whose client is on this machine")
-    args = parser.parse_args()
-    if args.partial and args.ask_fd is None:
-        parser.error("--partial needs --ask-fd, on which missing files are reported")
+    """Serve until the agent ends us."""
+    given = spawn.options("--partial", "--bare")
+    fds = {option: int(value) for option, value in given.items() if option.endswith("-fd")}
+    if "--partial" in given and "--ask-fd" not in fds:
+        sys.exit("mig.agent.fileserver: --partial needs --ask-fd, on which missing files are reported")
     libc.pdeathsig()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's, meant for the guest
     logs.to_stderr(who="file server")
     logs.about("")  # it outlasts the move for which it was started
     allow_interrupts()
     openers.block_signals()
-    with os.fdopen(args.token_fd, "rb") as file:
+    with os.fdopen(fds["--token-fd"], "rb") as file:
         token = file.read(TOKEN_SIZE)
-    secure = None if args.bare else lambda s: links.answer(s, dead_after=timeouts.grace())[0]
+    secure = None if "--bare" in given else lambda s: links.answer(s, dead_after=timeouts.grace())[0]
     ask, offer, dying, parts, questions = never_mapped, no_proxies, never_dying, None, None
-    if args.ask_fd is not None:
-        questions = QueryClient(socket.socket(fileno=args.ask_fd))
+    if "--ask-fd" in fds:
+        questions = QueryClient(socket.socket(fileno=fds["--ask-fd"]))
         ask, offer, dying = questions.ask, questions.offer, questions.dying
-        if args.partial:
+        if "--partial" in given:
             from mig.guard.files.partial import BlankFiller  # a slow import that few jobs need
 
             parts = BlankFiller.of(questions.lacks)
     server = HomeServer(
-        token, args.root, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, deputy_pid=args.stand_in, parts=parts,
-        ask_caller=default_answer if questions is None else questions.caller,
+        token, given.get("--root", "/"), secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, parts=parts,
+        deputy_pid=int(given.get("--stand-in", 0)), ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
-    if args.barrier_fd is not None:
-        server.start_barrier(socket.socket(fileno=args.barrier_fd))
-    if args.relay_fd is not None:
-        links.borrow(socket.socket(fileno=args.relay_fd))
-    elif not args.bare:
+    if "--barrier-fd" in fds:
+        server.start_barrier(socket.socket(fileno=fds["--barrier-fd"]))
+    if "--relay-fd" in fds:
+        links.borrow(socket.socket(fileno=fds["--relay-fd"]))
+    elif "--bare" not in given:
         links.start()
-    control = socket.socket(fileno=args.control_fd)
+    control = socket.socket(fileno=fds["--control-fd"])
     control.set_inheritable(False)
     recorder = Recorder(server)
-    listener = ClientListener(server, args.listen)
+    listener = ClientListener(server, given["--listen"])
     wire.send(control, **f.Listening(port=listener.port).to_map())
     try:
         serve(server, listener, recorder, control)

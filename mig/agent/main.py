@@ -1,8 +1,10 @@
-"""``python -m mig.agent.main --pid P``: the home agent of process P, started by omdiscd. ``MIG_NODE`` describes this node as JSON."""
+"""``python -m mig.agent.main --pid P``: the home agent of process P, started by omdiscd. ``MIG_NODE`` describes this node as JSON.
+
+With ``--recover MOVE`` instead, it resolves a move that an agent has left unfinished. ``--faults`` enables the fault points of tests.
+"""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
@@ -34,36 +36,33 @@ async def _dismiss_later(work: Awaitable[None]) -> None:
 
 def main() -> int:
     """Run one agent until its guest has ended, or recover the process of an agent that died in the middle of a first move."""
-    p = argparse.ArgumentParser(prog="mig-agent", description="home agent of one guest (started by omdiscd)")
-    what = p.add_mutually_exclusive_group(required=True)
-    what.add_argument("--pid", type=int, help="the process to serve")
-    what.add_argument("--recover", metavar="MOVE", help="a move that its agent left unfinished")
-    p.add_argument("--faults", action="store_true", help="named fault points may be switched on (tests)")
-    a = p.parse_args()
-    logs.to_stderr(who=f"agent {a.pid}" if a.pid else "recovery")
-    logs.about(a.recover or "")
-    faults.enabled = a.faults or os.environ.get("MIG_FAULTS") == "1"
+    given = spawn.options("--faults")
+    move = given.get("--recover", "")
+    pid = 0 if move else int(given["--pid"])
+    logs.to_stderr(who=f"agent {pid}" if pid else "recovery")
+    logs.about(move)
+    faults.enabled = "--faults" in given or os.environ.get("MIG_FAULTS") == "1"
     leave_unit()
     oom.protect()
-    if a.pid:
+    if pid:
         priority.ordinary()
     paths.make_run_dirs()
     try:
         from mig.agent.move.crash_recovery import recover
 
-        if a.recover:
-            return LOST_STATUS if asyncio.run(recover(a.recover)) == "ended" else 0
+        if move:
+            return LOST_STATUS if asyncio.run(recover(move)) == "ended" else 0
         else:
             from mig.agent.agent import Agent
             from mig.agent.move.crash_recovery import unfinished_moves
 
             spawn.prefork(*_FIRST_MOVE)
-            for move in unfinished_moves(a.pid):
-                asyncio.run(recover(move))  # an earlier agent died in the middle of this move
+            for unfinished in unfinished_moves(pid):
+                asyncio.run(recover(unfinished))  # an earlier agent died in the middle of this move
             with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
                 links.start()  # it initializes OpenSSL while the process is inspected
             node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
-            asyncio.run(_dismiss_later(Agent(a.pid, node).run()))
+            asyncio.run(_dismiss_later(Agent(pid, node).run()))
     except MigError as e:
         print("\n".join(e.lines()), file=sys.stderr)
         return e.exit_code

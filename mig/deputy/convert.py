@@ -39,6 +39,7 @@ from mig.kernel.ptrace import (
     reaped,
 )
 
+_FLAGS = re.compile(rb"^flags:\s*(\d+)", re.M)
 PAGE = 4096
 PROT_READ, PROT_WRITE, PROT_EXEC = 1, 2, 4
 MAP_PRIVATE_ANONYMOUS = 0x22
@@ -484,7 +485,7 @@ def close_on_exec(pid: int) -> set[int]:
     """The descriptors of ``pid`` that have FD_CLOEXEC."""
     out = set()
     for fd in os.listdir(f"/proc/{pid}/fdinfo"):
-        flags = re.search(rb"^flags:\s*(\d+)", Path(f"/proc/{pid}/fdinfo/{fd}").read_bytes(), re.M)
+        flags = _FLAGS.search(Path(f"/proc/{pid}/fdinfo/{fd}").read_bytes())
         if flags and int(flags[1], 8) & procfs.O_CLOEXEC:
             out.add(int(fd))
     return out

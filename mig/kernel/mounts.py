@@ -13,6 +13,7 @@ from mig.records import record
 
 _NR_FSOPEN, _NR_FSCONFIG, _NR_FSMOUNT = 430, 431, 432
 _CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6
+_ESCAPE = re.compile(rb"\\([0-7]{3})")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -27,7 +28,7 @@ class Mount:
 
 def unescape(name: bytes) -> str:
     r"""Decode a path from a mount table, where the kernel writes spaces, tabs, newlines and backslashes as ``\040`` and so on."""
-    return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), name))
+    return os.fsdecode(_ESCAPE.sub(lambda m: bytes([int(m[1], 8)]), name))
 
 
 def parse(data: bytes) -> list[Mount]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 Range = tuple[int, int]
 """First and last port."""
+_RUN = re.compile("1+")
 ALL = (1 << 65536) - 1
 
 
@@ -29,7 +30,7 @@ def of_ports(ports: Iterable[int]) -> int:
 
 def ranges(ports: int) -> list[Range]:
     """The set as ranges, in ascending order."""
-    return [(run.start(), run.end() - 1) for run in re.finditer("1+", f"{ports:b}"[::-1])]
+    return [(run.start(), run.end() - 1) for run in _RUN.finditer(f"{ports:b}"[::-1])]
 
 
 def longest(ports: int, most: int) -> list[Range]:

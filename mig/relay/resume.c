@@ -17,11 +17,13 @@
  */
 #include "relay.h"
 #include <errno.h>
+#include <malloc.h>
 #include <openssl/rand.h>
 #include <openssl/x509.h>
 #include <poll.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
 enum {
@@ -551,10 +553,20 @@ static int same_home(struct conn *a, struct conn *b)
 	return a->lasting->home_size == b->lasting->home_size && !memcmp(&a->lasting->home, &b->lasting->home, a->lasting->home_size);
 }
 
+/* Return the pages of a buffer beyond its contents to the kernel. */
+static void trim(const struct buffer *b)
+{
+	const uintptr_t page = 4096, first = ((uintptr_t)b->data + b->to + page - 1) & -page, end = ((uintptr_t)b->data + b->size) & -page;
+	if (first < end)
+		madvise((void *)first, end - first, MADV_DONTNEED);
+}
+
 void lasting_check(struct conn *c)
 {
 	struct lasting *l = c->lasting;
 	long now = now_ms();
+	trim(&c->up), trim(&c->back), trim(&c->out); /* these connections live as long as their guest, and most are idle */
+	malloc_trim(0);
 	if (c->tls_eof_sent && !lasting_settled(c) && (c->plain_eof_sent || c->plain_gone || owner_closed(c))) {
 		if (!l->leaving)
 			l->leaving = now;

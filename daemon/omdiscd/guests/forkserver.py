@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import contextlib
 import ctypes
-import gc
 import importlib
 import json
 import logging
@@ -29,7 +28,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from mig import process_names, progress, spawn, timeouts
+from mig import heap, process_names, progress, spawn, timeouts
 from mig.cpu import features
 from mig.criu import validate
 from mig.kernel import libc
@@ -247,8 +246,7 @@ def main() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, before)
     except PermissionError:
         return  # helpers would inherit the low priority; let omdiscd execute them instead
-    gc.collect()
-    gc.freeze()  # pages that no collection writes to stay shared
+    heap.prepare_for_forks()
     _send(control, Ready())
     _serve(control)
 

@@ -6,11 +6,9 @@ means that an agent has taken over. EOF before that means that omdiscd died, and
 
 from __future__ import annotations
 
-import argparse
 import socket
-from pathlib import Path
 
-from mig import process_names
+from mig import process_names, spawn
 from mig.deputy.hold_at_exec import hold_at_exec
 from mig.kernel.cgroup import Cgroup
 
@@ -30,15 +28,11 @@ def release(group: Cgroup) -> None:
 
 def main() -> int:
     """Freeze one job at its exec, and hold it until an agent takes over."""
-    p = argparse.ArgumentParser(prog="omdiscd-holder", description="holds a job at its exec (started by omdiscd)")
-    p.add_argument("--pid", type=int, required=True)
-    p.add_argument("--cgroup", type=Path, required=True, help="a cgroup of its own for the job")
-    p.add_argument("--fd", type=int, required=True, help="stream socket to omdiscd")
-    a = p.parse_args()
-    group = Cgroup(a.cgroup)
-    with socket.socket(fileno=a.fd) as s:
+    given = spawn.options()
+    group = Cgroup(given["--cgroup"])
+    with socket.socket(fileno=int(given["--fd"])) as s:
         try:
-            hold_at_exec(a.pid, group, lambda: s.sendall(b"R\n"))
+            hold_at_exec(int(given["--pid"]), group, lambda: s.sendall(b"R\n"))
             s.sendall(b"H\n")
         except Exception as e:  # whatever it was: the job must not stay frozen, and omdiscd must hear why
             release(group)

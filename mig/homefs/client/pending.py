@@ -11,10 +11,12 @@ from mig.kernel import mounts, procfs, tracepoints
 
 log = logging.getLogger(__name__)
 
+_NUMBER = re.compile(r"\d+")
+
 
 def munmap_waits() -> bool:
     """Return whether munmap(2) and exit wait until home has the dirty pages. Before Linux 6.16 FUSE copies them and sends them later."""
-    return [int(n) for n in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 16]
+    return [int(n) for n in _NUMBER.findall(os.uname().release)[:2]] >= [6, 16]
 
 
 async def drain(device: int) -> None:

@@ -24,6 +24,7 @@ from omdev.bench import (
     away,
     away_work,
     files,
+    footprint,
     lab,
     machine,
     memory,
@@ -57,7 +58,7 @@ CONNECTIONS_QUICK = (8, 1)
 SAVED = {64: 5, 1024: 5}
 """The checkpoint benchmark's number of rounds for each process size in MiB."""
 SAVED_QUICK = {4: 1}
-PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel", "service"
+PARTS = "moves", "shapes", "link", "connections", "checkpoints", "away", "parallel", "service", "footprint"
 Saved = dict[int, saving.Seen]
 R = TypeVar("R")
 
@@ -297,6 +298,9 @@ def run_part(part: str, quick: bool) -> int:
     elif part == "service":
         if served := _attempt("a service address", service.measure, quick, failures):
             print(service.report(served))
+    elif part == "footprint":
+        if costs := _attempt("idle guests", footprint.measure, quick, failures):
+            print(footprint.report(costs))
     else:
         print(shapes.report(measure_shapes(shapes.QUICK if quick else shapes.SHAPES, failures)))
     if failures:
@@ -324,6 +328,7 @@ def run(quick: bool, out: Path) -> int:
     work, builds, crowds = measure_away(quick, failures)
     speedups = _attempt("parallel programs", parallel.measure, quick, failures)
     served = _attempt("a service address", service.measure, quick, failures)
+    costs = _attempt("idle guests", footprint.measure, quick, failures)
     result |= {"load_after": machine.load(), "seconds": round(time.monotonic() - began, 1), "failures": failures, "starts": times}
     result["rows"] = [dataclasses.asdict(r) for r in rows(samples)]
     result |= {
@@ -338,6 +343,7 @@ def run(quick: bool, out: Path) -> int:
         "farm": builds,
         "service": served,
         "crowd": crowds,
+        "footprint": [c._asdict() for c in costs or ()],
         "parallel": speedups._asdict() if speedups else None,
     }
     result["samples"] = [dataclasses.asdict(s) for s in samples]
@@ -349,6 +355,8 @@ def run(quick: bool, out: Path) -> int:
         print(f"\n{parallel.report(speedups)}")
     if served:
         print(f"\n{service.report(served)}")
+    if costs:
+        print(f"\n{footprint.report(costs)}")
     print(f"\n{result['seconds']:.0f} s; all samples: {out}")
     if failures:
         raise MigError(f"{len(failures)} measurement(s) failed", reasons=failures)
