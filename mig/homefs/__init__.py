@@ -50,9 +50,9 @@ All other locks of the package are leaves.  On a guard, the lock under which bla
 before ``File.lock``.  The "writers" thread must take no lock that a request may hold while it opens a file, because every open of a
 watched file waits for that thread.
 
-Cache modes.  A host never caches write(2): FUSE's writeback cache is off.  It caches directory entries and attributes for one second,
-and home invalidates them earlier when inotify reports a change.  The contents of an open regular file are in one of four modes
-(:class:`.coherence.file_state.CacheMode`):
+Cache modes.  FUSE's writeback cache is off; the relay writes behind instead (:mod:`.coherence.write_behind`).  A host caches
+directory entries and attributes for one second, and home invalidates them earlier when inotify reports a change.  The contents of an
+open regular file are in one of four modes (:class:`.coherence.file_state.CacheMode`):
 
 * ALONE: nobody at home can change the file unnoticed, so the host caches its pages.  A process at home that opens the file for writing
   waits until the host has invalidated them.

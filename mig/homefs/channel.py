@@ -33,7 +33,7 @@ class Rights(Protocol):
 
 
 class ReplyOrder(Protocol):
-    """The mount's interface for ordering replies after the invalidations that changes at home have caused."""
+    """The mount's interface for ordering replies after the invalidations that changes at home have caused, and for write-behind."""
 
     fenced: bool
 
@@ -41,6 +41,8 @@ class ReplyOrder(Protocol):
     def is_coherent(self) -> bool: ...
     def in_order(self, answer: Callable[[], None], *, locked: bool = True) -> None: ...
     def restart_lookup(self, answer: Callable[[], None], *, locked: bool) -> None: ...
+    def delegate_locks(self, node: int, body: bytes, unique: int) -> bool: ...
+    def abort(self, node: int, error: Exception) -> None: ...
 
 
 class Channel:
@@ -67,7 +69,7 @@ class Channel:
                     raise OSError(errno.EPROTO, f"a message of {length} bytes")
                 if have - pos < length:
                     break
-                if op == p.RELEASE:
+                if op == p.RELEASE and not p.IN_HEADER.unpack_from(buffer, pos)[-1] & p.IS_ANSWERED:
                     closed.append(buffer[pos : pos + length])
                 else:
                     self._dispatch(buffer[pos : pos + length], request, credentials)
@@ -88,6 +90,9 @@ class Channel:
         _, op, r.unique, r.node, uid, gid, r.pid, _, r.cache = p.IN_HEADER.unpack_from(m)
         r.uid = uid
         r.body = m[p.IN_HEADER.size :]
+        if r.cache & p.IS_ANSWERED:
+            self._execute_answered(op, r, gid, credentials)
+            return
         try:
             do = self._operations.table.get(op)
             if do is None:
@@ -96,11 +101,7 @@ class Channel:
             if op in IN_ORDER:
                 self._home.process_changes()  # the host may have used a directory entry that home has just changed
             if op in AS_GUEST:
-                who = self._guest.act_as(uid, gid)
-                if who is None:
-                    self._rights.refuse(f"asks for home's files as user {uid}, group {gid}, which the guest is not")
-                    raise PermissionError(errno.EACCES, "not the guest")
-                credentials.become(*who)
+                self._become_guest(uid, gid, credentials)
             elif op in AS_ROOT:
                 credentials.become(0, 0)
             try:
@@ -127,6 +128,31 @@ class Channel:
                 self._home.in_order(partial(self._answer_late, r.unique, reply), locked=op not in UNLOCKED)
             else:
                 self._answer(r, reply)
+
+    def _become_guest(self, uid: int, gid: int, credentials: Credentials) -> None:
+        who = self._guest.act_as(uid, gid)
+        if who is None:
+            self._rights.refuse(f"asks for home's files as user {uid}, group {gid}, which the guest is not")
+            raise PermissionError(errno.EACCES, "not the guest")
+        credentials.become(*who)
+
+    def _execute_answered(self, op: int, r: Request, gid: int, credentials: Credentials) -> None:
+        """Execute a request that the host's relay has reported as successful.  If it fails, end the mount by raising ``EOFError``."""
+        try:
+            if op in (p.SETLK, p.SETLKW):
+                credentials.become(0, 0)
+                self._operations.locks.set_delegated(r.node, r.body)
+            elif op in (p.WRITE, p.FLUSH, p.RELEASE, p.RELEASEDIR):
+                if op in AS_GUEST:
+                    self._become_guest(r.uid, gid, credentials)
+                self._operations.table[op](r)
+            else:
+                raise OSError(errno.EPROTO, f"request {op} is never delegated")
+        except Exception as e:
+            self._home.abort(r.node, e)
+            raise EOFError("a request that the host had acknowledged has failed") from e
+        if r.unique & p.DROP_ALL:
+            self._fail(p.SYNC_NUMBER | p.DROP_ALL, 0)
 
     def _answer_late(self, unique: int, reply: bytes | Callable[[], bytes]) -> None:
         """Send a deferred reply; callable from any thread."""
@@ -187,14 +213,17 @@ class Channel:
         elif op == p.PIN:
             with contextlib.suppress(OSError):  # the next request with this handle tries again, and gets the error
                 self._operations.handles.file(p.U64.unpack_from(r.body)[0])
+        elif op == p.RETURN_LOCKS:
+            locks.return_delegation(r.unique)
         elif op == p.INTERRUPT:
             locks.interrupt(p.U64.unpack_from(r.body)[0])
         elif op in (p.SETLK, p.SETLKW):
             credentials.become(0, 0)
-            unique = r.unique
+            node, unique, wanted = r.node, r.unique, bytes(r.body) if r.cache & p.WANTS_DELEGATION else b""
 
             def answer(error: int) -> None:
-                self._home.in_order(partial(self._fail_late, unique, error), locked=False)
+                mark = p.DELEGATED if wanted and not error and self._home.delegate_locks(node, wanted, unique) else 0
+                self._home.in_order(partial(self._fail_late, unique | mark, error), locked=False)
 
             locks.ask(r.node, r.body, unique, answer, wait=op == p.SETLKW)
         else:

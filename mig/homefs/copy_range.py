@@ -70,7 +70,8 @@ class CopyLayer:
         # After the copy the host's kernel discards the pages at both ends of the range, even if a mapping has dirtied them meanwhile.
         if READS | WRITES in self._o.handles.modes(target.key):
             raise OSError(errno.EOPNOTSUPP, "the target may be mapped")
-        c = _Copy(replace(r, node=node_out, body=memoryview(b"")), source, offset_in, fh_out, offset_out, min(length, p.MAX_COPY))
+        write = replace(r, node=node_out, body=memoryview(b""), cache=0)  # its reply is not sent, and can carry no mark
+        c = _Copy(write, source, offset_in, fh_out, offset_out, min(length, p.MAX_COPY))
         self._step(c)
         if c.done == c.length:
             return p.WRITE_OUT.pack(c.done, 0)

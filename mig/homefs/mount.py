@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
 import queue
 import socket
 import threading
@@ -21,6 +23,7 @@ from mig.homefs.coherence.growth import GrowthLayer
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
+from mig.homefs.coherence.write_behind import WriteBehindLayer
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
@@ -111,6 +114,10 @@ class Mount:
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
             lambda: bool(server.undo_log.retained.names), self._lags,
         )  # fmt: skip
+        self._write_behind = WriteBehindLayer(
+            self.operations, server.sharing, partial(self._may_delegate, server), self._positions.is_bound
+        )  # fmt: skip
+        self._listener = server.listener
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
@@ -125,10 +132,30 @@ class Mount:
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._growth.wrap(self.operations.table))))
+        self.operations.table = self._write_behind.wrap(self.operations.table)
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
             self.operations.table = self._access_layer.wrap(self.operations.table)
+
+    def _may_delegate(self, server: SharedState) -> bool:
+        """Return whether requests may follow behind.  With an undo log a close may wait for the keeper, whose answer would wait for it."""
+        return server.host_cache.writes and not server.undo_log.on and not server.unwritten.why
+
+    def delegate_locks(self, node: int, body: bytes, unique: int) -> bool:
+        """Try to delegate a file's record locks to the owner whose request has just succeeded (:meth:`LockTable.delegate`)."""
+        return self.locks.delegate(node, body, unique, self._write_behind.may_delegate_locks)
+
+    def abort(self, node: int, error: Exception) -> None:
+        """Fence the mount and tell the user, because a request for ``node`` has failed after the host had acknowledged it."""
+        self.fenced = True
+        log.error("an acknowledged request has failed", exc_info=error)
+        path = "a file"
+        with contextlib.suppress(OSError):
+            path = os.readlink(f"/proc/self/fd/{self.nodes.get(node).fd}")
+        why = error.strerror if isinstance(error, OSError) else repr(error)
+        text = f"it was killed because a change to {path}, which it had seen succeed, failed at home: {why}"
+        self._listener.warn(f"{text}; nothing that it did afterwards has taken effect", unreliable=True)
 
     def uses(self, node: int) -> None:
         """Add to the access log a node that was opened outside the dispatch table."""
@@ -259,5 +286,6 @@ class Mount:
         self.locks.close()
         self.proxies.close()
         self._watches.close()
+        self._write_behind.close()
         self.handles.close()
         self.nodes.close()

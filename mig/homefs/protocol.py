@@ -125,6 +125,18 @@ GENERATIONS = 1 << 14
 MISSING_S = 3.0
 """Seconds for which the relay repeats that a name is missing."""
 
+# our additions for write-behind (mig/relay/behind.c); home uses none of them unless a request has WANTS_DELEGATION
+WANTS_DELEGATION, IS_ANSWERED = 4, 8  # in the padding of IN_HEADER; a request that the relay has answered gets no reply
+DELEGATED = 1 << 61  # in the unique number of a reply
+SYNC = 4097
+"""The opcode whose empty reply confirms all earlier requests of its connection."""
+SYNC_NUMBER = 1 << 60
+"""The unique number of a reply to SYNC that confirms nothing, and only carries marks."""
+RETURN_LOCKS = 4098
+"""The opcode that ends a delegation of locks.  It has the unique number of the request that obtained that, and no reply."""
+WINDOW = 1 << 20
+"""The most disk space, in bytes, that the writes which the relay has answered and home has not confirmed may need."""
+
 # our greeting
 GREETING = Struct("=32s4s16s")  # token, kind, mount id
 REQUESTS = b"FUSE"

@@ -103,7 +103,7 @@ class HomeServer:
         self.guest_locks = GuestLocks(listener.warn)
         self.database_origins: databases.Origins = {}
         self.validity = validity or CacheTimeouts()
-        self.host_cache = Policy()
+        self.host_cache, self._is_partial = Policy(), parts is not None
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         # nodes of two mounts, and as many again for open files, sockets and duplicates
@@ -121,7 +121,7 @@ class HomeServer:
         """Names of fenced mounts, which may not reconnect."""
         self.changes = DirectoryWatcher(self.mounts)
         self.unwritten = WritebackErrors(listener.unwritten)
-        self.sharing = SharingTracker(self.invalidate, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened)
+        self.sharing = SharingTracker(self._recall, self.changes, deputy_pid, self.access_log.is_copied_by, listener.opened)
         self._strangers = Strangers()
         self._greeting = threading.BoundedSemaphore(GREETERS)
 
@@ -133,6 +133,7 @@ class HomeServer:
         """Serve the input barrier (:mod:`mig.homefs.coherence.barrier`) on ``relay`` in a thread, which takes ownership of it."""
         relay.set_inheritable(False)
         self.host_cache.names = self.host_cache.opens = True
+        self.host_cache.writes = not self._is_partial
         threading.Thread(target=barrier.serve, args=(relay, self.changes, self._wait_for_hosts), name="barrier", daemon=True).start()
 
     def _wait_for_hosts(self) -> None:
@@ -142,7 +143,7 @@ class HomeServer:
     def see_all_opens(self) -> None:
         """Stop hosts from answering opens themselves, because they are logged from now on.  Raises :class:`MigError`."""
         if self.host_cache.opens:
-            self.host_cache.opens = False
+            self.host_cache.opens = self.host_cache.writes = False
             if not all([m.drop_host_cache() for m in self.mounts()]):
                 raise MigError("the guest's host does not confirm that it has dropped its cache of open files")
 
@@ -298,6 +299,15 @@ class HomeServer:
 
         for mount, node in told:
             mount.invalidator.notify([invalidate.stale_file(node)], dropped)
+
+    def _recall(self, key: Key, then: Callable[[], None]) -> None:
+        """Invalidate a file like :meth:`invalidate`, and also wait until the host has returned a delegation of its locks."""
+
+        def invalidated() -> None:
+            if not any(m.locks.on_return(key, then) for m in self.mounts()):
+                then()
+
+        self.invalidate(key, invalidated)
 
     def invalidate_mapped(self, key: Key) -> bool:
         """Invalidate a shared mapped file on every host while the guest is frozen, and return whether all acknowledged in time."""

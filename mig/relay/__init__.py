@@ -2,6 +2,6 @@
 
 The owner (an agent, keeper or helper) drives it through :mod:`mig.trust.links`. Read ``relay.c`` first for the commands and the event
 loop, with ``relay.h`` for the state of a connection. ``stream.c`` wraps OpenSSL, ``resume.c`` resumes connections over a new TCP
-connection, ``tunnel.c`` carries a guest's IP packets, ``busy_poll.c`` lowers their latency, ``fuse.c`` answers some FUSE
-requests without asking home, and ``confine.c`` drops privileges.
+connection, ``tunnel.c`` carries a guest's IP packets, ``busy_poll.c`` lowers their latency, ``fuse.c`` and ``cache.c`` answer some
+FUSE requests without asking home, ``behind.c`` answers others before home has executed them, and ``confine.c`` drops privileges.
 """

@@ -24,8 +24,6 @@
 /* These are also in mig/homefs/protocol.py. */
 enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
 enum { HAS_CACHE = 1, WOULD_CACHE = 2 }; /* in the last two bytes of a request's header */
-#define CACHEABLE (1ULL << 63)           /* in the unique number of a reply */
-#define DROP_ALL (1ULL << 62)
 #define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
 enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, PIN_MS = 50, NAME_MAX_BYTES = 256 };
@@ -99,9 +97,14 @@ void cache_detach(struct conn *c)
 	free(k);
 }
 
+uint32_t cache_invalidations(const struct cache *k, uint64_t node)
+{
+	return k->shared->generations[node % GENERATIONS];
+}
+
 static uint32_t generation(struct cache *k, uint64_t node)
 {
-	return k->shared->generations[node % GENERATIONS] + k->generations[node % GENERATIONS] + k->drops;
+	return cache_invalidations(k, node) + k->generations[node % GENERATIONS] + k->drops;
 }
 
 static struct entry **slot(struct cache *k, const struct fuse_in_header *in, const unsigned char *body)

@@ -17,6 +17,7 @@
  *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
+ *   'O'       All output of the owner's guest passes this relay, so the mount of the connection with that number may write behind (behind.c).
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
@@ -184,21 +185,30 @@ static void plain_is_full(struct conn *c, int full)
 	}
 }
 
+/* Return the milliseconds until a FUSE connection has messages of the relay's own to send, or -1. */
+static int own_timeout(struct conn *c)
+{
+	int pin = cache_timeout(c), queued = behind_timeout(c);
+	return behind_excludes(c) ? -1 : pin < 0 || (queued >= 0 && queued < pin) ? queued : pin;
+}
+
 /* Read plaintext from the owner's side into the up buffer. */
 static int read_plain(struct conn *c)
 {
 	struct buffer *b = &c->up;
 	unsigned char *to = b->data;
 	size_t room = b->size;
-	if ((!c->plain_in && cache_timeout(c)) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
+	if ((!c->plain_in && own_timeout(c)) || behind_excludes(c) || c->plain_end || c->paused || (c->lasting ? !lasting_take(c) : b->from != b->to))
 		return 0;
 	if (c->lasting)
 		to = b->data + b->to + FRAME, room = c->fuse ? FUSE_BUFFER : BUFFER;
-	size_t pins = cache_overdue(c, to);
-	ssize_t n = pins ? (ssize_t)pins : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
+	size_t own = behind_overdue(c, to, room);
+	if (!own)
+		own = cache_overdue(c, to);
+	ssize_t n = own ? (ssize_t)own : c->fuse > FUSE ? tunnel_read(c, to, room) : read(c->plain, to, room);
 	if ((n < 0 && errno == EAGAIN) || (n > 0 && (size_t)n < room && !c->fuse && c->plain_in == PERHAPS))
 		c->plain_in = 0;
-	if (n > 0 && c->fuse == FUSE && !pins && (fuse_answer_locally(c->plain, to, n) || !(n = cache_request(c, to, n))))
+	if (n > 0 && c->fuse == FUSE && !own && (fuse_answer_locally(c->plain, to, n) || !(n = behind_request(c, to, n))))
 		return 1;
 	if (n > 0 && c->lasting)
 		lasting_taken(c, n);
@@ -211,6 +221,7 @@ static int read_plain(struct conn *c)
 	else
 		return 0;
 	barrier_input(c);
+	behind_output(c);
 	return 1;
 }
 
@@ -256,9 +267,9 @@ static int answer_fuse(struct conn *c)
 		}
 		if (b->to - b->from < length)
 			break;
-		size_t for_kernel = cache_reply(c, b->data + b->from, length);
+		size_t for_kernel = behind_reply(c, b->data + b->from, length);
 		/* ENOENT, EINVAL: the request was interrupted, nobody waits for this */
-		if (write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
+		if (for_kernel && write(c->plain, b->data + b->from, for_kernel) < 0 && errno != ENOENT && errno != EINVAL && !would_block()) {
 			c->plain_end = c->plain_gone = moved = 1;
 			break;
 		}
@@ -379,6 +390,9 @@ static void signal_eventfd(int done_fd)
 
 static void reap_closed(void)
 {
+	for (struct conn *c = all; c; c = c->next)
+		if (c->dead)
+			behind_stop(c);
 	for (struct conn *c = all; c; c = c->next)
 		if (c->dead && c->lasting)
 			lasting_close(c);
@@ -515,6 +529,10 @@ static int handle_command(void)
 			c->dead = 1;
 		return 1;
 	}
+	if (order.what == 'O') {
+		behind_start(find_conn(order.number));
+		return 1;
+	}
 	if (order.what == 'H') {
 		struct conn *c = find_conn(order.number);
 		if (c) {
@@ -624,10 +642,10 @@ static void serve(void)
 	while (control >= 0 || all) {
 		int again = 0, overdue = barrier_timeout();
 		for (struct conn *c = all; c; c = c->next) {
-			int pin = cache_timeout(c);
+			int own = own_timeout(c);
 			again |= c->again;
-			if (pin >= 0 && (overdue < 0 || pin < overdue))
-				overdue = pin ? pin : 10; /* 0: the connection was full at the last attempt */
+			if (own >= 0 && (overdue < 0 || own < overdue))
+				overdue = own ? own : 2; /* 0: the connection was full at the last attempt */
 		}
 		int n = busy_poll_wait(epoll, events, EVENTS, again ? 0 : overdue >= 0 ? overdue : all || watchdog_is_armed() ? soon : -1);
 		for (int i = 0; i < n; i++) {
@@ -655,7 +673,7 @@ static void serve(void)
 			}
 		}
 		for (struct conn *c = all; c; c = c->next)
-			if ((c->again || !cache_timeout(c)) && !c->dead)
+			if ((c->again || !own_timeout(c)) && !c->dead)
 				pump(c);
 		if (now_ms() - looked >= soon) {
 			looked = now_ms(), soon = LOOK_MS;

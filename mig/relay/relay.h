@@ -11,6 +11,8 @@
 #include <sys/socket.h>
 
 enum { BUFFER = 512 << 10, FUSE_BUFFER = (1 << 20) + (64 << 10), DIGEST = 32, TEXT = 127, HEADER = 1 + DIGEST + TEXT };
+#define CACHEABLE (1ULL << 63) /* marks in the unique number of a FUSE reply (mig/homefs/protocol.py) */
+#define DROP_ALL (1ULL << 62)
 enum { PERHAPS = 1, LAST = 2 };
 enum { FAILED, PROVED, RESUMED, SILENT, HUNG_UP }; /* the first byte of a handshake report; SILENT: the peer closed without sending anything */
 #ifndef TCP_RTO_MAX_MS
@@ -51,7 +53,7 @@ struct conn {
 	int again, dead;
 	int accepted;             /* the peer has opened it */
 	int holds_on_demand;      /* its data passes the barrier only at the owner's command */
-	uint64_t ticket;          /* nothing new is sent until the barrier has answered this ticket; 0: not held */
+	uint64_t ticket;          /* nothing new is sent until the barrier (input or output) has reached this ticket; 0: not held */
 	int often;                /* the original TCP_RTO_MAX_MS while probes are slowed down; otherwise 0 */
 	struct buffer up, back;   /* plain to TLS, TLS to plain */
 	struct lasting *lasting;  /* the state of a resumable connection; otherwise NULL */
@@ -81,9 +83,20 @@ void barrier_input(struct conn *c); /* data or EOF was just read from the owner 
 void barrier_hold(struct conn *c);  /* hold the connection if a change at home may be pending */
 int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
 
+/* behind.c */
+void behind_start(struct conn *c);         /* enable write-behind for the mount of this FUSE connection; at most once */
+void behind_stop(struct conn *c);          /* the connection is dead */
+int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */
+size_t behind_request(struct conn *c, unsigned char *message, size_t n); /* as cache_request, which it calls; 0: answered or queued */
+size_t behind_reply(struct conn *c, unsigned char *message, size_t n);   /* as cache_reply, which it calls; 0: not for the kernel */
+int behind_timeout(const struct conn *c);                                /* as cache_timeout */
+size_t behind_overdue(struct conn *c, unsigned char *to, size_t room);   /* as cache_overdue, but the last message may be incomplete */
+void behind_output(struct conn *c);        /* data or EOF was just read from the owner */
+
 /* cache.c */
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
+uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */

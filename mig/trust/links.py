@@ -39,6 +39,7 @@ HEADER = 1 + _DIGEST + _TEXT
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
+_WRITE_BEHIND = b"O"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -252,6 +253,12 @@ def abort_on_death(abort: int) -> None:
         stack.callback(os.close, owner := os.pidfd_open(os.getpid()))
         stack.callback(os.close, stat := os.open("/proc/self/stat", os.O_RDONLY | os.O_CLOEXEC))
         socket.send_fds(_running().control, [_ORDER.pack(0, _WATCHDOG)], [owner, stat, abort])
+
+
+def start_write_behind(number: int) -> None:
+    """Enable write-behind (``behind.c``) for the mount of the connection ``number``. All that its users emit must pass our relay."""
+    with _lock:
+        _running().control.send(_ORDER.pack(number, _WRITE_BEHIND))
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

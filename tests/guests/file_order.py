@@ -1,6 +1,7 @@
 """``file_order.py DIRECTORY SEED TURNS``: three processes act at random on one directory and check each result against a model.
 
 All three derive the same plan from the seed.  One acts at a time, and then tells the next by a pipe, a signal, a socket or a flag file.
+Each turn ends with a write to the actor's own log, which a host may acknowledge early, and begins with a look at the previous actor's.
 The first process prints the PIDs of the others, so that they can be moved, and all begin when ``DIRECTORY/go`` exists.  Each prints the
 results that were wrong; the first ends with ``statuses`` and the others' exit statuses.
 """
@@ -27,7 +28,7 @@ class Model:
     """The directory as plain data.  Each method returns what the method of :class:`Real` with its name must return."""
 
     def __init__(self):
-        self.files, self.directories, self.held = {}, {""}, bytearray(HELD_SIZE)
+        self.files, self.directories, self.held, self.logs = {}, {""}, bytearray(HELD_SIZE), [0 for _ in ACTORS]
 
     def _in_directory(self, name):
         if os.path.dirname(name) not in self.directories:
@@ -95,14 +96,20 @@ class Model:
     def read_held(self):
         return bytes(self.held)
 
+    def log(self, actor):
+        self.logs[actor] += 2
+
+    def log_size(self, actor):
+        return self.logs[actor]
+
 
 class Real:
     """The same actions on the working directory.  All actors keep the file ``../held`` open."""
 
     size, remove, rename, rename_directory, make_directory = map(staticmethod, (os.path.getsize, os.unlink, os.rename, os.rename, os.mkdir))
 
-    def __init__(self):
-        self.held = os.open("../held", os.O_RDWR)
+    def __init__(self, me):
+        self.held, self.own_log = os.open("../held", os.O_RDWR), os.open(f"../log{me}", os.O_WRONLY | os.O_APPEND)
 
     def read(self, name):
         with open(name, "rb") as f:
@@ -148,6 +155,13 @@ class Real:
 
     def read_held(self):
         return os.pread(self.held, 2 * HELD_SIZE, 0)
+
+    def log(self, actor):
+        for _ in range(2):  # if the first waits for home, it renews the delegation
+            os.write(self.own_log, b"!")
+
+    def log_size(self, actor):
+        return os.path.getsize(f"../log{actor}")
 
 
 def actions(chance):
@@ -222,14 +236,14 @@ def act(me, pipes, seed, turns):
             os.close(fd)
     publish(f"../pid{me}", os.getpid())
     wait_for("../go")
-    chance, model, real, channels, last = random.Random(seed), Model(), Real(), Channels(me, pipes), 0
+    chance, model, real, channels, last = random.Random(seed), Model(), Real(me), Channels(me, pipes), 0
     for turn in range(turns):
         actor, channel = chance.choice([a for a in ACTORS if a != last]), chance.choice(CHANNELS if last else FROM_HOME)
         if me == last:
             channels.tell(actor, channel, turn)
         elif me == actor:
             channels.hear(last, channel, turn)
-        for action in actions(chance):
+        for action in [("log_size", last), *actions(chance), ("log", actor)]:
             expected = outcome(model, *action)
             if me == actor and (got := outcome(real, *action)) != expected:
                 os.write(1, f"turn {turn} of {me}, {channel} from {last}: {action!r:.60} gave {got!r:.60}, not {expected!r:.60}\n".encode())
@@ -243,6 +257,8 @@ def main(top, seed, turns):
     os.chdir(f"{top}/files")
     with open("../held", "wb") as f:
         f.write(bytes(HELD_SIZE))
+    for actor in ACTORS:
+        os.mknod(f"../log{actor}", 0o644)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     pipes, children = {pair: os.pipe() for pair in itertools.permutations(ACTORS, 2)}, []
     for me in ACTORS[1:]:

@@ -49,6 +49,7 @@ class Policy:
 
     names: bool = False
     opens: bool = False
+    writes: bool = False  # mig.homefs.coherence.write_behind
 
 
 @dataclass(slots=True)

@@ -11,10 +11,11 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks import handover
 from mig.homefs.locks.handover import GuestLocks, Holder
-from mig.homefs.locks.ranges import conflict, put, without, would_deadlock
+from mig.homefs.locks.ranges import WHOLE, conflict, put, without, would_deadlock
 from mig.homefs.locks.wait import Waiter
 from mig.homefs.nodes import NodeTable
 from mig.kernel import syscalls as sc
@@ -57,6 +58,15 @@ class LockOwner(Holder):
     """Whether some locks in :attr:`held` may be only promised, and not yet acquired in home's kernel."""
 
 
+@dataclass(slots=True)
+class Delegation:
+    """The right of a host to answer the lock requests of ``owner`` itself.  ``unique`` names the request that obtained it."""
+
+    owner: LockOwner
+    unique: int
+    on_end: list[Callable[[], None]] = field(default_factory=list)
+
+
 class RecordLocks:
     """The record locks of one mount.  The caller must hold ``GuestLocks.lock``."""
 
@@ -65,12 +75,14 @@ class RecordLocks:
         self.owners: dict[Who, LockOwner] = {}
         self.open_files: set[int] = set()
         """Lock owners that are open files, as the guest's host has found out."""
+        self._delegation: Delegation | None = None
 
     # -- requests ------------------------------------------------------------------------------------------------------------------
 
     def set(self, a: LockRequest) -> None:
         """Take, change or drop a lock; raises ``BlockingIOError`` when another owner or another process has it."""
         kind, start, end = a.lock
+        self.end_delegation(a.node)
         if a.who not in self.owners and kind == sc.F_UNLCK:
             return
         self._check_renumbered(a)
@@ -132,6 +144,7 @@ class RecordLocks:
 
     def test(self, a: LockRequest) -> tuple[Lock, int]:
         """Return the conflicting lock, or (F_UNLCK, …), and the PID of its owner if that belongs to the guest, else 0."""
+        self.end_delegation(a.node)
         for o in self._others(a):
             if (lock := conflict(o.held, *a.lock)) is not None:
                 return lock, o.pid
@@ -144,6 +157,7 @@ class RecordLocks:
 
     def flush(self, who: Who) -> None:
         """The owner closed a descriptor of the file, which drops all its locks there."""
+        self.end_delegation(who[0])
         if (o := self.owners.get(who)) is not None:
             self._unlock_all(o)
 
@@ -159,11 +173,58 @@ class RecordLocks:
 
     def forget(self) -> None:
         """Forget all locks without unlocking them: the guest's next mount inherits them."""
+        self.end_delegation()
         for o in self.owners.values():
             self._cancel_promised(o)
             if o.fd >= 0:
                 os.close(o.fd)
         self.owners.clear()
+
+    # -- delegation ------------------------------------------------------------------------------------------------------------------
+
+    def delegate(self, a: LockRequest, unique: int) -> bool:
+        """Delegate the file's locks to the owner of ``a``, in place of any earlier delegation.  Returns False if others have locks on it.
+
+        Home's kernel holds a write lock on the whole file meanwhile, so the owner's requests cannot fail, even if a process at home
+        opens the file while the host is unreachable.  Any other use of the file's locks on this mount ends the delegation.
+        """
+        self.end_delegation()
+        o = self.owners.get(a.who)
+        if o is None or o.by != a.fh or o.owed or o.wanted or sum(who[0] == a.node for who in self.owners) > 1:
+            return False
+        try:
+            handover.take(o.fd, sc.F_WRLCK, *WHOLE)
+        except OSError:
+            return False
+        self._delegation = Delegation(o, unique)
+        return True
+
+    def set_delegated(self, a: LockRequest) -> None:
+        """Record a request that the host has answered."""
+        if self._delegation is None or (o := self._delegation.owner).who != a.who:
+            return self.set(a)
+        o.held, o.pid = put(o.held, *a.lock), a.pid or o.pid
+
+    def end_delegation(self, node: int | None = None, unique: int | None = None) -> None:
+        """End the delegation, if it matches the given arguments, and reduce the lock in home's kernel to those that the owner holds."""
+        d = self._delegation
+        if d is None or node not in (None, d.owner.who[0]) or unique not in (None, d.unique):
+            return
+        self._delegation, o = None, d.owner
+        for _, start, end in without([(sc.F_RDLCK, *WHOLE)], o.held):
+            handover.release(o.fd, start, end)
+        for lock in o.held:
+            handover.take(o.fd, *lock)
+        self._tidy(o)
+        for call in d.on_end:
+            call()
+
+    def on_return(self, key: Key, call: Callable[[], None]) -> bool:
+        """Run ``call`` when the delegation of the file ``key`` ends.  Returns False, and does nothing, if there is none."""
+        if self._delegation is None or self._delegation.owner.key != key:
+            return False
+        self._delegation.on_end.append(call)
+        return True
 
     # -- inside ----------------------------------------------------------------------------------------------------------------------
 
@@ -231,6 +292,7 @@ class RecordLocks:
                 o.release(self._guest)
 
     def _unlock_all(self, o: LockOwner) -> None:
+        self.end_delegation(o.who[0])
         self._guest.before_release(o.key)
         self._cancel_promised(o)
         o.held = []

@@ -14,6 +14,7 @@ from functools import partial
 
 from mig import timeouts
 from mig.homefs import protocol as p
+from mig.homefs.guest import Key
 from mig.homefs.handles import HandleTable
 from mig.homefs.locks.flock import Flocks
 from mig.homefs.locks.handover import GuestLocks, Holder, OldLocks, length
@@ -52,18 +53,22 @@ class LockTable:
 
     def ask(self, node: int, body: memoryview, unique: int, answer: Answer, *, wait: bool) -> None:
         """SETLK and SETLKW: take, change or drop a lock; ``answer`` is called with 0 or an errno, perhaps later and in another thread."""
-        fh, owner, start, end, kind, pid, flags, _ = p.LK_IN.unpack_from(body)
+        fh, _, _, _, kind, pid, flags, _ = p.LK_IN.unpack_from(body)
         try:
             with self._guest.lock:
                 if flags & p.LK_FLOCK:
                     later = self._ask_flock(fh, pid, kind, wait=wait)
                 else:
-                    later = self._ask_record(LockRequest(node, self._handles.owner(fh, owner), fh, pid, (kind, start, end)), wait=wait)
+                    later = self._ask_record(self._request(node, body), wait=wait)
         except OSError as e:
             return answer(e.errno or errno.EIO)
         if later is None:
             return answer(0)
         self._wait(*later, unique, answer)
+
+    def _request(self, node: int, body: memoryview | bytes) -> LockRequest:
+        fh, owner, start, end, kind, pid, _, _ = p.LK_IN.unpack_from(body)
+        return LockRequest(node, self._handles.owner(fh, owner), fh, pid, (kind, start, end))
 
     def _ask_flock(self, fh: int, pid: int, kind: int, *, wait: bool) -> Later | None:
         """Try a flock(2) request.  Returns None if it is done, or else the call that waits for the lock."""
@@ -199,6 +204,29 @@ class LockTable:
                 if self.leaving:
                     self.forget()
 
+    # -- delegation (mig.homefs.coherence.write_behind) ------------------------------------------------------------------------------
+
+    def delegate(self, node: int, body: bytes, unique: int, is_alone: Callable[[int], bool]) -> bool:
+        """Try to delegate a file's record locks to the owner of the SETLK ``body``, if ``is_alone`` is true of its handle."""
+        a = self._request(node, body)
+        with self._guest.lock:  # so that a recall either finds the delegation or prevents it
+            return not self._guest.arriving and is_alone(a.fh) and self._records.delegate(a, unique)
+
+    def set_delegated(self, node: int, body: memoryview) -> None:
+        """Execute a SETLK or SETLKW that the host has answered.  Raises ``OSError`` if that is not possible."""
+        with self._guest.lock:
+            self._records.set_delegated(self._request(node, body))
+
+    def return_delegation(self, unique: int) -> None:
+        """RETURN_LOCKS: the host no longer uses the delegation that the request ``unique`` obtained."""
+        with self._guest.lock:
+            self._records.end_delegation(unique=unique)
+
+    def on_return(self, key: Key, call: Callable[[], None]) -> bool:
+        """Run ``call`` when the locks of the file ``key`` are no longer delegated.  Returns False, and does nothing, if they are not."""
+        with self._guest.lock:
+            return self._records.on_return(key, call)
+
     # -- the table, and the end ------------------------------------------------------------------------------------------------------
 
     def held(self) -> list[HeldLock]:
@@ -221,6 +249,7 @@ class LockTable:
 
     def old_locks(self) -> Sequence[OldLocks]:
         """Return a snapshot of the locks for the guest's copy to inherit."""
+        self._records.end_delegation()
         holders = [*self._flocks.holders.values(), *self._records.owners.values()]
         return [OldLocks.of(h) for h in holders if h.held]
 

@@ -2,32 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from mig.homefs import protocol as p
 from tests.support.kernel.homefs_locks import eventually
-from tests.support.kernel.relayed_host import AS_USER, RelayedHome
+from tests.support.kernel.relayed_host import RelayedGuest
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 
-_SERVANT = f"""
-    import json
-    {AS_USER}
-    def read(name):
-        try:
-            with open(name) as f: return f.read()
-        except OSError as e: return errno.errorcode[e.errno]
-    while (line := sys.stdin.readline()) != "\\n": say(json.dumps(eval(line)))
-"""
 _SLOW_INVALIDATIONS = """
 from mig.homefs.coherence import contents
 contents.BETWEEN_S = 3600
@@ -45,22 +34,8 @@ Operations.read = read
 """A change with which home creates a name after the GETATTR that precedes a READ, and before that READ."""
 
 
-class Guest:
-    """A process on a host that evaluates expressions.  Each passes the barrier first, like any input."""
-
-    def __init__(self, home: RelayedHome) -> None:
-        self.home, self.host = home, home.host()
-        self._process = self.host.start(_SERVANT)
-        self.here = Path(f"/proc/{home.pid}/root{home.here}")
-
-    def ask(self, expression: str, *, barrier: bool = True) -> Any:
-        if barrier:
-            self.home.pass_barrier()
-        assert self._process.stdin is not None
-        print(expression, file=self._process.stdin, flush=True)
-        line = self._process.line()
-        assert line, self._process.communicate()[1]
-        return json.loads(line)
+class Guest(RelayedGuest):
+    """A guest that can tell whether its host caches a reply."""
 
     def is_cached(self, name: str, opcode: int) -> bool:
         """Return whether ten reads of ``name`` cost home fewer than three such requests."""
@@ -71,21 +46,9 @@ class Guest:
     def cache(self, name: str, opcode: int) -> None:
         until(lambda: self.is_cached(name, opcode))
 
-    def end(self) -> None:
-        self._process.end()
 
-
-@contextmanager
-def _guest(scratch: Path, change: str = "", **options: bool) -> Iterator[Guest]:
-    home = RelayedHome(scratch, _SLOW_INVALIDATIONS + change, **options)
-    try:
-        guest = Guest(home)
-        try:
-            yield guest
-        finally:
-            guest.end()
-    finally:
-        home.end()
+def _guest(scratch: Path, change: str = "", **options: bool) -> AbstractContextManager[Guest]:
+    return Guest.served(scratch, _SLOW_INVALIDATIONS + change, **options)
 
 
 @pytest.fixture

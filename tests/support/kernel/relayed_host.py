@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import subprocess
 import sys
 import tempfile
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any, Self
 
 from mig.homefs import protocol as p
 from mig.homefs.guest import Guest
@@ -26,6 +31,15 @@ relay.connect({barrier!r})
 sys.argv.remove("--bare")
 sys.argv += ["--barrier-fd", str(relay.detach())] * {has_barrier}
 """
+_SERVANT = f"""
+    import json
+    {AS_USER}
+    def read(name):
+        try:
+            with open(name) as f: return f.read()
+        except OSError as e: return errno.errorcode[e.errno]
+    while (line := sys.stdin.readline()) != "\\n": say(json.dumps(eval(line, globals())))
+"""
 _DIAL = "mount_id=mount_id, dial=lambda a, p: __import__('mig.trust.links').trust.links.dial(1, a, p, lasting=True)"
 
 
@@ -35,6 +49,8 @@ class RelayedHost(Host):
     def __init__(self, home: RelayedHome) -> None:
         self.root = tempfile.mkdtemp(prefix="mig-homefs-host-")
         code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
+        if home.writes_behind:
+            code = code.replace("print(", "m.start_write_behind(); print(")
         args = [sys.executable, "-c", code, str(home.port), home.token.hex(), os.urandom(16).hex(), self.root, ""]
         self.proc = subprocess.Popen(args, cwd=REPO, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.proc.stdout is not None
@@ -45,7 +61,8 @@ class RelayedHost(Host):
 class RelayedHome(CountingHome):
     """The file server of a guest of user 1000, who owns the test's directory.  ``scratch`` gets the keys and the barrier's socket."""
 
-    def __init__(self, scratch: Path, change: str = "", *, has_barrier: bool = True) -> None:
+    def __init__(self, scratch: Path, change: str = "", *, has_barrier: bool = True, writes_behind: bool = False) -> None:
+        self.writes_behind = writes_behind
         self.trust = _TRUST.format(str(scratch / "trust"))
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(barrier := f"\0mig-test-{os.urandom(8).hex()}")
@@ -68,3 +85,41 @@ class RelayedHome(CountingHome):
     def end(self) -> None:
         super().end()
         self._barrier.close()
+
+
+class RelayedGuest:
+    """A process on a host that evaluates expressions.  Each passes the input barrier first; the results bypass the output barrier."""
+
+    def __init__(self, home: RelayedHome) -> None:
+        self.home, self.host = home, home.host()
+        self._process = self.host.start(_SERVANT)
+        self.here = Path(f"/proc/{home.pid}/root{home.here}")
+
+    @classmethod
+    @contextmanager
+    def served(cls, scratch: Path, change: str = "", **options: bool) -> Iterator[Self]:
+        """Yield a guest with a home of its own; the arguments are those of :class:`RelayedHome`."""
+        home = RelayedHome(scratch, change, **options)
+        try:
+            guest = cls(home)
+            try:
+                yield guest
+            finally:
+                guest.end()
+        finally:
+            home.end()
+
+    def ask(self, expression: str, *, barrier: bool = True) -> Any:
+        if barrier:
+            self.home.pass_barrier()
+        assert self._process.stdin is not None
+        print(expression, file=self._process.stdin, flush=True)
+        line = self._process.line()
+        assert line, self._process.communicate()[1]
+        return json.loads(line)
+
+    def do(self, statements: str, *, barrier: bool = True) -> None:
+        self.ask(f"exec({textwrap.dedent(statements)!r}, globals())", barrier=barrier)
+
+    def end(self) -> None:
+        self._process.end()

@@ -10,11 +10,14 @@ import pytest
 
 from tests.support.kernel.homefs_host import Home
 
+ANSWERED = 0x80
+"""Added to the opcode of a request that the host's relay has answered."""
 RECORD = """
 import os
 from mig.homefs.channel import Channel
 def recorded(self, message, *rest, dispatch=Channel._dispatch, fd=os.open({file!r}, os.O_WRONLY | os.O_APPEND)):
-    os.write(fd, message[4:5])
+    if not message[5]:  # else it is one of the relay's own
+        os.write(fd, bytes([message[4] | 0x80 * bool(message[38] & protocol.IS_ANSWERED)]))
     dispatch(self, message, *rest)
 Channel._dispatch = recorded
 """

@@ -1,0 +1,462 @@
+/* behind: write-behind in the host's relay, and the output barrier that hides it (mig/homefs/coherence/write_behind.py).
+ *
+ * Home may delegate a file handle, or the record locks of one file. The relay then answers writes, closes and lock requests at once, and
+ * queues them for home, which executes them without a reply. They are "promised" until home confirms them, by its reply to a SYNC or to a
+ * later request. Three rules keep that invisible:
+ *
+ * - While anything is unconfirmed, all requests of the mount use one connection, so home executes them in order.
+ * - Data on all other connections waits for what was promised before it was read. Everything that leaves a cell passes here, and so does the
+ *   acknowledgement of an invalidation, for which a program at home waits when it opens a delegated file.
+ * - Nothing is promised while home works on a request. So no promise is queued behind a request that waits for another guest.
+ *
+ * If the mount ends with unconfirmed writes, all connections are closed, because their data may depend on those writes.
+ */
+#include "relay.h"
+#include <fcntl.h>
+#include <linux/fuse.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/uio.h>
+
+/* These are also in mig/homefs/protocol.py. */
+enum { SYNC = 4097, RETURN_LOCKS = 4098 };
+enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8 }; /* in the last two bytes of a request's header */
+enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
+#define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
+#define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
+
+enum { HANDLES = 256, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2, LOCKS_MS = 500 };
+enum { QUEUE_SIZE = WINDOW + FUSE_BUFFER };
+#define MAX_OFFSET (1ULL << 40) /* below the largest file size of any file system on which home delegates */
+
+/* A handle or a lock owner, and the state of the mount when its delegation was requested. */
+struct delegation {
+	uint64_t node, handle, owner;
+	uint32_t uid, gid, generation, epoch;
+	int is_writable;
+};
+
+/* A request that awaits its reply. */
+struct request {
+	struct request *next;
+	struct conn *conn;
+	uint64_t unique, confirms;
+	uint32_t opcode;
+	struct delegation wanted;
+};
+
+union body {
+	uint64_t handle;
+	struct fuse_open_in open;
+	struct fuse_write_in write;
+	struct fuse_lk_in lock;
+	struct fuse_setattr_in attr;
+};
+
+static struct cache *mount;    /* identifies the connections of the mount; NULL: write-behind is off */
+static struct request *requests;
+static struct delegation handles[HANDLES];
+static uint32_t epoch;         /* incrementing it revokes all delegations */
+static int has_locks;          /* the mount has had a lock request, so closing a file may release a lock */
+static struct {
+	enum { NONE, REQUESTED, CONTESTED, HELD, TO_RETURN } state;
+	struct delegation of;
+	uint64_t unique;           /* of the request that obtained it */
+	long until;
+} locks;
+
+static uint64_t promised, synced, confirmed; /* running totals, in bytes of disk space; other requests count as their length */
+static uint64_t written;                     /* the value of promised after the last write */
+static struct conn *sender;                  /* the connection of the queue and of all unconfirmed requests; NULL: there are none */
+static struct buffer queue;
+static unsigned char *last_write;            /* the last message in the queue, if another write may be appended to it */
+static int is_due;
+static long due_at;
+
+static int is_ours(const struct conn *c)
+{
+	return mount && c->cache == mount;
+}
+
+static int is_valid(const struct delegation *d)
+{
+	return d->epoch == epoch && d->generation == cache_invalidations(mount, d->node);
+}
+
+/* Return whether a thread at home may be working on a request, of the connection c or else of any. A SETLKW waits in a thread of its own. */
+static int is_busy(const struct conn *c)
+{
+	for (struct request *r = requests; r; r = r->next)
+		if ((!c || r->conn == c) && r->opcode != FUSE_SETLKW && r->opcode != FUSE_RELEASE && r->opcode != FUSE_RELEASEDIR)
+			return 1;
+	return 0;
+}
+
+/* -- the queue ---------------------------------------------------------------------------------------------------------------- */
+
+static unsigned char *append(struct conn *c, const void *data, size_t n)
+{
+	if (n > queue.size - queue.to)
+		abort(); /* the device is not read while half a window is queued */
+	if (!queue.to)
+		due_at = now_ms() + LINGER_MS;
+	sender = c, last_write = NULL, queue.to += n;
+	return memcpy(queue.data + queue.to - n, data, n);
+}
+
+static void append_header(struct conn *c, uint32_t opcode, uint64_t unique)
+{
+	append(c, &(struct fuse_in_header){.len = sizeof(struct fuse_in_header), .opcode = opcode, .unique = unique}, sizeof(struct fuse_in_header));
+}
+
+static void add_flag(unsigned char *message, uint16_t flag)
+{
+	uint16_t flags;
+	unsigned char *at = message + sizeof(struct fuse_in_header) - sizeof flags;
+	memcpy(&flags, at, sizeof flags);
+	flags |= flag;
+	memcpy(at, &flags, sizeof flags);
+}
+
+/* Send the queue now, and have home confirm all promises. */
+static void flush(void)
+{
+	if (promised > synced)
+		append_header(sender, SYNC, SYNC_NUMBER | (synced = promised));
+	if (queue.to)
+		is_due = sender->again = 1;
+}
+
+/* Let the mount's other connections read requests again, if nothing is queued or unconfirmed. */
+static void release_sender(void)
+{
+	if (!sender || queue.to || promised > confirmed)
+		return;
+	for (struct conn *c = all; c; c = c->next)
+		if (c != sender && is_ours(c) && c->plain_in)
+			c->again = 1;
+	sender = NULL;
+}
+
+static void confirm(uint64_t count)
+{
+	if (count <= confirmed || count > promised)
+		return;
+	confirmed = count;
+	if (synced < count)
+		synced = count;
+	for (struct conn *c = all; c; c = c->next)
+		if (c->ticket && c->ticket <= confirmed)
+			c->ticket = 0, c->again = 1;
+	release_sender();
+}
+
+/* -- requests that are answered here ------------------------------------------------------------------------------------------ */
+
+static int reply(struct conn *c, uint64_t unique, void *body, size_t size)
+{
+	struct fuse_out_header out = {sizeof out + size, 0, unique};
+	/* If the device refuses the reply, the request is forwarded, and home's reply meets the same error. */
+	return writev(c->plain, (struct iovec[]){{&out, sizeof out}, {body, size}}, 2) == (ssize_t)out.len;
+}
+
+/* Answer a request that has no result, and queue it. cost: what it adds to the promises; 0 if nothing needs to wait for it. */
+static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned char *message, size_t cost)
+{
+	if (is_busy(NULL) || promised - confirmed + cost > WINDOW || !reply(c, in->unique, NULL, 0))
+		return 0;
+	add_flag(append(c, message, in->len), IS_ANSWERED);
+	promised += cost;
+	return 1;
+}
+
+/* Add the data of a write to the queue's last write, if it continues that. */
+static int coalesce(struct conn *c, const struct fuse_write_in *w, const unsigned char *data)
+{
+	struct {
+		struct fuse_in_header in;
+		struct fuse_write_in w;
+	} last;
+	unsigned char *at = last_write;
+	if (!at)
+		return 0;
+	memcpy(&last, at, sizeof last);
+	if (last.w.fh != w->fh || last.w.offset + last.w.size != w->offset || last.w.flags != w->flags)
+		return 0;
+	append(c, data, w->size);
+	last.in.len += w->size, last.w.size += w->size;
+	last_write = memcpy(at, &last, sizeof last);
+	return 1;
+}
+
+static int defer_write(struct conn *c, const struct fuse_in_header *in, const struct fuse_write_in *w, const unsigned char *message)
+{
+	size_t headers = sizeof *in + sizeof *w;
+	if (w->write_flags & FUSE_WRITE_CACHE || w->flags & (O_DSYNC | O_DIRECT) || w->size > MAX_WRITE || w->offset > MAX_OFFSET)
+		return 0;
+	if (in->len != headers + w->size || is_busy(NULL) || promised - confirmed + w->size + PARTIAL_BLOCKS > WINDOW)
+		return 0;
+	if (!reply(c, in->unique, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
+		return 0;
+	if (!coalesce(c, w, message + headers)) {
+		last_write = append(c, message, in->len);
+		add_flag(last_write, IS_ANSWERED);
+		promised += PARTIAL_BLOCKS;
+	}
+	written = promised += w->size;
+	return 1;
+}
+
+/* Return the valid delegation of a handle, or NULL. */
+static const struct delegation *find(uint64_t node, uint64_t handle)
+{
+	const struct delegation *d = &handles[handle % HANDLES];
+	return d->handle == handle && d->node == node && is_valid(d) ? d : NULL;
+}
+
+/* Answer a request if it is delegated. */
+static int answer(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
+{
+	const struct delegation *d;
+	switch (in->opcode) {
+	case FUSE_WRITE:
+		d = find(in->nodeid, b->handle);
+		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
+	case FUSE_FLUSH:
+		return find(in->nodeid, b->handle) && (has_locks ? defer(c, in, message, in->len) : reply(c, in->unique, NULL, 0));
+	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
+		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, has_locks || d->is_writable ? in->len : 0);
+	case FUSE_SETLK: case FUSE_SETLKW:
+		d = &locks.of;
+		return locks.state == HELD && d->node == in->nodeid && d->handle == b->lock.fh && d->owner == b->lock.owner &&
+		       !(b->lock.lk_flags & FUSE_LK_FLOCK) && defer(c, in, message, in->len);
+	}
+	return 0;
+}
+
+/* -- requests that home answers ----------------------------------------------------------------------------------------------- */
+
+static void expire_locks(void)
+{
+	if (locks.state == HELD && (!is_valid(&locks.of) || now_ms() >= locks.until))
+		locks.state = TO_RETURN;
+}
+
+/* Stop using the delegation of a node's locks. Home ends it when it sees the request that is the reason. */
+static void contest_locks(uint64_t node)
+{
+	if (locks.of.node == node && locks.state == HELD)
+		locks.state = TO_RETURN;
+	else if (locks.of.node == node && locks.state == REQUESTED)
+		locks.state = CONTESTED;
+}
+
+/* Return whether a request makes all delegations invalid. The keeper opens a directory before each dump, and binds files with ioctls. */
+static int revokes_all(const struct fuse_in_header *in, const union body *b)
+{
+	return (!in->uid && (in->opcode == FUSE_OPENDIR || in->opcode == FUSE_IOCTL)) ||
+	       (in->opcode == FUSE_SETATTR && b->attr.valid & (FATTR_UID | FATTR_GID)); /* another quota applies */
+}
+
+/* Return whether to ask for a delegation with this request, and complete the description of what is wanted. */
+static int wants_delegation(struct request *r, const union body *b)
+{
+	switch (r->opcode) {
+	case FUSE_OPEN: case FUSE_OPENDIR: case FUSE_CREATE:
+		r->wanted.is_writable = !!(b->open.flags & O_ACCMODE);
+		return 1;
+	case FUSE_WRITE:
+		r->wanted.is_writable = 1;
+		return !(b->write.write_flags & FUSE_WRITE_CACHE) && !find(r->wanted.node, b->handle);
+	case FUSE_SETLK: case FUSE_SETLKW:
+		for (struct request *other = r->next; other; other = other->next)
+			if (other->wanted.node == r->wanted.node)
+				return 0;
+		if (locks.state != NONE || b->lock.lk_flags & FUSE_LK_FLOCK || b->lock.lk.type == F_UNLCK)
+			return 0;
+		locks.state = REQUESTED, locks.of = r->wanted, locks.of.owner = b->lock.owner, locks.unique = r->unique;
+		return 1;
+	}
+	return 0;
+}
+
+/* Return whether home executes a request without waiting for a disk or another guest, so that its reply can replace that of a SYNC. */
+static int is_quick(const struct fuse_in_header *in, const union body *b)
+{
+	switch (in->opcode) {
+	case FUSE_LOOKUP: case FUSE_GETATTR: case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_MKDIR: case FUSE_RENAME: case FUSE_LINK:
+	case FUSE_OPENDIR: case FUSE_READDIR: case FUSE_READDIRPLUS: case FUSE_FORGET: case FUSE_BATCH_FORGET:
+		return 1;
+	case FUSE_SETATTR:
+		return !(b->attr.valid & FATTR_SIZE);
+	}
+	return 0;
+}
+
+static void record(struct conn *c, const struct fuse_in_header *in, const union body *b, unsigned char *message)
+{
+	struct request *r = malloc(sizeof *r);
+	if (!r)
+		abort(); /* without the record, a promise could be queued behind the request */
+	*r = (struct request){requests, c, in->unique, promised, in->opcode,
+			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0}};
+	requests = r;
+	if (in->uid && wants_delegation(r, b))
+		add_flag(message, WANTS_DELEGATION);
+}
+
+size_t behind_request(struct conn *c, unsigned char *message, size_t n)
+{
+	struct fuse_in_header in;
+	union body b = {0};
+	if (!is_ours(c) || n < sizeof in)
+		return cache_request(c, message, n);
+	memcpy(&in, message, sizeof in);
+	memcpy(&b, message + sizeof in, n - sizeof in < sizeof b ? n - sizeof in : sizeof b);
+	int is_lock = in.opcode == FUSE_SETLK || in.opcode == FUSE_SETLKW;
+	has_locks |= is_lock;
+	expire_locks();
+	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
+		contest_locks(in.nodeid);
+	if (answer(c, &in, &b, message)) {
+		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
+			flush();
+		return 0;
+	}
+	if (is_lock)
+		contest_locks(in.nodeid);
+	epoch += revokes_all(&in, &b);
+	if (!(n = cache_request(c, message, n)))
+		return 0;
+	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
+	if (!is_forget && in.opcode != FUSE_INTERRUPT)
+		record(c, &in, &b, message + n - in.len);
+	if (!is_quick(&in, &b) || has_pins)
+		flush();
+	if (!queue.to)
+		return n;
+	append(c, message, n);
+	if (!is_forget)
+		is_due = 1;
+	else if (queue.to >= WINDOW / 2)
+		flush();
+	return 0;
+}
+
+static void accept_delegation(struct request *r, const unsigned char *body, size_t size)
+{
+	struct delegation d = r->wanted;
+	if (r->opcode == FUSE_CREATE && size >= sizeof(struct fuse_entry_out) + sizeof d.handle) {
+		memcpy(&d.node, body, sizeof d.node);
+		memcpy(&d.handle, body + sizeof(struct fuse_entry_out), sizeof d.handle);
+		d.generation = cache_invalidations(mount, d.node); /* a recall may be missed, but the barrier alone keeps writes in order */
+	} else if ((r->opcode == FUSE_OPEN || r->opcode == FUSE_OPENDIR) && size >= sizeof d.handle) {
+		memcpy(&d.handle, body, sizeof d.handle);
+	} else if (r->opcode != FUSE_WRITE) {
+		return;
+	}
+	handles[d.handle % HANDLES] = d;
+}
+
+size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
+{
+	struct fuse_out_header out;
+	if (!is_ours(c))
+		return cache_reply(c, message, n);
+	memcpy(&out, message, sizeof out);
+	int is_delegated = out.unique & DELEGATED && !out.error;
+	epoch += !!(out.unique & DROP_ALL);
+	out.unique &= ~DELEGATED;
+	memcpy(message, &out, sizeof out);
+	uint64_t unique = out.unique & ~(CACHEABLE | DROP_ALL);
+	if (unique & SYNC_NUMBER) {
+		confirm(unique & ~SYNC_NUMBER);
+		return 0;
+	}
+	struct request **at = &requests, *r;
+	while ((r = *at) && r->unique != unique)
+		at = &r->next;
+	if (r) {
+		*at = r->next;
+		confirm(r->confirms);
+		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
+		if ((locks.state == REQUESTED || locks.state == CONTESTED) && unique == locks.unique) {
+			locks.state = !is_delegated ? NONE : locks.state == REQUESTED ? HELD : TO_RETURN;
+			locks.until = now_ms() + LOCKS_MS;
+		} else if (is_delegated) {
+			accept_delegation(r, message + sizeof out, n - sizeof out);
+		}
+		free(r);
+	}
+	return cache_reply(c, message, n);
+}
+
+/* -- the relay's loop --------------------------------------------------------------------------------------------------------- */
+
+int behind_excludes(const struct conn *c)
+{
+	return sender && sender != c && is_ours(c);
+}
+
+static int may_return_locks(const struct conn *c)
+{
+	return locks.state == TO_RETURN && !is_due && !is_busy(c);
+}
+
+int behind_timeout(const struct conn *c)
+{
+	if (!is_ours(c) || behind_excludes(c))
+		return -1;
+	expire_locks();
+	if (is_due || may_return_locks(c))
+		return 0;
+	if (!queue.to && locks.state != HELD)
+		return -1;
+	long left = (queue.to ? due_at : locks.until) - now_ms();
+	return left > 0 ? left : 0;
+}
+
+size_t behind_overdue(struct conn *c, unsigned char *to, size_t room)
+{
+	if (behind_timeout(c))
+		return 0;
+	if (may_return_locks(c)) {
+		append_header(c, RETURN_LOCKS, locks.unique);
+		locks.state = NONE;
+	}
+	if (!is_due)
+		flush();
+	size_t n = queue.to - queue.from < room ? queue.to - queue.from : room;
+	memcpy(to, queue.data + queue.from, n);
+	last_write = NULL;
+	if ((queue.from += n) == queue.to)
+		queue.from = queue.to = is_due = 0;
+	release_sender();
+	return n;
+}
+
+void behind_output(struct conn *c)
+{
+	if (!sender || is_ours(c))
+		return;
+	if (promised > confirmed)
+		c->ticket = promised;
+	flush();
+}
+
+void behind_start(struct conn *c)
+{
+	if (!queue.data && c && c->cache && resize_buffer(&queue, QUEUE_SIZE))
+		mount = c->cache, epoch = 1; /* no entry of handles is valid */
+}
+
+void behind_stop(struct conn *c)
+{
+	if (!is_ours(c))
+		return;
+	for (struct conn *other = all; other; other = other->next)
+		other->dead |= written > confirmed || is_ours(other);
+	if (written <= confirmed) /* the end of the mount closes all files and releases all locks */
+		confirm(promised);
+	mount = NULL, sender = NULL;
+}
