@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import socket
@@ -12,7 +13,7 @@ from typing import Any, TypeVar
 from mig import timeouts, wire
 from mig.criu.opened_paths import opened, sockets
 from mig.kernel import clocks
-from mig.messages.home import AskClocks, AskRefused, Clocks, Hello, Refused
+from mig.messages.home import AskClocks, AskRefused, Clocks, Exit, Hello, Lost, Refused
 from mig.messages.message import Message
 from mig.messages.migration import HomesPart
 from mig.model import NodeInfo
@@ -46,12 +47,20 @@ class AgentLink:
         """Seconds by which this node's wall clock is ahead of home's, after :meth:`compare_clocks`; 0 if they agree."""
 
     async def tell(self, m: Message) -> None:
-        """Send one message to the agent. A send error is only logged, because the reading task detects a lost agent."""
+        """Send one message to the agent. A send error is only logged, because the reading task detects a lost agent.
+
+        The relay holds a message until home has the guest's earlier writes, and drops it if the mount ends first. The keeper ends the
+        mount after its last message, so for that one this waits.
+        """
         try:
             async with self._lock:
                 await wire.asend(self.sock, **m.to_map())
         except OSError as e:
             log.warning("cannot send %s to the home agent: %s", m.op, e)
+            return
+        if isinstance(m, (Exit, Lost)):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(links.written(), None if isinstance(m, Exit) else timeouts.NOTICED())
 
     async def ask(self, question: Message, answer: type[M]) -> M:
         """Send a request and wait for its reply. Another task must be running :meth:`receive`."""

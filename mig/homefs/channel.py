@@ -20,6 +20,8 @@ from mig.kernel import libc
 
 log = logging.getLogger(__name__)
 
+_CLOSES = (p.FLUSH, p.RELEASE, p.RELEASEDIR)
+
 
 class Rights(Protocol):
     """The guest's identity, and the access that it has to files because it already holds them."""
@@ -142,13 +144,17 @@ class Channel:
             if op in (p.SETLK, p.SETLKW):
                 credentials.become(0, 0)
                 self._operations.locks.set_delegated(r.node, r.body)
-            elif op in (p.WRITE, p.FLUSH, p.RELEASE, p.RELEASEDIR):
-                if op in AS_GUEST:
-                    self._become_guest(r.uid, gid, credentials)
+            elif op == p.WRITE:
+                self._become_guest(r.uid, gid, credentials)
+                self._operations.table[op](r)
+            elif op in _CLOSES:
                 self._operations.table[op](r)
             else:
                 raise OSError(errno.EPROTO, f"request {op} is never delegated")
         except Exception as e:
+            if op in _CLOSES:  # no data is lost, and the kernel ignores the result of a RELEASE anyway
+                log.exception("request %d failed", op)
+                return
             self._home.abort(r.node, e)
             raise EOFError("a request that the host had acknowledged has failed") from e
         if r.unique & p.DROP_ALL:

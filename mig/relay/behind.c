@@ -17,6 +17,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/uio.h>
+#include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
 enum { SYNC = 4097, RETURN_LOCKS = 4098 };
@@ -70,6 +71,10 @@ static uint64_t written;                     /* the value of promised after the 
 static struct conn *sender;                  /* the connection of the queue and of all unconfirmed requests; NULL: there are none */
 static struct buffer queue;
 static unsigned char *last_write;            /* the last message in the queue, if another write may be appended to it */
+static struct {
+	int fd;
+	uint64_t count;
+} waiter = {-1, 0};                          /* see behind_notify */
 static int is_due;
 static long due_at;
 
@@ -138,6 +143,13 @@ static void release_sender(void)
 	sender = NULL;
 }
 
+static void wake_waiter(void)
+{
+	if (waiter.fd >= 0)
+		close(waiter.fd);
+	waiter.fd = -1;
+}
+
 static void confirm(uint64_t count)
 {
 	if (count <= confirmed || count > promised)
@@ -148,6 +160,8 @@ static void confirm(uint64_t count)
 	for (struct conn *c = all; c; c = c->next)
 		if (c->ticket && c->ticket <= confirmed)
 			c->ticket = 0, c->again = 1;
+	if (waiter.count <= confirmed)
+		wake_waiter();
 	release_sender();
 }
 
@@ -444,10 +458,22 @@ void behind_output(struct conn *c)
 	flush();
 }
 
-void behind_start(struct conn *c)
+void behind_notify(int fd)
 {
-	if (!queue.data && c && c->cache && resize_buffer(&queue, QUEUE_SIZE))
-		mount = c->cache, epoch = 1; /* no entry of handles is valid */
+	if (!mount || written <= confirmed) {
+		close(fd);
+		return;
+	}
+	wake_waiter(); /* the owner has given up on that one */
+	waiter.fd = fd, waiter.count = promised;
+	flush();
+}
+
+void behind_start(void)
+{
+	for (struct conn *c = all; c && !queue.data; c = c->next)
+		if (c->cache && !c->dead && resize_buffer(&queue, QUEUE_SIZE))
+			mount = c->cache, epoch = 1; /* no entry of handles is valid */
 }
 
 void behind_stop(struct conn *c)
@@ -458,5 +484,6 @@ void behind_stop(struct conn *c)
 		other->dead |= written > confirmed || is_ours(other);
 	if (written <= confirmed) /* the end of the mount closes all files and releases all locks */
 		confirm(promised);
+	wake_waiter();
 	mount = NULL, sender = NULL;
 }

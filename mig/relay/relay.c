@@ -17,7 +17,8 @@
  *   'B'       The descriptor is a socket to the file server. Data for accepted connections passes its barrier from now on (barrier.c).
  *   'H'       The next data on the connection with that number passes the barrier. Other data on that connection does not, from now on.
  *   'W'       Abort the owner's FUSE mount when the owner dies. See watchdog.c for the three descriptors.
- *   'O'       All output of the owner's guest passes this relay, so the mount of the connection with that number may write behind (behind.c).
+ *   'O'       All output of the owner's guest passes this relay, so its mount may write behind (behind.c).
+ *   'E'       Close the descriptor when home has executed the writes that were acknowledged so far.
  *   'X'       Close the connection with that number.
  *   'A'       The connection's server has a new address, which follows the command.
  * After N is closed, the process exits with its last connection, so it outlives an owner that has passed connections on. FUSE and packet
@@ -530,7 +531,7 @@ static int handle_command(void)
 		return 1;
 	}
 	if (order.what == 'O') {
-		behind_start(find_conn(order.number));
+		behind_start();
 		return 1;
 	}
 	if (order.what == 'H') {
@@ -552,6 +553,10 @@ static int handle_command(void)
 	}
 	if (order.what == 'P' || order.what == 'R') {
 		pause_packets(find_conn(order.number), order.what == 'P', fds[0]);
+		return 1;
+	}
+	if (order.what == 'E') {
+		behind_notify(fds[0]);
 		return 1;
 	}
 	if (order.what == 'B') {

@@ -84,7 +84,8 @@ void barrier_hold(struct conn *c);  /* hold the connection if a change at home m
 int barrier_timeout(void);          /* release an overdue ticket; returns the milliseconds until the next call, or -1 */
 
 /* behind.c */
-void behind_start(struct conn *c);         /* enable write-behind for the mount of this FUSE connection; at most once */
+void behind_start(void);                   /* enable write-behind for the owner's mount; at most once */
+void behind_notify(int fd);                /* close fd when all writes so far are confirmed */
 void behind_stop(struct conn *c);          /* the connection is dead */
 int behind_excludes(const struct conn *c); /* whether the connection must leave the mount's requests to another */
 size_t behind_request(struct conn *c, unsigned char *message, size_t n); /* as cache_request, which it calls; 0: answered or queued */

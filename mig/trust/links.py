@@ -39,7 +39,7 @@ HEADER = 1 + _DIGEST + _TEXT
 _CLIENT, _LASTING, _SERVER, _FUSE, _END, _ADDRESS = b"C", b"L", b"S", b"F", b"X", b"A"
 _TUN, _QUEUE, _PAUSE, _RESUME = b"T", b"N", b"P", b"R"
 _BARRIER, _HOLD, _FILE_SERVER, _WATCHDOG = b"B", b"H", b"D", b"W"
-_WRITE_BEHIND = b"O"
+_WRITE_BEHIND, _WRITTEN = b"O", b"E"
 _PROVED, _RESUMED, _SILENT, _HUNG_UP = 1, 2, 3, 4
 _ORDER = struct.Struct("=Qc7x")
 """A command to the relay: the connection's number (the inode of our end), and the operation."""
@@ -255,10 +255,21 @@ def abort_on_death(abort: int) -> None:
         socket.send_fds(_running().control, [_ORDER.pack(0, _WATCHDOG)], [owner, stat, abort])
 
 
-def start_write_behind(number: int) -> None:
-    """Enable write-behind (``behind.c``) for the mount of the connection ``number``. All that its users emit must pass our relay."""
+def start_write_behind() -> None:
+    """Enable write-behind (``behind.c``) for our relay's mount, before its first lock. All output of its users must pass that relay."""
     with _lock:
-        _running().control.send(_ORDER.pack(number, _WRITE_BEHIND))
+        _running().control.send(_ORDER.pack(0, _WRITE_BEHIND))
+
+
+async def written() -> None:
+    """Wait until home has executed the writes that our relay has acknowledged, or until the mount or the relay has ended."""
+    ours, theirs = socket.socketpair()
+    with ours:
+        with _lock, theirs, contextlib.suppress(ConnectionError):
+            if _relay is not None:
+                socket.send_fds(_relay.control, [_ORDER.pack(0, _WRITTEN)], [theirs.fileno()])  # atomic: a packet
+        ours.setblocking(False)
+        await asyncio.get_running_loop().sock_recv(ours, 1)
 
 
 def _carry(ours: socket.socket, order: bytes, fds: list[int]) -> int:

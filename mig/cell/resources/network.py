@@ -41,6 +41,8 @@ class CellNetwork:
         self._ports: CellPorts | None = None
         self._joined = False
         self._joining = asyncio.Lock()
+        if self.is_homes:  # packets on the host's own network would bypass the output barrier
+            links.start_write_behind()
 
     @property
     def is_homes(self) -> bool:

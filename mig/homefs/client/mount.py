@@ -151,11 +151,6 @@ class FuseMount:
         if self._held not in readable(self.down, self._held):
             self.release()
 
-    def start_write_behind(self) -> None:
-        """Let the relay answer delegated requests.  Call this only if all output of the mount's users passes that relay."""
-        if self._carried:
-            links.start_write_behind(self._carried[0])
-
     def hold(self) -> None:
         """Make accesses block until :meth:`abort`, instead of failing, if the mount goes down.
 

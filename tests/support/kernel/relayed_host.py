@@ -50,7 +50,7 @@ class RelayedHost(Host):
         self.root = tempfile.mkdtemp(prefix="mig-homefs-host-")
         code = home.trust + HOST.replace("mount_id=mount_id", _DIAL)
         if home.writes_behind:
-            code = code.replace("print(", "m.start_write_behind(); print(")
+            code = code.replace("print(", "mount.links.start_write_behind(); print(")
         args = [sys.executable, "-c", code, str(home.port), home.token.hex(), os.urandom(16).hex(), self.root, ""]
         self.proc = subprocess.Popen(args, cwd=REPO, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self.proc.stdout is not None
