@@ -7,6 +7,7 @@ import contextlib
 import logging
 import random
 import time
+from dataclasses import replace
 
 from mig.config import Config
 from mig.economy import manager, usher, words
@@ -28,6 +29,11 @@ from omdiscd.moves.reservations import reservation
 from omdiscd.moves.targets import Targets
 
 log = logging.getLogger(__name__)
+
+_QUICK_ROUNDS = 3
+"""Rounds in each ``balance_s`` for the children of guests: a guest's new steps all start here, whichever node has become idle."""
+_QUERIED = 4
+"""The number of nodes whose live load is queried in such a round."""
 
 
 class Balancer:
@@ -55,15 +61,25 @@ class Balancer:
         """Balance until cancelled."""
         while True:
             # jitter keeps nodes that started together from deciding at the same time
-            await asyncio.sleep(self.config.balance_s * self._rng.uniform(0.8, 1.2))
+            period = self.config.balance_s * self._rng.uniform(0.8, 1.2)
+            if self._is_enabled and any(k.state and k.state.home != self.sampler.info.name for k in self.guests.keepers()):
+                for _ in range(_QUICK_ROUNDS):
+                    await asyncio.sleep(period / _QUICK_ROUNDS)
+                    await self.spread_parts()
+            else:
+                await asyncio.sleep(period)
             self.jobs.sweep()
             self.candidates.forget()
             if self.config.age_shares and ((wanted := self.shares.wanted()) or self.shares.used):
                 await asyncio.to_thread(self.shares.apply, wanted)
-            if self.config.auto != "none" and not self.switches.quiet:
+            if self._is_enabled:
                 await self.balance()
             else:
                 self.gaps.forget()
+
+    @property
+    def _is_enabled(self) -> bool:
+        return self.config.auto != "none" and not self.switches.quiet
 
     def situation(self) -> Situation:
         """Return the policy's input: this node, the other nodes and the candidates, as known now."""
@@ -82,11 +98,24 @@ class Balancer:
 
     async def balance(self) -> None:
         """Run one balancing round: start the worthwhile moves, up to the limit on concurrent transfers."""
-        situation = self.situation()  # even if nothing may move: this tracks how long each load gap has lasted
+        await self._decide(self.situation())  # even if nothing may move: this tracks how long each load gap has lasted
+
+    async def spread_parts(self) -> None:
+        """Run a round for the children of guests alone, on live loads: a node's advertised load takes seconds to fall when a step ends."""
+        if not (self._is_enabled and self.policy.priced and self.candidates.have_children_changed()):
+            return
+        is_crowded = self.sampler.loads.local - self.mover.leaving()[0] > self.sampler.info.cpus
+        if is_crowded and self._active() < self.config.transfers and (parts := self.candidates.parts()):
+            nodes = sorted(self.targets.open(), key=lambda n: n.load)[:_QUERIED]
+            live = await asyncio.gather(*(self.targets.ask(n, "") for n in nodes))
+            await self._decide(replace(self.situation(), others=[view for view in live if view is not None], candidates=parts))
+
+    async def _decide(self, situation: Situation) -> None:
         most = min(manager.MOVES, self.config.transfers - self._active())
         if most <= 0 or not situation.candidates:
             return
         nodes = {n.id: n for n in self.targets.open()}
+        situation = replace(situation, others=[view for view in situation.others if view.id in nodes])
         decision = Dialogue(manager.moves(self.policy, situation, most=most))
         while (step := decision.step) is not None:
             if isinstance(step, Ask):
@@ -117,6 +146,7 @@ class Balancer:
         self.events.add("balance", **event, **words.figures(x.verdict))
         p = self.sampler.table.processes.get(c.pid)
         start = p.start if p else 0
+        self.candidates.leaving(c.pid)
         try:
             await self.mover.move(self.mover.subject(c.pid, parts=True), to, reason=why, auto=True)
             self.candidates.moved(c.pid, start)

@@ -14,7 +14,7 @@ from mig.inspect.facts import gather
 from mig.kernel import procfs
 from mig.records import record
 from omdiscd.balance.forecasts import Forecasts
-from omdiscd.balance.subtrees import busy_subtrees
+from omdiscd.balance.subtrees import busy_subtrees, step_length
 from omdiscd.balance.switches import Switches
 from omdiscd.guests.registry import Guests, Link
 from omdiscd.load.procscan import TICK, Process
@@ -32,6 +32,10 @@ _SETTLED = 5.0
 """Seconds after a guest's arrival during which its helpers' CPU time is attributed to the move, not to I/O."""
 _AFTER_SPLIT_S = 30.0
 """Seconds after a split in which the guest does not move as a whole: the split's work looks like I/O, and at home it cannot split."""
+_SPLITTABLE = ("running", "moving")
+"""A guest counts as moving during a split too, and the agent of its next part can start meanwhile."""
+_CHANGED_S = 2.5
+"""Seconds, after ``min_age_s``, in which the load samples of all nodes show that a guest's child has started or exited."""
 _PROBE_S = 180.0
 """Seconds at home after which a process's I/O forecast is ignored, so that a trial on a host measures the real cost."""
 
@@ -54,6 +58,8 @@ class Candidates:
         self._inspected_at: dict[int, float] = {}
         self._forecasts = Forecasts(sampler.table)
         self._split_at: dict[int, float] = {}
+        self._children: set[int] = set()
+        self._changed_at = 0.0
         self._cooldowns: dict[tuple[int, int], Cooldown] = {}
 
     def forget(self) -> None:
@@ -64,6 +70,10 @@ class Candidates:
         self._split_at = {p: t for p, t in self._split_at.items() if now - t < _AFTER_SPLIT_S}
         self._inspected_at = {p: t for p, t in self._inspected_at.items() if p in alive and now - t < _CACHE_S}
         self.reasons = {p: r for p, r in self.reasons.items() if p in self._inspected_at}
+
+    def leaving(self, pid: int) -> None:
+        """Record that a move of ``pid`` begins."""
+        self._forecasts.ignore_exit(pid)
 
     def moved(self, pid: int, start: int) -> None:
         """Start the cooldown of a process that has just been moved."""
@@ -100,6 +110,18 @@ class Candidates:
                 out[root.pid] = c
         return list(out.values())
 
+    def have_children_changed(self) -> bool:
+        """Return whether a child of another node's guest has recently started or exited here. A part's exit ends its reverse deputy."""
+        states = (k.state for k in self.guests.keepers() if k.state and k.state.home != self.sampler.info.name)
+        children = {p for s in states if s.host_pid for p in self.sampler.table.below(s.host_pid)}
+        if children != self._children:
+            self._children, self._changed_at = children, time.monotonic()
+        return bool(children) and time.monotonic() - self._changed_at < self.config.min_age_s + _CHANGED_S
+
+    def parts(self) -> list[Candidate]:
+        """Return the busy subtrees that may be split off the guests here."""
+        return [c for found in self._parts(self._guests_inside()).values() for c in found]
+
     def _parts(self, inside: dict[int, int]) -> dict[int, list[Candidate]]:
         """Return the busy subtrees that may be split off each guest of another node, by the local PID of its root."""
         processes, children = self.sampler.table.processes, dict[int, list[int]]()
@@ -108,19 +130,37 @@ class Candidates:
         found = {}
         for root in set(inside.values()) & processes.keys() if not self.switches.stay else ():
             k = self.guests.keeper(root)
-            if k is None or k.state is None or k.state.home == self.sampler.info.name or k.state.locked or k.state.state != "running":
+            if k is None or k.state is None or k.state.home == self.sampler.info.name or k.state.locked or k.state.state not in _SPLITTABLE:
+                continue
+            if k.state.state == "moving" and not any(inside.get(p) == root != p for p in self.mover.active):
                 continue
             tops = [processes[p] for p in busy_subtrees(root, children, lambda p: processes[p].runnable, CPU_BOUND)]
             # those that came with the guest share its rest after a move, or the hold of the user who has placed it
-            youngest = time.time() - k.state.since if self._guest_excluded(processes[root]) else math.inf
-            movable = [p for p in tops if self.config.min_age_s <= age(p) < youngest and p.comm not in self.config.never]
-            movable = [p for p in movable if p.pid not in self.reasons and not self._is_resting(p) and p.pid not in self.mover.active]
-            found[root] = [self._part(p, k.state.home) for p in movable]
+            since = k.state.since
+            youngest = time.time() - since if time.time() < max(since + self.config.rest_s, k.state.hold_until) else math.inf
+            by_name: dict[str, list[Process]] = {}
+            for p in tops:
+                busiest = max((processes[q] for q in (p.pid, *self.sampler.table.below(p.pid))), key=lambda q: q.runnable)
+                by_name.setdefault(busiest.comm, []).append(p)
+            steps = [step for name, alike in by_name.items() for step in self._steps(name, alike, k.state.home)]
+            found[root] = [c for c in steps if age(processes[c.pid]) < youngest and self._may_split(processes[c.pid])]
         return found
 
-    def _part(self, p: Process, home: str) -> Candidate:
-        c = self.mover.candidate(p.pid, p.comm, only=self._only(p.pid, None))
-        return replace(c, home=home, dirty=self.mover.targets.measured.dirty)
+    def _may_split(self, p: Process) -> bool:
+        return not (p.comm in self.config.never or p.pid in self.reasons or self._is_resting(p) or p.pid in self.mover.active)
+
+    def _steps(self, name: str, tops: list[Process], home: str) -> list[Candidate]:
+        """Return candidates for those subtrees of a guest that are old enough, of the ones whose busiest process is called ``name``."""
+        dirty, least = self.mover.targets.measured.dirty, self.config.min_age_s
+        steps = [replace(self.mover.candidate(p.pid, p.comm, only=self._only(p.pid, None)), home=home, dirty=dirty) for p in tops]
+        lifetimes = self._forecasts.lifetimes(name)
+        length, found = step_length([c.cpu_s for c in steps], lifetimes), []
+        for p, c in zip(tops, steps, strict=True):
+            if length is not None:  # the policy expects a process to need as much again as its ``cpu_s``
+                c = replace(c, cpu_s=length - c.cpu_s, remaining_s=length - c.cpu_s if lifetimes and length > c.cpu_s else None)
+            if age(p) >= least or (length is not None and c.cpu_s >= least):
+                found.append(c)
+        return found
 
     def _is_resting(self, p: Process) -> bool:
         return (rest := self._cooldowns.get((p.pid, p.start))) is not None and time.monotonic() < rest.until

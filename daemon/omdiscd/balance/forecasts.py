@@ -31,22 +31,32 @@ class Forecasts:
         self._table = table
         self._busy: dict[tuple[int, int], Process] = {}
         self._exited: deque[tuple[float, str, float]] = deque(maxlen=_HISTORY)  # monotonic time, name, CPU seconds
+        self._moved: set[tuple[int, int]] = set()
         self._drags: dict[tuple[int, int], tuple[Usage, float]] = {}
 
     def update(self) -> None:
         """Record the lifetimes of the busy processes that have exited since the last call, and drop old records."""
         now, alive = time.monotonic(), {(p.pid, p.start): p for p in self._table.processes.values()}
-        self._exited.extend((now, p.comm, p.cpu_s) for key, p in self._busy.items() if key not in alive)
+        self._exited.extend((now, p.comm, p.cpu_s) for key, p in self._busy.items() if key not in alive and key not in self._moved)
+        self._moved &= alive.keys()
         while self._exited and now - self._exited[0][0] > _HISTORY_S:
             self._exited.popleft()
         self._busy = {key: p for key, p in alive.items() if p.runnable >= _BUSY}
         self._drags = {key: known for key, known in self._drags.items() if key in alive}
 
+    def ignore_exit(self, pid: int) -> None:
+        """Record no lifetimes for ``pid`` and its descendants, which are about to leave this node."""
+        self._moved |= {(p.pid, p.start) for q in (pid, *self._table.below(pid)) if (p := self._table.processes.get(q))}
+
+    def lifetimes(self, comm: str) -> list[float]:
+        """Return the CPU seconds of the busy processes with this name that have exited recently."""
+        return [cpu_s for _, name, cpu_s in self._exited if name == comm]
+
     def remaining(self, p: Process) -> float | None:
         """Return the CPU seconds that ``p`` needs still if it is like the recent processes of its name; None if that is unknown."""
         if self._table.below(p.pid):
             return None
-        return forecast.remaining(p.cpu_s, [cpu_s for _, comm, cpu_s in self._exited if comm == p.comm])
+        return forecast.remaining(p.cpu_s, self.lifetimes(p.comm))
 
     def is_worker(self, p: Process) -> bool:
         """Return whether ``p`` appears to be a pool's worker: it has semaphores, and no descendants to share them with."""

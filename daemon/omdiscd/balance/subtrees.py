@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 
 
@@ -27,3 +28,15 @@ def busy_subtrees(root: int, children: Mapping[int, Sequence[int]], load: Callab
         elif lines[pid] and pid != root:
             found.append(pid)
     return found
+
+
+def step_length(used: Sequence[float], lifetimes: Sequence[float]) -> float | None:
+    """Return the CPU seconds that each of a guest's workers of one name needs in all, or None if they do not appear to be alike.
+
+    ``used`` has the CPU seconds of the running ones, and ``lifetimes`` those of recently exited processes with that name. Among workers
+    that are alike the youngest has the most work left, whereas of unrelated processes the oldest has.
+    """
+    oldest = max(used)
+    if not lifetimes:
+        return 2 * oldest
+    return max(oldest, statistics.fmean(lifetimes)) if 2 * min(lifetimes) >= max(oldest, *lifetimes) else None
