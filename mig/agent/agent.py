@@ -34,6 +34,7 @@ from mig.agent.resources.resources import Resources
 from mig.agent.resources.services import Services
 from mig.agent.signals import SignalForwarder, is_for_group
 from mig.agent.split.parts import Parts
+from mig.agent.split.relatives import Relatives
 from mig.agent.stall_reason import Cause
 from mig.agent.termination import idle_exit
 from mig.agent.termination.exit_report import ExitReport
@@ -82,17 +83,18 @@ class Agent:
             self._notify,
         )  # fmt: skip
         self.resources = Resources(g, self.keepers, self.externals, self.conflicts, self.network.network)
-        self.requests: RequestBuilder = RequestBuilder(g, self.keepers.listener, self.resources)
+        self.relatives = Relatives(g, self.keepers, self.children.pids)
+        self.requests: RequestBuilder = RequestBuilder(g, self.keepers.listener, self.resources, self.relatives.groups)
         self.exit_report = ExitReport(g)
         self.checkpoints: Checkpoints = Checkpoints(g, self.keepers, self.resources, self.requests)
         self.moves: MoveCoordinator = MoveCoordinator(
-            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints.files, self.children
+            g, self.keepers, self.deputy, self.resources, self.network, self.requests, self.checkpoints.files, self.children, self.relatives
         )
         self.supervisor: Supervisor = Supervisor(
             g, self.keepers, self.deputy, self.resources, self.requests, self.checkpoints, self.signals, self.exit_report, self.children
         )
         self.terminator = Terminator(g, self.keepers, self.deputy, self.resources, self.supervisor, self.exit_report, self.children)
-        self.parts = Parts(g, self.keepers, self.resources, self.requests, self.children)
+        self.parts = Parts(g, self.keepers, self.resources, self.requests, self.children, self.relatives)
         self._ipc_claims = IpcClaims()
         self.root_exit = RootExit(
             g, self.keepers, self.deputy, self.children, self.resources, self.supervisor, self.exit_report, self.moves.wait_until_served
@@ -233,7 +235,9 @@ class Agent:
         if self.parts.on_message(k, m) or await self.resources.answer(k, m) or await self.children.answer(k, m):
             return
         is_current = k.epoch == g.life.epoch
-        match read(m, *home.NEWS):
+        match read(m, *home.NEWS, split.RelativeSignal):
+            case split.RelativeSignal() as sent:
+                await self.relatives.deliver(sent)
             case home.Ping(sent=sent, guest=clocks):
                 k.note_clock(sent)
                 self.resources.advance_clocks(clocks)

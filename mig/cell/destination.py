@@ -35,6 +35,7 @@ from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.home_locks import HomeLocks
 from mig.cell.restore.lazy_memory import LazyMemory
 from mig.cell.restore.shared_memory import SharedMemory
+from mig.cell.split.relatives import CellRelatives
 from mig.cpu import features
 from mig.cpu.features import Abilities
 from mig.cpu.programs import FeatureTracker, together
@@ -105,6 +106,7 @@ class DestinationKeeper(KeeperBase):
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
         self.held = False
         self.children = ProcessReporter(self.facts, self._tasks)
+        self.relatives = CellRelatives(self.facts, request.relatives or {}, self.tell_agent)
         self._home_cgroups = HomeCgroups(Cgroups())
         self.host_cgroups: HostCgroups | None = None
 
@@ -140,11 +142,12 @@ class DestinationKeeper(KeeperBase):
         alike = self.facts.groups is not None and not self.facts.rights.caps
         checked = not alike or not self.request.home_decides
         namespace = self._namespace
-        with self.children.for_cell() as pids:
+        with self.children.for_cell() as pids, self.relatives.for_cell() as placeholders:
             self._prepared = PreparedCell(
                 self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
-                network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids,
+                network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids, placeholders=placeholders,
             )  # fmt: skip
+        self.relatives.prepare(self.prepared.cell)
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
         if self.home.id != self.node.id:
             self.host_cgroups = HostCgroups(self.prepared.cell, self.request.limits or Limits())
@@ -442,6 +445,7 @@ class DestinationKeeper(KeeperBase):
         self.shared.close()
         self._home_cgroups.sentinel.close()
         self.children.close()
+        self.relatives.close()
         if self._network is not None:
             self._network.close()
         if self._internal is not None:

@@ -22,6 +22,7 @@ from functools import partial
 from mig import faults, logs, paths, process_names, timeouts, wire
 from mig.agent.cgroups import FROZEN
 from mig.cell import agent_link, checkpoint, lease, survivors
+from mig.cell.children.direct_signals import DirectSignals
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
@@ -71,11 +72,14 @@ class Keeper(DestinationKeeper):
         self.holding = False
         self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
         self._survivors: Survivors | None = None
+        self._direct_signals = DirectSignals()
         self.criu_crash = CriuCrash(lambda: self._lease.given, lambda: self.prepared.cell.begin_kill())
 
     async def _receive_guest(self) -> None:
         if self.prepared.files is not None:  # now, when a node that can start no thread may still refuse the guest
             threading.Thread(target=self._watch_files, args=(self.prepared.files, asyncio.get_running_loop()), daemon=True).start()
+        if self.home.id == self.node.id:
+            self._tasks.spawn(asyncio.to_thread(self._direct_signals.start))
         await super()._receive_guest()
 
     # -- the running guest -----------------------------------------------------------------------------------------------------
@@ -100,6 +104,7 @@ class Keeper(DestinationKeeper):
         self.network.begin(self.tell_agent)
         self.children.start(self.guest, self.tell_agent, lambda: self.held or self.holding)
         self._tasks.spawn(lasting(self.children.run, 1.0))
+        self._tasks.spawn(lasting(self.relatives.run, 1.0))
         self._tasks.spawn(self._read_agent())
         self._tasks.spawn(self.semaphores.run())
         self.memory.news()  # what was fetched before it ran
@@ -115,6 +120,7 @@ class Keeper(DestinationKeeper):
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
             self._tasks.spawn(lasting(partial(WatchMonitor().run, self.guest, self.prepared.root, self.prepared.device, self.tell_agent)))
         await self.over.wait()
+        self._direct_signals.close()
         self.services.close()
         self.semaphores.close()
         self.prepared.end()
@@ -138,6 +144,7 @@ class Keeper(DestinationKeeper):
         if self.over.is_set() or self.holding:
             return  # the guest has moved on; only the frozen original has exited
         if status is not None:
+            await self.relatives.flush()
             if not os.WIFSIGNALED(status):  # else its last access may be waiting for the reader of a pipe
                 await self.semaphores.drain()
             await self.proxies.finish()
@@ -191,6 +198,7 @@ class Keeper(DestinationKeeper):
             await self.tell_agent(home.Continued())
         await self.proxies.sync()
         await self.children.flush()
+        await self.relatives.flush()
         await self._send_warnings()
         await self.tell_agent(home.RootExit(status=status))
 
@@ -218,6 +226,7 @@ class Keeper(DestinationKeeper):
     def _prepare_dump(self, order: home.Move | home.Save) -> None:
         """Deliver the signals that are held back. Raises :class:`MoveFailed` if home gave the order before it learnt of the root's exit."""
         self._home_cgroups.sentinel.flush()
+        self._direct_signals.flush()
         if self._survivors is not None:
             self._survivors.flush()
             if HomesPart.from_map(order.request).root_group is None:
@@ -339,10 +348,11 @@ class Keeper(DestinationKeeper):
 
     def _forward(self, pid: int, sig: int, sender: int, deliver: Callable[[], None]) -> None:
         sender = sender if self._moving is None else 0  # the guest may be gone before a signal that is held back is due
-        self._home_cgroups.sentinel.forward(pid, sig, sender, deliver)
+        once = partial(self._direct_signals.forward, partial(self.children.find, pid), sig, sender, deliver)
+        self._home_cgroups.sentinel.forward(pid, sig, sender, once)
 
     async def _handle_agent_message(self, m: wire.Map) -> None:
-        match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, *children.FROM_AGENT, *semaphores.FROM_AGENT):
+        match read(m, *home.FROM_AGENT, split.AskPart, split.CancelSplit, split.Relatives, *children.FROM_AGENT, *semaphores.FROM_AGENT):
             case semaphores.Exchanged() | semaphores.Woken() | semaphores.PipesChanged() as news:
                 self.semaphores.on_message(news)
             case home.Signal(sig=sig, group=group, sender=sender):
@@ -375,6 +385,8 @@ class Keeper(DestinationKeeper):
                 self._tasks.spawn(self._answered(order, self._move(order) if order.part is None else self._split(order)))
             case split.AskPart() as question:
                 self._tasks.spawn(self._splitter.describe(question))
+            case split.Relatives() as relatives:
+                self.relatives.update(relatives)
             case split.CancelSplit():
                 if self._moving is not None:
                     self._moving.cancel("its agent has exited")
@@ -495,6 +507,7 @@ class Keeper(DestinationKeeper):
             self._moving = None
         self.committed = result.outcome is Outcome.ARRIVED
         await self._send_warnings()
+        await self.relatives.flush()
         await source.settled(result.outcome)
         if result.outcome is not Outcome.ARRIVED:
             await source.close()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.cell.namespaces.cell import Cell
-from mig.cell.namespaces.spec import CellSpec
+from mig.cell.namespaces.spec import CellSpec, Placeholders
 from mig.cell.namespaces.start_times import StartTimes, proc_of
 from mig.cell.resources.proxies import Proxies
 from mig.homefs.client import mount, prefetch
@@ -58,11 +58,12 @@ class PreparedCell:
         network: int = -1,
         unit: Path | None = None,
         pids: tuple[PidRange, int] | None = None,
+        placeholders: Placeholders | None = None,
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
         ``files`` are the connections to home's file server (mode ``remote``), and ``used`` is what to prefetch from it
-        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit`` and ``pids``, and
+        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids`` and ``placeholders``, and
         :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
@@ -85,6 +86,7 @@ class PreparedCell:
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
             cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
+            placeholders=placeholders,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

@@ -131,7 +131,7 @@ def _other(scene: Scene, m: Member, f: OpenFile) -> Iterator[str]:
     if f.socket is not None:
         has_peer_inside = f.socket.family == socket.AF_UNIX and _modes(scene.inside, f"socket:[{f.socket.peer}]")
         if not has_peer_inside or f.socket.bound or is_open_outside:
-            yield f"has a socket (descriptor {f.fd}) that does not end among its own processes"
+            yield f"has a socket (descriptor {f.fd}) whose peer is not one of its own processes"
     elif f.rdev == DEV_PTMX and stat.S_ISCHR(f.mode):
         if is_same or _modes(scene.rest, f"/dev/pts/{f.tty_index}"):
             yield f"serves a terminal (descriptor {f.fd}) that the rest of the guest uses"

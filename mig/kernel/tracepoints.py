@@ -1,4 +1,4 @@
-"""Count the hits of kernel tracepoints with perf_event_open(2), to learn of system calls that leave no other trace. Needs root."""
+"""Count or record hits of kernel tracepoints with perf_event_open(2), to learn of calls that leave no other trace. Needs root."""
 
 from __future__ import annotations
 
@@ -6,19 +6,27 @@ import ctypes
 import errno
 import fcntl
 import functools
+import mmap
 import os
+import re
 import struct
 import threading
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from mig.kernel import mounts
 from mig.kernel.libc import oserror
 
 _NR_PERF_EVENT_OPEN = 298
 _PERF_TYPE_TRACEPOINT, _DISABLED, _INHERIT, _REMOVE_ON_EXEC = 2, 1, 2, 1 << 36
+_USE_CLOCKID, _WRITE_BACKWARD = 1 << 25, 1 << 27
+_SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _RECORD_SAMPLE = 2, 4, 1024, 9
 _PERF_FLAG_PID_CGROUP, _PERF_FLAG_FD_CLOEXEC = 4, 8
 _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
-_ATTR = struct.Struct("=IIQ24xQ16x")  # type, size, config, flags
+_ATTR = struct.Struct("=IIQQQ8xQ44xi")  # type, size, config, sample_period, sample_type, flags, clockid
+_SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
+_DATA_HEAD, _RING_BYTES = 1024, 8 * mmap.PAGESIZE
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -33,27 +41,8 @@ class Counter:
     def __init__(
         self, event: str, condition: str, *, threads: Iterable[int] | None = None, cgroup: str = "", until_exec: bool = False
     ) -> None:
-        self._fds: list[int] = []
-        options = _DISABLED | _INHERIT * (threads is not None) | _REMOVE_ON_EXEC * until_exec
-        attr = _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, int(_describe(event, "id")), options)
-        group = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
-        flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
-        cpus = range(os.sysconf("SC_NPROCESSORS_CONF"))
-        try:
-            for target, cpu in [(group, cpu) for cpu in cpus] if threads is None else [(tid, -1) for tid in threads]:
-                fd = int(_libc.syscall(_NR_PERF_EVENT_OPEN, attr, target, cpu, -1, ctypes.c_ulong(flags)))
-                if fd >= 0:
-                    self._fds.append(fd)
-                    fcntl.ioctl(fd, _IOC_SET_FILTER, ctypes.create_string_buffer(condition.encode(), 4096))
-                    fcntl.ioctl(fd, _IOC_ENABLE, 0)
-                elif ctypes.get_errno() not in (errno.ENODEV, errno.ESRCH):  # an offline CPU, or a thread that has exited
-                    oserror("perf_event_open", event)
-        except OSError:
-            self.close()
-            raise
-        finally:
-            if group >= 0:
-                os.close(group)
+        attr = _attributes(event, _INHERIT * (threads is not None) | _REMOVE_ON_EXEC * until_exec)
+        self._fds = _open(event, condition, attr, threads, cgroup)
 
     def read(self) -> int:
         """Return the number of hits so far, or 0 after :meth:`close`."""
@@ -62,11 +51,91 @@ class Counter:
     def close(self) -> None:
         """Stop counting. A thread closes the descriptors, because a tracepoint's last user waits for an RCU grace period. Idempotent."""
         fds, self._fds = self._fds, []
-        if fds:
-            try:
-                threading.Thread(target=_close, args=(fds,), name="tracepoint", daemon=True).start()
-            except RuntimeError:  # no thread can be started
-                _close(fds)
+        _close_later(fds)
+
+
+class Sample(NamedTuple):
+    """One hit of a tracepoint: its monotonic time without a namespace's offset, the process that has passed it, and the fields."""
+
+    time_ns: int
+    pid: int
+    values: tuple[int, ...]
+
+
+class Recorder:
+    """The latest hits of the tracepoint ``event`` that match ``condition``, in ``thread`` or else in all processes.
+
+    ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps some hundred hits, and overwrites the oldest. The
+    constructor raises ``OSError`` like that of :class:`Counter`.
+    """
+
+    def __init__(self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None) -> None:
+        layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
+        self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
+        attr = _attributes(event, _USE_CLOCKID | _WRITE_BACKWARD, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW)
+        self._fds = _open(event, condition, attr, None if thread is None else [thread], "")
+        try:  # a buffer that is mapped read-only is overwritten
+            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + _RING_BYTES, prot=mmap.PROT_READ) for fd in self._fds]
+        except OSError:
+            _close_later(self._fds)
+            raise
+
+    def read(self, since_ns: int = 0) -> Iterator[Sample]:
+        """Yield the recorded hits since that time, each CPU's latest first."""
+        for ring in self._rings:
+            head = int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little") % _RING_BYTES
+            data, at = ring[mmap.PAGESIZE + head :] + ring[mmap.PAGESIZE : mmap.PAGESIZE + head], 0
+            while at + _SAMPLE.size <= _RING_BYTES:
+                kind, size, pid, time_ns = _SAMPLE.unpack_from(data, at)
+                if not size or at + size > _RING_BYTES or (kind == _RECORD_SAMPLE and time_ns < since_ns):
+                    break
+                if kind == _RECORD_SAMPLE:
+                    yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
+                at += size
+
+    def close(self) -> None:
+        """Stop recording, as :meth:`Counter.close` does."""
+        while self._rings:
+            self._rings.pop().close()
+        fds, self._fds = self._fds, []
+        _close_later(fds)
+
+
+def _attributes(event: str, flags: int, sample: int = 0) -> bytes:
+    number, clock = int(_describe(event, "id")), time.CLOCK_MONOTONIC if flags & _USE_CLOCKID else 0
+    return _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, number, bool(sample), sample, _DISABLED | flags, clock)
+
+
+def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None, cgroup: str) -> list[int]:
+    """Open and enable one event for each thread, or else for each CPU."""
+    fds: list[int] = []
+    group = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
+    flags = _PERF_FLAG_FD_CLOEXEC | _PERF_FLAG_PID_CGROUP * bool(cgroup)
+    cpus = range(os.sysconf("SC_NPROCESSORS_CONF"))
+    try:
+        for target, cpu in [(group, cpu) for cpu in cpus] if threads is None else [(tid, -1) for tid in threads]:
+            fd = int(_libc.syscall(_NR_PERF_EVENT_OPEN, attr, target, cpu, -1, ctypes.c_ulong(flags)))
+            if fd >= 0:
+                fds.append(fd)
+                fcntl.ioctl(fd, _IOC_SET_FILTER, ctypes.create_string_buffer(condition.encode(), 4096))
+                fcntl.ioctl(fd, _IOC_ENABLE, 0)
+            elif ctypes.get_errno() not in (errno.ENODEV, errno.ESRCH):  # an offline CPU, or a thread that has exited
+                oserror("perf_event_open", event)
+    except OSError:
+        _close_later(fds)
+        raise
+    finally:
+        if group >= 0:
+            os.close(group)
+    return fds
+
+
+def _close_later(fds: list[int]) -> None:
+    if fds:
+        try:
+            threading.Thread(target=_close, args=(fds,), name="tracepoint", daemon=True).start()
+        except RuntimeError:  # no thread can be started
+            _close(fds)
 
 
 def _close(fds: list[int]) -> None:

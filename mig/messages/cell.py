@@ -169,4 +169,32 @@ class Foreground(Message, by="the keeper", answered=(Done, Failed)):
     """True puts the guest in the foreground, False in the background."""
 
 
+# -- a part's placeholders ------------------------------------------------------------------------------------------------------------
+
+
+@record(frozen=True, kw_only=True)
+class Placeholder(Message, op="placeholder", by="the cell"):
+    """The spawner has created the placeholder ``pid`` for process group ``group``, or has started itself."""
+
+    pid: int
+    group: int = 0
+    is_spawner: bool = False
+
+
+@record(frozen=True, kw_only=True)
+class Spawn(Message, op="spawn", by="the keeper"):
+    """Create a placeholder with this PID in this process group, unless the PID is in use."""
+
+    pid: int
+    group: int
+
+
+@record(frozen=True, kw_only=True)
+class Signalled(Message, op="signalled", by="the cell"):
+    """The guest has sent a signal to the placeholder ``pid``."""
+
+    pid: int
+    sig: int
+
+
 NEWS = (Init, Terminal, Worker, Pivoted, Opened, Connected, Barrier, Restored, Exited, Stopped, Continued, Done, Failed)

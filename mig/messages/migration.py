@@ -166,6 +166,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """The guest's CPU seconds as last reported to home. After a restart they include the work that was lost."""
     children: bool | None = None
     """Whether home reserves PID ranges and creates child deputies (:mod:`mig.messages.children`)."""
+    relatives: dict[int, int] | None = None
+    """For a part: the process group of each other process of its job, by PID (:mod:`mig.cell.split.relatives`)."""
 
 
 @record(frozen=True, kw_only=True)

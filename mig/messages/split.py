@@ -60,6 +60,8 @@ class Offer(Message, op="offer part", by="the guest's agent"):
     where: str
     link: int
     """The agent's descriptor of the link to the child's deputy."""
+    relatives: list[int] = field(default_factory=list)
+    """The other processes of the job, as far as the guest's agent knows them."""
 
 
 @record(frozen=True, kw_only=True)
@@ -83,3 +85,24 @@ class Ended(Message, op="part ended", by="the child's agent"):
 
     status: int
     has_survivors: bool = False
+
+
+@record(frozen=True, kw_only=True)
+class Relatives(Message, op="relatives", by="the child's agent"):
+    """To the part's keeper: the other processes of the job that need a placeholder in the cell."""
+
+    groups: dict[int, int]
+    """The process group of each, by its PID."""
+    continued: list[int] = field(default_factory=list)
+    """Those that the part has stopped, and that run again."""
+
+
+@record(frozen=True, kw_only=True)
+class RelativeSignal(Message, op="relative signal", by="the part's keeper"):
+    """The part has sent a signal to another process of its job, or to a process group."""
+
+    sig: int
+    pid: int = 0
+    group: int = 0
+    skip: list[int] = field(default_factory=list)
+    """The members of ``group`` that have a placeholder, and so a message of their own."""

@@ -227,6 +227,10 @@ class Children:
 
     # -- splits ----------------------------------------------------------------------------------------------------------------
 
+    def pids(self) -> list[int]:
+        """Return the children of the latest scan, including reverse deputies."""
+        return list(self._deputies.processes)
+
     def link_of(self, pid: int) -> socket.socket | None:
         """Return the link to the deputy of child ``pid``, if it has one with that PID."""
         return self._deputies.link_of(pid)

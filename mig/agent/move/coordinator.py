@@ -26,6 +26,7 @@ from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.network_link import NetworkLink
 from mig.agent.resources.resources import Resources
 from mig.agent.split.parent import ParentLink
+from mig.agent.split.relatives import Relatives
 from mig.agent.stall_reason import Cause
 from mig.control_socket import Reply
 from mig.criu.log import CriuKilled
@@ -54,13 +55,13 @@ class MoveCoordinator:
 
     def __init__(
         self, guest: HomeGuest, keepers: Keepers, deputy: DeputyHandle, resources: Resources, network: NetworkLink,
-        requests: RequestBuilder, job_files: JobFiles, children: Children,
+        requests: RequestBuilder, job_files: JobFiles, children: Children, relatives: Relatives,
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._network, self._requests, self._job_files, self._children = network, requests, job_files, children
         self.order: MoveOrder | None = None
         """The move in progress, or the last one."""
-        self.parent = ParentLink()
+        self.parent, self._relatives = ParentLink(), relatives
         self._hop: HopWatch | None = None
         self._source: HomeSource | None = None  # of the first move, until it has served all memory
         self._serving: asyncio.Future[None] | None = None
@@ -183,6 +184,7 @@ class MoveCoordinator:
             order.set_source(offer.where)
             g.update(where=offer.where)
             g.set_facts(dataclasses.replace(offer.facts, start=g.who.start))
+            self._relatives.start(offer.relatives)
             await self._resources.open(g.facts, g.node.addr)
             self._keepers.listener.expect(1, order.to.id, order.begin(g.new_move_id()))
             request = self._requests.build(1, wanted.kind, wanted.hold_s)

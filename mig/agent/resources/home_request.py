@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from mig import wire
@@ -20,8 +21,8 @@ log = logging.getLogger(__name__)
 class RequestBuilder:
     """Builds that part for moves, checkpoints and restarts, and holds the two settings that every later cell inherits."""
 
-    def __init__(self, guest: HomeGuest, listener: KeeperListener, resources: Resources) -> None:
-        self._guest, self._listener, self._resources = guest, listener, resources
+    def __init__(self, guest: HomeGuest, listener: KeeperListener, resources: Resources, relatives: Callable[[], dict[int, int]]) -> None:
+        self._guest, self._listener, self._resources, self._relatives = guest, listener, resources, relatives
         self.is_checkpointed = False
         """Whether checkpoints may be taken of the guest."""
         self.is_leased = False
@@ -43,7 +44,7 @@ class RequestBuilder:
             version=wire.VERSION, mid=listener.moves[epoch], epoch=epoch, kind=kind, home=g.node, agent=(listener.addr, listener.port),
             files=(files.addr, files.port), token=listener.token, nmigs=g.row.nmigs + 1, hold_s=hold_s,
             store=kind == "store", home_decides=True, opens_ahead=True, saves=saves or None,
-            network=network, keeps_sockets=True, children=True,
+            network=network, keeps_sockets=True, children=True, relatives=self._relatives() or None,
             taken=self._resources.in_use() if network or kind == "remote" else None,
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
             survivors=True, root_group=None if has_root else g.facts.pgid,

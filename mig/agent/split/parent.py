@@ -22,7 +22,7 @@ class ParentLink:
         self._sock: socket.socket | None = None
         self._lock = asyncio.Lock()
         self.agent = 0
-        """The PID of the other agent, or 0 if the guest is no part."""
+        """The PID of the other agent, or 0 if the guest is not a part."""
 
     async def open(self, parent: int, pid: int) -> split.Offer:
         """Ask the agent of guest ``parent`` for its child ``pid``. Raises :class:`MigError`."""
@@ -33,11 +33,12 @@ class ParentLink:
                 await asyncio.get_running_loop().sock_connect(control, str(paths.AGENTS / f"{parent}.sock"))
                 self.agent = int.from_bytes(control.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], "little")
                 await wire.asend(control, **split.Split(pid=pid, agent=os.getpid(), fd=theirs.fileno()).to_map())
+                hint = f"move the whole guest: migrate {parent} NODE"
                 if read(await asyncio.wait_for(wire.arecv(control), timeouts.AGENT()), split.Accepted) is None:
-                    raise CannotMove(f"guest {parent} was started by an older version, and moves only as a whole: migrate {parent} NODE")
+                    raise CannotMove(f"guest {parent} was started by an older version, which cannot split it", hint=hint)
             m = await wire.arecv(self._sock)
         except (OSError, EOFError) as e:
-            raise CannotMove(f"guest {parent}, to which process {pid} belongs, has ended or does not answer") from e
+            raise CannotMove(f"guest {parent}, to which process {pid} belongs, has exited or does not respond") from e
         if refusal := read(m, home.Moved):
             raise MigError.from_wire(refusal.error)
         return split.Offer.from_map(m)

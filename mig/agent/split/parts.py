@@ -20,6 +20,7 @@ from mig.agent.keepers import Keepers
 from mig.agent.lifecycle import Condition, InputHeld, Move, MoveAdvanced, State
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.resources import Resources
+from mig.agent.split.relatives import Relatives
 from mig.agent.split.relay import Relay
 from mig.channels.home_end import placeholder_pipe
 from mig.channels.sockets import SocketEnd
@@ -38,7 +39,7 @@ _PROGRAM = "deputy-reverse"
 
 
 class _Split:
-    """What one split has acquired. ``sock`` leads to the child's agent."""
+    """The resources of one split. ``sock`` is connected to the child's agent."""
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         self.pid, self.sock = pid, sock
@@ -84,9 +85,11 @@ class _Split:
 class Parts:
     """Splits children off the guest, one at a time, and connects each part with its reverse deputy."""
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder, children: Children) -> None:
+    def __init__(
+        self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder, children: Children, relatives: Relatives
+    ) -> None:
         self._guest, self._keepers, self._resources, self._requests, self._children = guest, keepers, resources, requests, children
-        self._turn = asyncio.Lock()
+        self._relatives, self._turn = relatives, asyncio.Lock()
         self._split: _Split | None = None
         self._reports: asyncio.Queue[Message | None] | None = None
         self._relays: dict[int, Relay] = {}
@@ -133,7 +136,7 @@ class Parts:
         with contextlib.suppress(TimeoutError):  # a guest may ask for a split as soon as it runs, before its own move is concluded
             await asyncio.wait_for(g.until(lambda life: not life.is_busy), timeouts.AGENT())
         if g.life.is_busy:
-            return _refusal(CannotMove(f"its guest {g.name} is just being moved", hint="wait for the move under way to end"))
+            return _refusal(CannotMove(f"its guest {g.name} is being moved", hint="wait for the current move to finish"))
         g.post(MoveAdvanced(Move.RUNNING))
         self._split, outcome = s, None
         try:
@@ -141,7 +144,7 @@ class Parts:
         except MigError as e:
             outcome = _refusal(e)
         except OSError as e:
-            outcome = _refusal(failure(f"process {s.pid} could not be split off {g.name}", e, "it runs on where it was"))
+            outcome = _refusal(failure(f"process {s.pid} could not be split off {g.name}", e, "it is still running in its guest"))
         finally:
             self._split = self._reports = None
             s.close_lent()
@@ -160,9 +163,9 @@ class Parts:
     async def _ask(self, pid: int, *, dry_run: bool) -> split.Part:
         """Have the keeper inspect the child. Raises :class:`CannotMove`."""
         g, k = self._guest, self._keepers.current
-        what, whole = f"process {pid} cannot be split off {g.name}; nothing was touched", f"move the whole guest: migrate {g.pid} NODE"
+        what, whole = f"process {pid} cannot be split off {g.name}; nothing was changed", f"move the whole guest: migrate {g.pid} NODE"
         if self._requests.is_checkpointed:
-            raise CannotMove(what, reasons=["its guest has checkpoints, which must contain all of its processes"], hint=whole)
+            raise CannotMove(what, reasons=["its guest is checkpointed, and a checkpoint must contain all of its processes"], hint=whole)
         if k is None or g.life.is_over or g.life.condition not in (Condition.RUNNING, Condition.STOPPED):
             raise CannotMove(what, reasons=[f"its guest is {g.life.condition.value}"], hint="mosps shows its state")
         if g.row.where == g.node.name:
@@ -174,9 +177,9 @@ class Parts:
         try:
             answer = await asyncio.wait_for(self._next_report(), timeouts.AGENT())
         except TimeoutError:
-            raise CannotMove(what, reasons=[f"{g.row.where} does not answer, or runs an older version"], hint=whole) from None
+            raise CannotMove(what, reasons=[f"{g.row.where} does not respond, or runs an older version"], hint=whole) from None
         if not isinstance(answer, split.Part):
-            raise CannotMove(what, reasons=["its guest has ended"])
+            raise CannotMove(what, reasons=["its guest has exited"])
         if answer.facts.reasons and not dry_run:
             raise CannotMove(what, reasons=answer.facts.reasons, hint=whole)
         return answer
@@ -199,9 +202,10 @@ class Parts:
             raise CannotMove(f"process {s.pid} has exited, or has no deputy with its PID", hint=f"move its guest: migrate {g.pid} NODE")
         s.pidfd, s.tree = os.pidfd_open(s.pid), part.facts.tree
         s.lent.append(os.dup(link.fileno()))
-        await s.tell(split.Offer(link=s.lent[0], facts=await self._facts_at_home(s, part), where=g.row.where))
+        others = [pid for pid in (part.facts.ppid, g.pid, *self._relatives.pids, *self._children.pids()) if pid not in s.tree]
+        await s.tell(split.Offer(link=s.lent[0], facts=await self._facts_at_home(s, part), where=g.row.where, relatives=others))
         if not isinstance(order := await s.news.get(), home.Move):
-            raise CannotMove(f"the agent of process {s.pid} has ended")
+            raise CannotMove(f"the agent of process {s.pid} exited before the split began")
         s.close_lent()
         self._keepers.send(dataclasses.replace(order, part=s.pid))
         watching = g.tasks.spawn(self._watch_agent(s))
@@ -259,7 +263,7 @@ class Parts:
 
     def _terminal(self, e: External) -> External:
         if not any(known.kind == "tty" and known.index == e.index for known in self._guest.facts.externals):
-            raise CannotMove(f"/dev/pts/{e.index} is no terminal of {self._guest.name}")
+            raise CannotMove(f"the host reported /dev/pts/{e.index}, which is not a terminal of {self._guest.name}")
         return dataclasses.replace(e, holders=[])
 
     def _pipe(self, s: _Split, part: split.Part, e: External) -> External:
@@ -269,7 +273,7 @@ class Parts:
             os.fchown(fd, self._guest.facts.uid, self._guest.facts.gid)  # a part at home may open it through /dev/fd
         elif (real := self._resources.externals.numbers().get(part.outputs.get(e.id, -1))) is not None and e.dir == "w":
             if fcntl.fcntl(real, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
-                raise CannotMove(f"{self._guest.name} does not write {e.key}")
+                raise CannotMove(f"the host reported {e.key} as an output of {self._guest.name}, but it is read-only")
             fd = os.dup(real)
         else:
             fd = placeholder_pipe(e.dir)

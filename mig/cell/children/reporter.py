@@ -205,7 +205,7 @@ class ProcessReporter:
 
     def signal_child(self, pid: int, sig: int, sender: int) -> None:
         """Deliver a signal that the deputy of process ``pid`` has received."""
-        if (here := self._find(pid)) is not None:
+        if (here := self.find(pid)) is not None:
             self._kill(self._targets(pid, here, sig, sender), sig)
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
@@ -231,7 +231,7 @@ class ProcessReporter:
                         self._host_pids[inner] = p
         return members
 
-    def _find(self, pid: int) -> int | None:
+    def find(self, pid: int) -> int | None:
         """Return the host PID of the guest's process ``pid``."""
         if self._running is None:
             return None
@@ -245,7 +245,7 @@ class ProcessReporter:
         for pid in sorted(pids):
             with contextlib.suppress(ProcessLookupError):
                 # At home a child may have become another user's by a set-user-ID program: the owner could not signal it directly.
-                if (here := self._find(pid)) is not None and self._facts.uid in (0, *procfs.status(here).uids[0:3:2]):
+                if (here := self.find(pid)) is not None and self._facts.uid in (0, *procfs.status(here).uids[0:3:2]):
                     os.kill(here, sig)
         self._due.set()
 

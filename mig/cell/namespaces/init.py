@@ -90,7 +90,7 @@ def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.so
     """Close all inherited descriptors that the cell does not need, because a stray copy would keep its peer from seeing EOF."""
     keep = {0, 1, 2, control.fileno(), tty_control.fileno(), spec.img_fd}
     keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else []), *(spec.pids[1:] if spec.pids else ())}
-    edges = sorted(keep)
+    edges = sorted(keep | ({spec.placeholders.link} if spec.placeholders else set()))
     for a, b in zip(edges, [*edges[1:], 1 << 32], strict=True):
         if b - a > 1:
             libc.close_range(a + 1, b - 1)
@@ -108,6 +108,7 @@ class Init:
         self.launch: WorkerLauncher | None = None
         self.program = Program()
         self.slave = -1
+        self.reports = -1
         self.root = ""
         self.step = "setup"
 
@@ -155,7 +156,7 @@ class Init:
 
     def _duties(self, guest: int) -> Duties:
         """Return the duties of a process that reports on its child ``guest``, and serves the terminal if it leads the session."""
-        duties = Duties(self.control.fileno(), guest, slave=self.slave)
+        duties = Duties(self.control.fileno(), guest, slave=self.slave, reports=self.reports)
         if (tty := self.tty_control) is None:
             return duties
         return duties._replace(terminal=tty.sock.fileno(), foreground=tty.foreground, background=tty.background)
@@ -171,7 +172,7 @@ class Init:
         if layout.host == INIT:
             assert self.launch is not None  # the parent is init, or it would be the host
             self._fork_group_leaders(layout.group_leaders)
-            self._start_worker(self.launch, sibling=False)
+            self._start_worker(self.launch, layout, sibling=False)
         elif layout.leader in (0, INIT, layout.parent):
             self._fork(layout.parent, lambda: self._run_parent(layout, up))
         else:
@@ -201,9 +202,10 @@ class Init:
         else:
             assert self.launch is not None  # init's
             self._fork_group_leaders(layout.group_leaders)
-            self._start_worker(self.launch, sibling=True)
+            self._start_worker(self.launch, layout, sibling=True)
             self.launch.drop()
             os.write(up, b"1")
+        self._accept_signals()
         os.close(up)
         self._close_guest_ends()
         self.program.execute(paths.CELL, self._duties(0))
@@ -222,8 +224,9 @@ class Init:
             os.setpgid(0, layout.joins)
         self.step = "CRIU"
         launch = self._launch(layout)
-        self._start_worker(launch, sibling=False)
+        self._start_worker(launch, layout, sibling=False)
         worker = launch.worker()
+        self._accept_signals()
         send_packet(self.control, messages.Worker(pid=layout.worker))
         os.write(up, b"1")
         os.close(up)
@@ -234,15 +237,35 @@ class Init:
 
     def _fork_group_leaders(self, pids: Iterable[int]) -> None:
         for pid in pids:
-            processes.fork_placeholder(pid, self.program)
+            processes.fork_placeholder(pid, self.program, self._accept_signals)
+
+    def _accept_signals(self) -> Duties | None:
+        """If this process stands for another process of a part's job, let the part signal it, and return that duty."""
+        if (placeholders := self.spec.placeholders) is None or os.getpid() not in placeholders.pids:
+            return None
+        processes.accept_signals(self.spec.facts.uid, self.spec.facts.gid)
+        self.reports = placeholders.link
+        return Duties(control=-1, reports=self.reports)
+
+    def _fork_spawner(self, link: int, group: int) -> None:
+        """Fork the process that creates a part's other placeholders, in process group ``group`` (0: a new one)."""
+        if os.fork() == 0:
+            try:
+                os.setpgid(0, group)
+                processes.accept_signals(self.spec.facts.uid, self.spec.facts.gid)
+                self.program.execute(processes.STAND_IN, Duties(control=-1, reports=link, spawns=1))
+            finally:
+                os._exit(1)
 
     def _launch(self, layout: Ancestors) -> WorkerLauncher:
         facts = self.spec.facts
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
         return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups)
 
-    def _start_worker(self, launch: WorkerLauncher, *, sibling: bool) -> None:
+    def _start_worker(self, launch: WorkerLauncher, layout: Ancestors, *, sibling: bool) -> None:
         launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)
+        if self.spec.placeholders is not None:  # only now are new PIDs taken from the cell's range
+            self._fork_spawner(self.spec.placeholders.link, layout.group)
 
     def _wait_for_worker(self, layout: Ancestors, ready: int, up: int) -> Worker | None:
         """Wait until CRIU is ready. Return the worker if it is init's child, otherwise None."""

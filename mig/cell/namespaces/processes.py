@@ -6,10 +6,12 @@ import contextlib
 import ctypes
 import os
 import signal
+from collections.abc import Callable
 
-from mig.cell.namespaces.program import Program
+from mig.cell.namespaces.program import Duties, Program
 from mig.kernel import libc
 
+STAND_IN = "mig-stand-in"
 _CLONE_PARENT = 0x8000
 _NR_CLONE = 56  # x86-64
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -44,12 +46,12 @@ def fork_as(pid: int) -> int:
     return child
 
 
-def fork_placeholder(pid: int, program: Program) -> None:
-    """Fork an idle process group leader with this PID. It holds no descriptors, and inherits that signals are ignored."""
+def fork_placeholder(pid: int, program: Program, prepare: Callable[[], Duties | None]) -> None:
+    """Fork an idle process group leader with this PID. It inherits that signals are ignored, and calls ``prepare`` for its duties."""
     if fork_as(pid) == 0:
         try:
             os.setpgid(0, 0)
-            program.execute("mig-stand-in")
+            program.execute(STAND_IN, prepare())
         finally:
             os._exit(1)
     with contextlib.suppress(PermissionError):  # it has done so itself, before its exec
@@ -60,6 +62,13 @@ def ignore_signals() -> None:
     """Ignore all catchable signals except SIGCHLD, because the guest may signal its whole group or all processes."""
     for sig in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}:
         signal.signal(sig, signal.SIG_IGN)
+
+
+def accept_signals(uid: int, gid: int) -> None:
+    """Let user ``uid`` signal this process, and block all signals so that they can be read. It remains root, and cannot be traced."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    os.setresgid(gid, -1, -1)  # the C library then calls access(2), which home serves only for the guest's IDs
+    os.setresuid(uid, -1, -1)
 
 
 def reset_signals() -> None:

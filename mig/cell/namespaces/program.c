@@ -8,6 +8,7 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <linux/sched.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdint.h>
@@ -35,6 +36,8 @@ static struct duties {
 	int pids;       /* the socket for PID ranges and for reports on `cursor`, the cell's ns_last_pid */
 	int cursor;
 	int first, last; /* the current PID range */
+	int reports;    /* in a part's cell: the socket on which signals from the guest are reported; all signals are blocked */
+	int spawns;     /* whether to create the placeholders that the keeper requests on `reports` */
 } my;
 
 static void die(const char *what)
@@ -293,6 +296,54 @@ static void steer_cursor(void)
 	report_cursor();
 }
 
+/* -- a part's placeholders (mig/cell/split/relatives.py) --------------------------------------------------------------------------- */
+
+static void announce_placeholder(int pid, int group, int is_spawner)
+{
+	struct packet p = message("placeholder");
+	put_int(key(&p, "pid"), pid);
+	put_int(key(&p, "group"), group);
+	put_bool(key(&p, "is_spawner"), is_spawner);
+	send_packet(my.reports, &p, 0);
+}
+
+/* The new placeholder returns too, and goes on with the caller's loop. */
+static void spawn_placeholder(void)
+{
+	struct packet order;
+	int got = receive_packet(my.reports, &order);
+	if (got < 0)
+		my.spawns = 0;
+	if (got <= 0)
+		return;
+	pid_t pid = get(&order, "\xa3pid"), group = get(&order, "\xa5group");
+	struct clone_args args = {.exit_signal = SIGCHLD, .set_tid = (uintptr_t)&pid, .set_tid_size = 1};
+	long child = syscall(SYS_clone3, &args, sizeof args);
+	if (!child)
+		my.spawns = 0;
+	if (child <= 0)
+		return;
+	if (setpgid(pid, group)) /* the group is in another session, or has no leader here */
+		setpgid(pid, pid);
+	announce_placeholder(pid, group, 0);
+}
+
+/* Read all pending signals, and report those that a process of the cell has sent. */
+static void read_signals(int signals)
+{
+	struct signalfd_siginfo info;
+	while (read(signals, &info, sizeof info) > 0) {
+		if (my.reports < 0 || info.ssi_code > 0 || !info.ssi_pid)
+			continue;
+		struct packet p = message("signalled");
+		put_int(key(&p, "pid"), getpid());
+		put_int(key(&p, "sig"), info.ssi_signo);
+		send_packet(my.reports, &p, 0);
+	}
+	if (errno != EAGAIN)
+		die("signalfd");
+}
+
 int main(int argc, char **argv)
 {
 	int numbers[sizeof my / sizeof(int)], count = sizeof numbers / sizeof *numbers;
@@ -312,23 +363,27 @@ int main(int argc, char **argv)
 		if (prctl(PR_SET_PDEATHSIG, SIGKILL) || poll(&keeper, 1, 0))
 			return 1;
 	}
-	sigset_t child;
-	sigemptyset(&child);
-	sigaddset(&child, SIGCHLD);
-	int signals = sigprocmask(SIG_BLOCK, &child, NULL) ? -1 : signalfd(-1, &child, SFD_NONBLOCK);
+	sigset_t wanted;
+	(my.reports >= 0 ? sigfillset : sigemptyset)(&wanted);
+	sigaddset(&wanted, SIGCHLD);
+	int signals = sigprocmask(SIG_BLOCK, &wanted, NULL) ? -1 : signalfd(-1, &wanted, SFD_NONBLOCK);
 	if (signals < 0)
 		die("signalfd");
+	if (my.spawns)
+		announce_placeholder(getpid(), 0, 1);
 	for (;;) {
-		struct signalfd_siginfo info;
-		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}};
+		int orders = my.spawns ? my.reports : -1;
+		struct pollfd sources[] = {{signals, POLLIN, 0}, {my.terminal, POLLIN, 0}, {my.pids, POLLIN, 0}, {orders, POLLIN, 0}};
 		reap();
-		if (poll(sources, 3, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
+		if (poll(sources, 4, my.pids >= 0 ? check_ms : -1) < 0 && errno != EINTR)
 			die("poll");
 		if (my.pids >= 0)
 			steer_cursor();
-		if (sources[0].revents && read(signals, &info, sizeof info) < 0 && errno != EAGAIN)
-			die("signalfd");
+		if (sources[0].revents)
+			read_signals(signals);
 		if (sources[1].revents)
 			serve_terminal();
+		if (sources[3].revents)
+			spawn_placeholder();
 	}
 }

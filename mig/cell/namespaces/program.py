@@ -24,6 +24,8 @@ class Duties(NamedTuple):
     cursor: int = -1
     first: int = 0
     last: int = 0
+    reports: int = -1
+    spawns: int = 0
 
 
 def check() -> None:
@@ -41,7 +43,7 @@ class Program:
     def execute(self, name: str, duties: Duties | None = None) -> NoReturn:
         """Execute the program under ``name``, keeping only the descriptors of ``duties``. Raises ``OSError``."""
         libc.close_range(3, flags=libc.CLOSE_RANGE_CLOEXEC)
-        for fd in (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor) if duties else ():
+        for fd in (duties.control, duties.terminal, duties.slave, duties.pids, duties.cursor, duties.reports) if duties else ():
             if fd >= 0:
                 os.set_inheritable(fd, True)
         # by its file name, which the kernel shows until the program has named itself: guests recognize a cell by the name of its init

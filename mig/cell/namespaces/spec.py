@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from mig import paths
 from mig.errors import MigError
@@ -39,6 +39,13 @@ class GuestEnd:
     alt_fd: int = -1
 
 
+class Placeholders(NamedTuple):
+    """The PIDs that a part may signal in its cell, and the cell's end of the link on which that is reported to the keeper."""
+
+    pids: frozenset[int]
+    link: int
+
+
 @dataclass
 class CellSpec:
     """The parameters of :meth:`mig.cell.namespaces.cell.Cell.start`.
@@ -64,6 +71,8 @@ class CellSpec:
     """The v2 group under which the guest's group is created, or None for ``cgroup``."""
     pids: tuple[PidRange, int] | None = None
     """The PID range to allocate from, and init's end of its link to the keeper (:mod:`mig.pids`)."""
+    placeholders: Placeholders | None = None
+    """Only for a part (:mod:`mig.cell.split.relatives`)."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -155,7 +155,7 @@ class SplitSource(HostSource):
                 raise Changed("it changed while the move was prepared", reasons=now.reasons, hint="try again")
             has_same_pipes = all(_is_alike(route, survey.cut.pipes.get(key)) for key, route in now.pipes.items())
             if not has_same_pipes or not await asyncio.to_thread(self._settle_offsets, now):
-                raise Changed("it came to share another pipe or file while the move was prepared", hint="try again")
+                raise Changed("it began to share another pipe or file while the move was being prepared", hint="try again")
 
     def _settle_offsets(self, now: Cut) -> bool:
         """Record the position of each shared file. Return False if one of them is new."""

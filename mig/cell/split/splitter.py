@@ -60,7 +60,7 @@ class Splitter:
         except Exception as e:  # the outcome stands
             log.exception("the split of %s was not concluded", name)
             if has_arrived:
-                why = f"{name} was killed, because nothing could take its place on {node}: {explain_exception(e).message}"
+                why = f"{name} was killed, because its reverse deputy could not be started on {node}: {explain_exception(e).message}"
                 return home.Moved(ok=False, error=MigError(why).to_wire())
         finally:
             await source.close()

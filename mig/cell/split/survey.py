@@ -104,9 +104,9 @@ class Survey:
         if not os.access(f"/proc/{self.here}/root{self.program}", os.X_OK):
             reasons.append(f"its user may not execute {self.program} at home")
         if procfs.status(self.here).fields.get("Seccomp_filters") != procfs.status(os.getpid()).fields.get("Seccomp_filters"):
-            reasons.append(f"{now.comm} ({now.pid}) has a seccomp filter, which might kill the process that takes its place")
+            reasons.append(f"{now.comm} ({now.pid}) has a seccomp filter, which might kill its reverse deputy")
         if now.uids != [then.uid] and now.uids != then.uids:
-            reasons.append(f"{now.comm} ({now.pid}) runs as another user than its guest")
+            reasons.append(f"{now.comm} ({now.pid}) runs as a different user from its guest")
         return dataclasses.replace(
             now, boot=then.boot, hostname=then.hostname, device=keeper.prepared.device, uses=keeper.used(), reasons=reasons,
             **keeper.withheld.whole(now),
