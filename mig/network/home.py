@@ -162,9 +162,13 @@ class HomeNetwork:
         self._sync()
         return dataclasses.replace(self._as_it_is(), required=required)
 
-    def _prepare(self) -> None:
+    def probe(self) -> None:
+        """Set :attr:`why_not`, unless it is known. Blocks for up to an RCU grace period; a thread may call it before the first offer."""
         if self.why_not is None:
             self.why_not = wiring.unable()
+
+    def _prepare(self) -> None:
+        self.probe()
         if not self.why_not and self._routes is None:
             self._ports.open()
             self._changes = self._changes or addresses.Changes(self._routes_changed)

@@ -88,7 +88,7 @@ class Spawner:
                 if link.state is not None:
                     return link
             self._guests.look()
-            await asyncio.sleep(0.002 if time.monotonic() - began < 0.05 else 0.01)  # an idle node needs 20 ms
+            await asyncio.sleep(0.002 if time.monotonic() - began < 0.2 else 0.01)  # an idle node needs up to 0.1 s
         return None
 
     def starting(self, pid: int) -> bool:

@@ -148,7 +148,7 @@ class HomeSource(SourceBase):
 
     async def _ask(self) -> None:
         a = self.home
-        facts = await self._inspect()
+        _, facts = await all_of(asyncio.to_thread(a.resources.network.probe), self._inspect())
         if reasons := cgroups.reasons_against_move(a.pid, facts.rss, stays=self.dest.node.id == a.node.id and self.held is None):
             raise CannotMove(f"{facts.comm} ({a.pid}) cannot be moved", reasons=reasons)
         self.journal.write(BEGIN, pid=a.pid, start=facts.start, cgroup=str(self.group.path), to=dataclasses.asdict(self.dest.node))

@@ -253,10 +253,10 @@ def _mount(mountpoint: str, options: str, wanted: int, tries: int) -> tuple[int,
 
 def _initialise(device: int, connection: socket.socket) -> None:
     """Forward the INIT request and its reply."""
-    buffer = bytearray(p.MAX_MESSAGE)
+    buffer = p.lazy_buffer(p.MAX_MESSAGE)
     n = os.readv(device, [buffer])
     connection.settimeout(timeouts.MOUNTED())
-    connection.sendall(memoryview(buffer)[:n])
+    connection.sendall(buffer[:n])
     header = wire.recv_exact(connection, p.OUT_HEADER.size)
     length, error, _ = p.OUT_HEADER.unpack(header)
     if error or not p.OUT_HEADER.size < length <= 4096:
