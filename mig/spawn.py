@@ -73,7 +73,7 @@ def start(module: str, *args: str, fds: Iterable[int] = (), own_group: bool = Fa
 def options(*switches: str) -> dict[str, str]:
     """Return this helper's command line as a map from each ``--option`` to its value, which is "" for the ``switches``.
 
-    Helpers do not use argparse: running it would copy half a MiB of the fork server's pages into each.
+    A guest's helpers use this instead of argparse, which would make each copy more of the fork server's pages.
     """
     words = iter(sys.argv[1:])
     return {word: "" if word in switches else next(words, "") for word in words}

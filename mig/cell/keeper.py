@@ -6,7 +6,6 @@ keeper is the source of that move (:mod:`mig.cell.host_source`).
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
@@ -19,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from mig import faults, logs, paths, process_names, timeouts, wire
+from mig import faults, logs, paths, process_names, spawn, timeouts, wire
 from mig.agent.cgroups import FROZEN
 from mig.cell import agent_link, checkpoint, lease, survivors
 from mig.cell.children.direct_signals import DirectSignals
@@ -569,23 +568,20 @@ class Keeper(DestinationKeeper):
 
 def main() -> int:
     """Run one keeper from the prepare request until its guest exits or moves on."""
-    p = argparse.ArgumentParser(prog="mig-keeper", description="keeper of one guest's cell (started by omdiscd)")
-    p.add_argument("--conn", type=int, required=True, help="descriptor of the source's connection")
-    p.add_argument("--request", type=int, required=True, help="descriptor with the prepare message")
-    a = p.parse_args()
+    given = spawn.options()
     faults.enabled = os.environ.get("MIG_FAULTS") == "1"
     leave_unit()
     oom.protect()
     priority.ordinary()
     paths.make_run_dirs()
-    with os.fdopen(a.request, "rb") as f:
+    with os.fdopen(int(given["--request"]), "rb") as f:
         f.seek(0)
         request = KeepersRequest.from_map(wire.loads(f.read()))
     logs.to_stderr(who=f"keeper {request.facts.pid}")
     logs.about(request.mid)
     timeouts.adopt_peer_factor(request.patience)
-    conn = socket.socket(fileno=a.conn)
-    os.set_inheritable(a.conn, False)
+    conn = socket.socket(fileno=int(given["--conn"]))
+    conn.set_inheritable(False)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     links.start()  # before the mount namespace of our own, which it would keep alive
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
