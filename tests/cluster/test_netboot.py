@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+import re
 import signal
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -162,7 +163,7 @@ def test_errors_name_cause_and_remedy(lab: LabUnderTest, server: int) -> None:
     without = "unshare --mount sh -ec 'mount -t tmpfs none {}; exec mosctl netboot {}'"
     assert "apt-get install dnsmasq-base" in lab.run("n1", without.format("/usr/sbin", "serve eth0")).stderr
     assert "mosctl netboot build makes one" in lab.run("n1", without.format(STATE, "serve eth0")).stderr
-    assert "debian-archive-keyring)" in lab.run("n1", without.format("/usr/share/keyrings", "build")).stderr
+    assert re.search("apt-get install .*debian-archive-keyring", lab.run("n1", without.format("/usr/share/keyrings", "build")).stderr)
 
 
 def test_server_and_dnsmasq_do_not_outlive_each_other(lab: LabUnderTest, files: None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -22,17 +23,17 @@ SLOW = 1500.0
 
 @pytest.fixture
 def lab() -> Iterator[LabUnderTest]:
-    image = boot_image()  # before the lab, which sees the machine's files as of its start
+    image = boot_image()
     made = LabUnderTest(make_name(), *(f"--set={setting}" for setting in SETTINGS), nodes=2)
     try:
         made.let_move(False)
         subnet = made.lab.node("n1").addr.rpartition(".")[0]
         made.spawn("n2", f"exec dnsmasq -k -C /dev/null --port=0 -l /run/leases -i eth0 -F {subnet}.100,{subnet}.150", 0)
-        made.run("n1", f"mkdir -p /var/lib/mig/netboot && ln -s {image} /var/lib/mig/netboot/image", check=True)
+        shutil.copytree(image, made.path("n1", "/var/lib/mig/netboot/image"))
         made.path("n1", "/run/nodes.toml").write_text("\n".join(SETTINGS))
         serve = ["mosctl", "netboot", "serve", "eth0", "--config", "/run/nodes.toml", "--append", f"console=ttyS0 {QUICK}"]
         server = made.spawn("n1", serve, 0)
-        until(lambda: "serving on eth0" in made.output("n1", server), "the server starts")
+        assert "serving on eth0" in until(lambda: made.output("n1", server), "the server starts")
         yield made
         print(made.output("n1", server))
         made.print_logs()

@@ -14,8 +14,8 @@ MAX_WAITING = 1024
 """The number of machines that are listed as waiting, or tracked by :class:`PxeBoots`. It bounds what forged addresses can cost."""
 WAITING_S = 120.0
 """Seconds after its last request for which a machine is listed as waiting. It asks every few seconds."""
-PXE_S = 120.0
-"""Seconds after a PXE broadcast in which a machine may fetch its invitation. It downloads the kernel in between."""
+PXE_S = 60.0
+"""Seconds after a PXE broadcast in which a machine may fetch its invitation."""
 
 
 def parse_mac(text: str) -> str:

@@ -21,7 +21,8 @@ def entry_script(server: str) -> str:
 #!ipxe
 :ask
 imgfree
-chain http://{server}/boot && exit 1 ||
+chain http://{server}/boot ||
+isset ${{rejected}} && exit 1 ||
 prompt --timeout 5000 Press any key to boot from the next device instead && exit 1 ||
 dhcp ${{netX/ifname}} ||
 goto ask
@@ -29,14 +30,15 @@ goto ask
 
 
 def boot_script(state: access.State, mac: str, server: str, arguments: str) -> str:
-    """Return the answer to a machine in ``state``. A script that fails makes the entry script ask again; one that succeeds ends it."""
+    """Return the answer to a machine in ``state``. If it ends without booting, the entry script continues."""
     if state == "waiting":
-        return f"#!ipxe\necho This machine waits to be accepted into the pool: mosctl netboot accept {mac}\nexit 1\n"
+        return f"#!ipxe\necho This machine waits to be accepted into the pool: mosctl netboot accept {mac}\n"
     if state == "rejected":
-        return "#!ipxe\necho This machine is not for the pool\nexit 0\n"
+        return "#!ipxe\necho This machine is not for the pool\nset rejected 1\n"
     root = f"fetch=http://{server}/{image.ROOT} BOOTIF=01-{mac.replace(':', '-')}"
     kernel = f"kernel http://{server}/{image.KERNEL} initrd={image.INITRD} {_KERNEL_ARGUMENTS} {root} {arguments}"
-    return f"#!ipxe\n{kernel}\ninitrd http://{server}/{image.INITRD}\nboot\n"
+    # The initramfs is first, because it must be requested soon after the PXE broadcast.
+    return f"#!ipxe\ninitrd http://{server}/{image.INITRD}\n{kernel}\nboot\n"
 
 
 def overlay(mac: str, server: str, address: str, token: str, config: str) -> bytes:

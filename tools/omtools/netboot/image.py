@@ -69,7 +69,9 @@ _SYSTEM_FILES = {
     "etc/resolv.conf": "",
     "etc/apt/sources.list": "",  # a mirror's URL may hold a password
     "var/lib/mig/diskless": "",  # paths.DISKLESS
+    "etc/network/interfaces": "",  # unused, but live-boot writes to it
     "etc/hosts": "127.0.0.1 localhost\n::1 localhost\n",
+    "etc/systemd/journald.conf.d/netboot.conf": "[Journal]\nStorage=volatile\nRuntimeMaxUse=32M\n",
     "etc/systemd/system/omdiscd.service": UNIT.format(program="/usr/bin/omdiscd", directory="/usr/bin"),
     "etc/systemd/system/omdiscd.service.d/netboot.conf": "[Unit]\nConditionPathExists=/etc/mig/cluster.key\n",
     "etc/systemd/system/omdiscd-join.service": _JOIN_UNIT,
@@ -131,14 +133,18 @@ def _bootstrap(work: Path, include: Sequence[str], mirror: str) -> None:
     _write(early / "etc/initramfs-tools/conf.d/netboot", "MODULES=netboot\nRESUME=none\n")
     _write(early / "etc/initramfs-tools/scripts/init-bottom/netboot", _COPY_OVERLAY, 0o755)
     # In namespaces of its own, an interrupted build leaves no process behind, and no mount below the directory that is then removed.
-    isolated = ("unshare", "--mount", "--pid", "--mount-proc", "--kill-child")
+    isolated = ("setpriv", "--pdeathsig=KILL", "unshare", "--mount", "--pid", "--mount-proc", "--kill-child")
     options = (
         "--mode=root", "--variant=minbase", "--architectures=amd64", "--components=main,non-free-firmware",
         f"--include={','.join([*_PACKAGES, *include])}", *(f"--dpkgopt=path-exclude={pattern}" for pattern in _NOT_UNPACKED),
         '--aptopt=APT::Sandbox::User "root"', '--essential-hook=cp -a early/. "$1"',
     )  # fmt: skip
-    hint = "does the mirror answer (--mirror), do the packages of --include exist, and are 2 GB free?"
-    run([*isolated, "mmdebstrap", *options, _SUITE, "root", *_sources(mirror)], cwd=work, hint=hint, timeout=_BUILD_S)
+    command = [*isolated, "mmdebstrap", *options, _SUITE, "root", *_sources(mirror)]
+    try:
+        run(command, cwd=work, timeout=_BUILD_S)
+    except SetupError as e:
+        hint = "does the mirror answer (--mirror), do the packages of --include exist, and are 2 GB free?"
+        raise SetupError(str(e).replace(" ".join(command), "mmdebstrap"), hint) from e
 
 
 def _install_project(root: Path) -> None:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import argparse
 
-
 _ACTIONS = ("build", "serve", "list", "accept", "reject", "window")
 
 
