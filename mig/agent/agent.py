@@ -288,6 +288,7 @@ class Agent:
                 await self.signals.stop_deputy(sig)
                 await self.moves.parent.tell(home.Stopped(sig=sig))
             case home.Continued():
+                self.deputy.resume()
                 g.post(lc.ConditionChanged(k.epoch, lc.Condition.RUNNING))
                 await self.moves.parent.tell(home.Continued())
             case home.Lost(why=why) if is_current:

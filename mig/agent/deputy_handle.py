@@ -183,6 +183,11 @@ class DeputyHandle:
         if self._deputy is not None and procfs.state(self.pid) != "T":  # a deputy that is already stopped would stop again after SIGCONT
             self._deputy.stop(sig)
 
+    def resume(self) -> None:
+        """Continue the deputy if it is still stopped only because the guest was."""
+        if self._deputy is not None:
+            self._deputy.resume()
+
     def close_descriptors(self, pids_fds: list[list[int]]) -> None:
         """Close those of these [pid, fd] pairs that are the deputy's, because the guest has closed them."""
         if self._deputy is not None:

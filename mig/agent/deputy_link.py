@@ -33,6 +33,9 @@ class DeputyLink:
         self.on_signal, self.on_death = on_signal, on_death
         self.gone = asyncio.Event()
         self._forked: asyncio.Future[int] | None = None
+        self._stop_signal = 0
+        """The signal of the last stop order, until the deputy is continued."""
+        self._is_resuming = False
         self._numbers = itertools.count(1)
         self._reached: dict[int, asyncio.Future[socket.socket]] = {}
         self._unsent: deque[bytes] = deque()
@@ -60,12 +63,25 @@ class DeputyLink:
                 self._loop.remove_reader(self._sock)
                 return
             packet = link.unpack(b)
-            if isinstance(packet, link.Signal) and link.should_forward(packet, leads=self._leads):
-                self.on_signal(packet)
+            if isinstance(packet, link.Signal):
+                self._signalled(packet)
             elif isinstance(packet, link.Reached):
                 self._answer(packet, fds)
             elif isinstance(packet, link.Forked) and self._forked is not None and not self._forked.done():
                 self._forked.set_result(packet.pid)
+
+    def _signalled(self, s: link.Signal) -> None:
+        if s.sig == signal.SIGCONT:
+            self._send(link.continued_packet())
+            is_ours = self._is_resuming and s.pid in (os.getpid(), 0)  # 0: the deputy is in another PID namespace
+            self._is_resuming = False
+            if is_ours:
+                if self._stop_signal:  # the guest has stopped again, and the deputy has ignored that order
+                    self.stop(self._stop_signal)
+                return
+            self._stop_signal = 0
+        if link.should_forward(s, leads=self._leads):
+            self.on_signal(s)
 
     def _answer(self, m: link.Reached, fds: list[int]) -> None:
         made = [socket.socket(fileno=fd) for fd in fds]
@@ -142,8 +158,15 @@ class DeputyLink:
                 self._loop.add_reader(self._pidfd, self._ended)
 
     def stop(self, sig: int) -> None:
-        """Make the deputy stop itself with ``sig``, as the guest has."""
-        self._send(link.stop_packet(sig))
+        """Make the deputy stop itself with ``sig``, as the guest has, unless a SIGCONT for the guest is already under way."""
+        self._stop_signal = sig
+        self._send(link.stop_packet(sig, unless_continued=True))
+
+    def resume(self) -> None:
+        """Undo :meth:`stop`, because the guest has continued without a SIGCONT through the deputy."""
+        if self._stop_signal:
+            self._stop_signal, self._is_resuming = 0, True
+            self.kill(signal.SIGCONT)
 
     def close_descriptor(self, fd: int) -> None:
         """Make the deputy close a descriptor that the guest no longer holds."""

@@ -9,7 +9,8 @@
  * environment: DEPUTY=<link fd>,<signals to drop, hex mask>,<comm>   and for a child deputy CHILD=1
  * packets:     from us  H hello (a = our pid)   S a signal (a = number, b = si_code, data = struct signalfd_siginfo)
  *                       U connected (a = 0, with the socket), or not (a = errno); b as in the order
- *              to us    Z stop by signal a      C close descriptor a      X end as wait status a says      R reap children
+ *              to us    Z stop by signal a; if b is set, not after a SIGCONT that is unacknowledged      K acknowledge a SIGCONT
+ *                       C close descriptor a      X end as wait status a says      R reap children
  *                       U connect a unix socket of type a to the file that comes with the next packet
  *                       A the same to the address in data (struct sockaddr_un, as long as the packet)
  *                       S run the spawner that comes with the next packet, on the link that comes with the one after
@@ -63,14 +64,19 @@ static void act(int sig)
 	sc(RT_SIGPROCMASK, SIG_SETMASK, (L)&ALL, 0, SIGSET_BYTES);
 }
 
-static void stop(int sig)
+static int has_pending_sigcont(void)
 {
 	U pending = 0;
+	sc(RT_SIGPENDING, (L)&pending, SIGSET_BYTES, 0, 0);
+	return pending >> (SIGCONT - 1) & 1;
+}
+
+static void stop(int sig)
+{
 	act(sig);
 	/* Continued means that a SIGCONT waits for the signalfd now (the stop signal had discarded older ones).  Without it we never stopped:
 	 * the kernel ignores the terminal's stop signals in an orphaned process group. */
-	sc(RT_SIGPENDING, (L)&pending, SIGSET_BYTES, 0, 0);
-	if (!(pending >> (SIGCONT - 1) & 1))
+	if (!has_pending_sigcont())
 		sc(KILL, sc(GETPID, 0, 0, 0, 0), SIGSTOP, 0, 0);
 }
 
@@ -181,7 +187,7 @@ __attribute__((used)) void deputy(L *sp)
 	L zero[4] = { 0, 0, 0, 0 };
 	static struct packet order;
 	static struct siginfo si;
-	U drop, is_child = 0;
+	U drop, is_child = 0, unacknowledged = 0; /* SIGCONTs that the agent may not know of yet */
 
 	for (; *env; env++)
 		if ((*env)[0] == 'D' && (*env)[5] == 'Y' && (*env)[6] == '=')
@@ -206,6 +212,7 @@ __attribute__((used)) void deputy(L *sp)
 	for (;;) {
 		sc(POLL, (L)fds, 2, -1, 0);
 		if (fds[0].revents && sc(READ, fds[0].fd, (L)&si, sizeof si, 0) == sizeof si) {
+			unacknowledged += si.signo == SIGCONT;
 			if (si.signo == SIGCHLD && si.code > 0)
 				reap();
 			else
@@ -217,8 +224,11 @@ __attribute__((used)) void deputy(L *sp)
 				finish(SIGKILL);
 			else if (size <= 0)
 				fds[1].fd = -1; /* impossible while we hold a copy of the agent's end; just wait for signals */
-			else if (order.op == 'Z')
-				stop(order.a);
+			else if (order.op == 'Z') {
+				if (!order.b || !(unacknowledged || has_pending_sigcont()))
+					stop(order.a);
+			} else if (order.op == 'K')
+				unacknowledged -= unacknowledged > 0;
 			else if (order.op == 'C') {
 				if (order.a != link_fd && order.a != fds[0].fd)
 					sc(CLOSE, order.a, 0, 0, 0);

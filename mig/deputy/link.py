@@ -85,9 +85,17 @@ def exit_packet(status: int) -> bytes:
     return HEAD.pack(b"X", status, 0)
 
 
-def stop_packet(sig: int) -> bytes:
-    """Build the request to stop by the default action of ``sig``. The deputy reports SIGCONT when it is continued."""
-    return HEAD.pack(b"Z", int(sig), 0)
+def stop_packet(sig: int, *, unless_continued: bool = False) -> bytes:
+    """Build the request to stop by the default action of ``sig``. The deputy reports SIGCONT when it is continued.
+
+    With ``unless_continued``, it ignores the request if it has received a SIGCONT that no :func:`continued_packet` has acknowledged.
+    """
+    return HEAD.pack(b"Z", int(sig), unless_continued)
+
+
+def continued_packet() -> bytes:
+    """Build the acknowledgement of one reported SIGCONT."""
+    return HEAD.pack(b"K", 0, 0)
 
 
 def close_packet(fd: int) -> bytes:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.lab.helpers import USERS, Servant, own_server, servant, where
+from tests.support.lab.helpers import USERS, Servant, migrate, own_server, servant, where
 from tests.support.waiting import first
 
 FAMILY = """
@@ -288,3 +288,20 @@ def test_what_the_kernel_keeps_for_a_process(lab: Any) -> None:
         lab.wait_for(lambda: s.ask("len(alarms)") == 1, "the timer")
         assert s.ask("alarms[0] - start") > 4.9
         assert where(lab, s.pid) == "n1"
+
+
+@pytest.mark.thorough
+def test_a_root_that_its_child_continues_keeps_running(lab: Any) -> None:
+    child = "until [ -e /tmp/continue ]; do sleep 0.1; done; kill -CONT $$"
+    script = f"until [ -e /tmp/halt ]; do sleep 0.1; done; ({child}) & kill -STOP $$; wait; while :; do echo step; sleep 0.1; done"
+    pid = lab.spawn("n1", ["sh", "-c", script])
+    migrate(lab, pid, "n2")
+
+    def is_stopped() -> bool:
+        return lab.run("n1", ["ps", "-o", "state=", "-p", str(pid)]).stdout.strip() == "T"
+
+    lab.path("n1", "/tmp/halt").touch()
+    lab.wait_for(is_stopped, "the deputy stops with the guest")
+    lab.path("n1", "/tmp/continue").touch()
+    lab.wait_for(lambda: not is_stopped() and lab.output("n1", pid).count("step") > 8, "both run again")
+    lab.run("n1", "rm /tmp/halt /tmp/continue", check=True)

@@ -151,6 +151,33 @@ def test_a_stop_where_the_kernel_ignores_the_terminal_s(start: Start) -> None:
     a.close()
 
 
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_a_stop_order_that_crosses_a_sigcont_is_ignored(start: Start, is_reported: bool) -> None:
+    t = start("import time; print('up', flush=True); time.sleep(1000)")
+    a = Agent(t.convert())
+    if is_reported:
+        os.kill(t.pid, signal.SIGCONT)
+        assert a.signal().sig == signal.SIGCONT
+        a.sock.send(link.stop_packet(signal.SIGSTOP, unless_continued=True))
+    else:
+        os.kill(t.pid, signal.SIGSTOP)
+        until(lambda: procfs.state(t.pid) == "T", "stopped")
+        a.sock.send(link.stop_packet(signal.SIGSTOP, unless_continued=True))
+        os.kill(t.pid, signal.SIGUSR1)  # it is read before SIGCONT, which is therefore still pending at the order
+        os.kill(t.pid, signal.SIGCONT)
+        assert [a.signal().sig, a.signal().sig] == [signal.SIGUSR1, signal.SIGCONT]
+    for _ in range(2):  # by the second report, the order has been read
+        os.kill(t.pid, signal.SIGUSR2)
+        assert a.signal().sig == signal.SIGUSR2
+    a.sock.send(link.continued_packet())
+    a.sock.send(link.stop_packet(signal.SIGSTOP, unless_continued=True))
+    until(lambda: procfs.state(t.pid) == "T", "it obeys an order that is up to date")
+    os.kill(t.pid, signal.SIGCONT)
+    a.exit(0)
+    assert t.process.wait() == 0
+    a.close()
+
+
 def test_a_crash_s_status_is_139(shell: Shell) -> None:
     a = shell.depute(shell.foreground(JOB))
     a.exit(signal.SIGSEGV | 0x80)
