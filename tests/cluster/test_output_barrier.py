@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
@@ -26,11 +25,7 @@ def write():
         time.sleep(0.0005)
 (writer := threading.Thread(target=write)).start()
 """
-_FAILS = """
-import os, tempfile
-top = tempfile.mkdtemp()
-log = os.open(f"{top}/log", os.O_WRONLY | os.O_CREAT)
-"""
+_FAILS = "os.pwrite(os.open(f'{top}/log', os.O_WRONLY | os.O_CREAT), b'x', 1 << 30), os.write(2, b'saved'), os.mkdir(f'{top}/saved')"
 
 
 @pytest.mark.parametrize("channels", ["pipe terminal tcp udp service eof stop flag unlock", "semaphore"])
@@ -67,12 +62,12 @@ def test_a_guest_moves_while_it_writes_and_locks(lab: Any) -> None:
 def test_an_acknowledged_write_that_fails_kills_the_guest_before_anything_else_shows(lab: Any) -> None:
     with servant(lab) as guest:
         guest.move("n2")
-        guest.do(_FAILS)
+        guest.do("import os, tempfile; top = tempfile.mkdtemp()")
         top = guest.ask("top")
         server = lab.run("n1", ["pgrep", "-nx", "mig-fileserver"], check=True).stdout.strip()
         lab.run("n1", ["prlimit", "--pid", server, f"--fsize={1 << 29}"], check=True)
-        guest.begin("(os.pwrite(log, b'x', 0), os.pwrite(log, b'x', 1 << 30), os.write(2, b'saved'), os.mkdir(f'{top}/saved'))")
-        said = b"".join(iter(lambda: os.read(guest._from, 4096), b"")).decode()
+        guest.begin(_FAILS)
+        said = guest.last_words()
         assert "saved" not in said and f"{top}/log" in said and "File too large" in said
         assert guest.wait() != 0
         assert not lab.path("n1", f"{top}/saved").exists()

@@ -107,6 +107,14 @@ class Servant:
         assert ok, value
         return None if value is None else ast.literal_eval(value)
 
+    def last_words(self) -> str:
+        """All further output, up to its end."""
+        while True:
+            assert select.select([self._from], [], [], PATIENCE)[0], f"it has not ended; so far {self._read!r}"
+            if not (got := os.read(self._from, 1 << 16)):
+                return self._read.decode()
+            self._read += got
+
     def move(self, to: str) -> dict[str, Any]:
         """Move it."""
         return migrate(self.lab, self.pid, to)
