@@ -268,6 +268,22 @@ def test_a_large_pool_fits_a_phone_and_can_be_searched(lab: WebLab, browser: Bro
         setting.write_text(original)
 
 
+def test_a_service_shows_its_front_and_shares(lab: WebLab, page: Tab) -> None:
+    address = "fd00:7230:1234:5678:9abc:def0:1234:100"
+    lab.run("n1", "ip address add fd00:7230:1234:5678::1/64 dev eth0 nodad", check=True)
+    lab.spawn("n1", ["python3", "-m", "http.server", "--bind", "::", "8000"])
+    lab.run("n1", ["mosctl", "service", "add", "web", address, "8000,8001/udp"], check=True)
+    try:
+        page.wait(".tile", "front n1")
+        tile = page.wait(".tile", "8000/tcp: n1 100")
+        assert address in tile and "8001/udp: nobody listens" in tile
+        page.resize(360, 740)
+        until(lambda: page.evaluate("all('.tile').every(e => e.clientWidth < 360 && e.scrollWidth <= e.clientWidth)"), "nothing sticks out")
+    finally:
+        page.resize(1400, 1000)
+        lab.run("n1", "mosctl service remove web && ip address del fd00:7230:1234:5678::1/64 dev eth0", check=True)
+
+
 def test_the_page_returns_after_its_node_has_rebooted(lab: WebLab, browser: Browser) -> None:
     """This test is the last one, because it ends the shared login."""
     lab.kill("n1")
