@@ -87,4 +87,5 @@ def test_events_on_contents_and_attributes_arrive_from_home(lab: Any) -> None:
         at_home = lab.path("n1", f"{top}/log").stat()
         assert at_home.st_mtime_ns == at_home.st_ctime_ns == s.ask("os.stat(f'{top}/log').st_mtime_ns"), "a replay changes nothing"
         assert not s.ask("select.select([instance], [], [], 0)[0]")
+        assert any("watch for reads" in e.get("reason", "") for e in lab.events("n1", kind="error", pid=s.pid))
         lab.run("n1", ["rm", "-rf", top], 1000)

@@ -40,6 +40,8 @@ _BY_TIMES = {
 }  # fmt: skip
 """The arguments of utimensat(2) that raise each event (see fsnotify_change)."""
 _REPLAYABLE = sum(_BY_TIMES) | inotify.IN_CLOSE_WRITE
+_READS = inotify.IN_ACCESS | inotify.IN_OPEN | inotify.IN_CLOSE_NOWRITE
+"""The events that leave no timestamp from which home could tell that they have happened before a watch was registered."""
 
 
 class Watch(NamedTuple):
@@ -66,7 +68,7 @@ class WatchMonitor:
     async def run(self, guest: Guest, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
         """Poll until cancelled. ``root`` is the mount of home's files, and ``device`` its device number."""
         self._scanned_at = time.monotonic()  # the guest brings no watches along
-        has_failed = has_warned = False  # each is reported once, so that a recursive watcher floods no log
+        has_failed = has_warned = has_readers = False  # each is reported once, so that a recursive watcher floods no log
         while True:
             await asyncio.sleep(max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD))
             try:
@@ -79,6 +81,10 @@ class WatchMonitor:
                 has_warned = True
                 why = f"its inotify watches report no changes by programs at home, and home cannot detect any ({self._unmonitored})"
                 await tell(Notice(kind="error", text=f"{why}; {_REMEDY}", prints=True))
+            if not has_readers and any(mask & _READS for _, mask in self._registered):
+                has_readers = True
+                why = "an inotify watch for reads or opens did not report those of programs at home in its first half second"
+                await tell(Notice(kind="error", text=f"{why}; run it at home (mosrun -h) if it needs them", prints=True))
             for watch, path in failed.items():
                 if not has_failed:  # before the removal, after which the guest may exit at once
                     has_failed = True

@@ -15,15 +15,17 @@ import stat
 import threading
 import time
 from collections import deque
+from dataclasses import dataclass
 from functools import partial, update_wrapper
 from typing import NamedTuple
 
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
+from mig.homefs.coherence.contents import REMOTE
 from mig.homefs.handles import HandleTable, OpenFile
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Deferred, Request
-from mig.kernel import fanotify, handles, inotify
+from mig.kernel import fanotify, handles, inotify, openers
 
 WATCH, MISSED = b"trusted.mig.watch.", b"trusted.mig.missed"
 """``WATCH`` is followed by ``NODE.MASK.AGE``, where AGE bounds the watch's age in milliseconds, and has an empty value. The value of
@@ -65,6 +67,14 @@ class Missed(NamedTuple):
         return cls(int(directory), int(file), name, path, int(mask), is_exact == b"1")
 
 
+@dataclass(slots=True)
+class _NameChange:
+    """A request of the guest that changes names: its body, and when it was complete."""
+
+    body: bytes
+    done: float = math.inf
+
+
 class WatchLayer:
     """The layer of a mount's dispatch table that answers the keeper's requests about inotify watches."""
 
@@ -78,38 +88,55 @@ class WatchLayer:
         self._masks: dict[tuple[bytes, int], int] = {}  # the events that are monitored, for good, by file handle and node ID
         self._recent: dict[int, float] = {}  # when the guest's last change of a node was complete; infinite if that is not known
         self._older: dict[int, float] = {}
-        self._running: dict[int, int] = {}  # the node that each request in progress changes
-        self._named: deque[tuple[int, bytes]] = deque(maxlen=_MAX_RECENT)  # start and body of the guest's requests that change names
+        self._covered: dict[int, os.stat_result] = {}  # by node: its state after another's change that one of the guest's followed
+        self._is_remote: dict[int, bool] = {}  # by device
+        self._running: dict[object, int] = {}  # the node that each request in progress changes
+        self._named: deque[_NameChange] = deque(maxlen=_MAX_RECENT)
 
     def wrap(self, table: Table) -> Table:
         """Return ``table`` with handlers that answer the keeper, and that record the guest's own changes."""
         changing = (*_ON_NODE, *_ON_NAMES, p.COPY_FILE_RANGE)
         table = table | {op: update_wrapper(partial(self._modify, table[op]), table[op]) for op in changing}  # a copy may bypass WRITE
         table |= {op: partial(self._modify_names, table[op]) for op in _ON_NAMES}
-        table |= {op: partial(self._modify_second, table[op], offset) for op, offset in _SECOND_NODE.items()}
+        table |= {op: partial(self._modify, table[op], offset=offset) for op, offset in _SECOND_NODE.items()}
         own = {p.GETXATTR: self._getxattr, p.OPEN: self._open, p.SETATTR: self._setattr}
         return table | {op: partial(do, table[op]) for op, do in own.items()}
 
     # -- the guest's own changes ---------------------------------------------------------------------------------------------------
 
-    def _modify(self, inner: Do, r: Request) -> bytes | int | Deferred:
+    def _modify(self, inner: Do, r: Request, offset: int = -1) -> bytes | int | Deferred:
+        """Execute a request that changes its node, or the node whose ID is at ``offset`` in its body."""
+        node = r.node if offset < 0 else p.U64.unpack_from(r.body, offset)[0]
         if len(self._recent) > _MAX_RECENT:
             self._older, self._recent = self._recent, {}
-        self._running[r.unique], reply = r.node, None
+            self._covered = {n: st for n, st in list(self._covered.items()) if n in self._older}
+        if node not in list(self._running.values()):
+            self._note_covered(node)
+        self._running[key := object()], reply = node, None
         try:
             reply = inner(r)
             return reply
         finally:
-            self._recent[r.node] = math.inf if isinstance(reply, Deferred) else time.time_ns()
-            self._running.pop(r.unique, None)  # a copy's writes have its ID
+            self._recent[node] = math.inf if isinstance(reply, Deferred) else time.time_ns()
+            del self._running[key]
+
+    def _note_covered(self, number: int) -> None:
+        """Keep the timestamps of a change that is not the guest's, before the guest's own change overwrites them."""
+        with contextlib.suppress(OSError):  # the request will fail too
+            node = self._nodes.get(number)
+            if (device := node.key[0]) not in self._is_remote:
+                self._is_remote[device] = openers.filesystem(node.fd) in REMOTE
+            if not self._is_remote[device]:  # on NFS each stat would flush the previous write
+                st = os.stat(node.fd)
+                if st.st_ctime_ns > self._recent.get(number, self._older.get(number, 0)):
+                    self._covered[number] = st
 
     def _modify_names(self, inner: Do, r: Request) -> bytes | int | Deferred:
-        self._named.append((time.time_ns(), bytes(r.body)))
-        return inner(r)
-
-    def _modify_second(self, inner: Do, offset: int, r: Request) -> bytes | int | Deferred:
-        self._recent[p.U64.unpack_from(r.body, offset)[0]] = math.inf
-        return inner(r)
+        self._named.append(change := _NameChange(bytes(r.body)))
+        try:
+            return inner(r)
+        finally:
+            change.done = time.time_ns()
 
     def _changes_since(self, path: str, since_ns: int) -> int:
         """Return the events that other programs may have caused between the guest's inotify_add_watch(2) and its registration."""
@@ -118,25 +145,26 @@ class WatchLayer:
             with os.scandir(path) as listing:
                 for entry in listing:
                     with contextlib.suppress(FileNotFoundError):
-                        if (its := entry.stat(follow_symlinks=False)).st_ctime_ns >= since_ns:
+                        if (its := entry.stat(follow_symlinks=False)).st_ctime_ns >= since_ns and not stat.S_ISDIR(its.st_mode):
                             entries.append((os.fsencode(entry.name), its))
         # Read after the timestamps, so that the records cover each change that those show.
         running = dict.fromkeys(list(self._running.values()), math.inf)
         own = {node.key: at for number, at in (self._older | self._recent | running).items() if (node := self._nodes.by_id.get(number))}
-        named = list(self._named)
-        names = b"".join(body for at, body in named if at >= since_ns - 1_000_000_000)
+        covered = {(old.st_dev, old.st_ino): old for old in list(self._covered.values())}
+        named = [change for change in list(self._named) if change.done >= since_ns]
 
-        def is_foreign(st: os.stat_result) -> bool:
-            return st.st_ctime_ns >= since_ns and st.st_ctime_ns > own.get((st.st_dev, st.st_ino), 0)
+        def foreign(name: bytes, now: os.stat_result) -> list[os.stat_result]:
+            """Return the states of a file since then that the guest has caused neither through its node nor through its name."""
+            key, name = (now.st_dev, now.st_ino), name + b"\0"
+            states = [now] * (now.st_ctime_ns > own.get(key, 0)) + ([covered[key]] if key in covered else [])
+            return [s for s in states if s.st_ctime_ns >= since_ns and not any(s.st_ctime_ns <= c.done and name in c.body for c in named)]
 
+        changes = foreign(os.fsencode(os.path.basename(os.readlink(path))), st)
         if not is_directory:
-            return _WRITES if is_foreign(st) and os.fsencode(os.path.basename(os.readlink(path))) + b"\0" not in names else 0
-        has_new_names = st.st_mtime_ns >= since_ns and st.st_ctime_ns >= since_ns
-        events = inotify.NAMES if has_new_names and is_foreign(st) else 0
-        if len(named) < _MAX_RECENT or named[0][0] < since_ns:
-            for name, its in entries:
-                if not stat.S_ISDIR(its.st_mode) and is_foreign(its) and name + b"\0" not in names:
-                    return events | _WRITES | (inotify.IN_CREATE | inotify.IN_MOVED_TO if has_new_names else 0)
+            return _WRITES if changes else 0
+        events = inotify.NAMES if any(s.st_mtime_ns >= since_ns for s in changes) else 0
+        if len(named) < _MAX_RECENT and any(foreign(*entry) for entry in entries):
+            events |= _WRITES | (inotify.IN_CREATE | inotify.IN_MOVED_TO if st.st_mtime_ns >= since_ns else 0)
         return events
 
     # -- the keeper's requests -----------------------------------------------------------------------------------------------------
