@@ -78,6 +78,7 @@ class DestinationKeeper(KeeperBase):
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.directory_locks: Counter | None = None
+        self.stale_offsets = local_calls.StaleOffsets()
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
         self.withheld = Withheld(request.withhold)
@@ -274,6 +275,8 @@ class DestinationKeeper(KeeperBase):
         self._note_cpu({int(p): str(text) for p, text in head.uses.items()})
         self.positions = SharedOffsets(self.facts.shared_files, self.guest.pids(), marks, bind=self.mode == "remote")
         self.positions.count_seeks(marks, cell.guest_cgroup.path)
+        if self._served >= 0 and self.agreed.root_allowed:
+            ioctls.hello(self.prepared.root, self.prepared.device, self.facts.device, restored=True)
         await counting
         self.services = Services(self.prepared.root, partial(agent_link.connect, self.home, self.request), self.proxies, self.guest)
         self.proxies.start(self.guest, cell.tty_masters)  # terminals are as CRIU set them; nothing flows before home attaches
@@ -441,6 +444,7 @@ class DestinationKeeper(KeeperBase):
             self.positions.close()
         if self.directory_locks is not None:
             self.directory_locks.close()
+        self.stale_offsets.close()
         self.memory.close()
         self.shared.close()
         self._home_cgroups.sentinel.close()

@@ -36,6 +36,7 @@ from mig.checkpoints.lease import SILENT_S
 from mig.control_socket import Reply
 from mig.deputy import short_writes
 from mig.errors import CannotMove, MigError, MoveFailed
+from mig.homefs import ioctls
 from mig.homefs.client import mount, pending
 from mig.kernel import clocks, oom, priority
 from mig.kernel.cgroup import leave_unit
@@ -249,6 +250,7 @@ class Keeper(DestinationKeeper):
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:
             notices.append(home.Notice(kind="error", text=self.positions.warnings.pop(0), prints=True))
+        notices += [home.Notice(kind="error", text=ioctls.describe_missed_seek(path), prints=True) for path in self.stale_offsets.take()]
         if self.directory_locks is not None and self.directory_locks.read():
             self.directory_locks.close()
             what = f"it has locked a directory on {self.node.name}, which did not exclude processes on other nodes"
@@ -398,7 +400,7 @@ class Keeper(DestinationKeeper):
             case home.Mapped() | home.StandStill() as question:
                 self._tasks.spawn(mmap_conflict.answer(self.guest, question, self.tell_agent, stands=self.held))
             case home.Caller() as caller:
-                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent))
+                self._tasks.spawn(callers.answer(self.guest, caller, self.tell_agent, self.stale_offsets))
             case home.Dying(id=number):
                 self._tasks.spawn(self.tell_agent(home.Answer(id=number, on=self.prepared.cell.is_dying())))
             case home.Network(network=lent):
@@ -474,6 +476,7 @@ class Keeper(DestinationKeeper):
         """Take the checkpoint that the agent requests, once all of the guest's memory has arrived."""
         if await self.memory.wait(timeouts.SAVED() / 2):
             await self._ping()
+            await self._send_warnings()  # the checkpoint keeps them
             self._prepare_dump(order)
             await self.tell_agent(await checkpoint.take(self, order))
         else:

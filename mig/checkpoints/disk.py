@@ -110,6 +110,10 @@ class State(Mapped):
     """The manifest (:mod:`mig.checkpoints.files`); version 0.1 has none."""
     sockets: list[dict[str, Any]] = field(default_factory=list)
     """The guest's network sockets, as in :class:`mig.messages.migration.Images`.  A checkpoint of version 0.1 has none."""
+    warnings: list[str] = field(default_factory=list)
+    """The warnings that the job is to get at its exit, for what happened before the checkpoint."""
+    unreliable: bool = False
+    """Whether they turn its exit status 0 into 74."""
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> State:

@@ -10,6 +10,9 @@ from mig.homefs.undo.rollback.restore import Result, undo
 from mig.homefs.undo.rollback.rights import User
 from mig.kernel import pidfd, procfs
 
+_NAMED = 10
+"""The most files that the doubts about one rollback name."""
+
 
 def user_of(kept: CheckpointDir) -> User:
     """Return the credentials of the job's user."""
@@ -24,9 +27,12 @@ def put_back(kept: CheckpointDir, number: int, *, trust: bool = False, emptied: 
     conflict.
     """
     booted = emptied and kept.about().boot != pidfd.boot_id()
+    doubts: list[str] = []
     if kept.lost_power():
         started = time.time_ns() - int(procfs.age_s(1) * 1e9)
-        if (reasons := repair(str(kept.undo), number, started, booted=booted, user=user_of(kept))) and not trust:
+        if (reasons := repair(str(kept.undo), number, started, booted=booted, user=user_of(kept), doubts=doubts)) and not trust:
             return Result(reasons)
     root = kept.about().root or "/"
-    return undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())
+    result = undo(str(kept.undo), number, user=user_of(kept), root=root, lasting=True, booted=booted, trust=trust and kept.lost_power())
+    result.doubts = [] if result.conflicts else doubts[:_NAMED]
+    return result

@@ -176,6 +176,9 @@ class CheckpointReceiver:
         """The connection from the guest's keeper."""
         self.manifest: list[Any] | None = None
         """The manifest of the guest's files, set once the guest is frozen."""
+        self.warnings: list[str] = []
+        """As in :class:`State`, like ``unreliable``; set with the manifest."""
+        self.unreliable = False
         self.sync: Callable[[list[Any]], None] = lambda manifest: None
         """A callback that syncs the file copies that the manifest refers to."""
         self._pages: PageReceiver | None = None
@@ -237,7 +240,7 @@ class CheckpointReceiver:
         rest = {int(k): bytes(v) for k, v in head.rest.items()}
         state = State(facts, time.time(), self.where, rest, head.settings, head.uses, head.lacking, sockets=head.sockets)
         state.clocks, state.ahead, state.boot = list(clocks.now(self._ahead())), list(self._ahead()), pidfd.boot_id()
-        state.files = self.manifest
+        state.files, state.warnings, state.unreliable = self.manifest, self.warnings, self.unreliable
         self.sync(self.manifest or [])
         size = self.kept.finish(self.number, state, memory)
         await wire.asend(conn, **Ready().to_map())

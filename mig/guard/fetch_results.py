@@ -37,7 +37,7 @@ def put_back(kept: CheckpointDir, number: int) -> dict[str, Any]:
     undone = home_files.put_back(kept, number)
     if not undone.conflicts:
         kept.drop(n for n in kept.numbers() if n > number)  # their files are gone
-    return {"files": undone.files, "conflicts": undone.conflicts}
+    return {"files": undone.files, "conflicts": undone.conflicts, "doubts": undone.doubts}
 
 
 def fetch(kept: CheckpointDir) -> dict[str, Any]:

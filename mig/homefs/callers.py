@@ -29,6 +29,8 @@ process of the guest locked a directory?
 """
 BY_DESCRIPTOR = "fstat"
 """The query whether a thread asks for the status of a descriptor, not of a name."""
+STALE_OFFSET = "stale"
+"""Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
 COMES_HOME = {
     OPENS_PIPE: "it opens the named pipe {}, which works only at home",
     WILL_LOCK: "it opens the directory {} to lock it, which works only at home",

@@ -14,7 +14,7 @@ IN = Struct("=QIIQII")  # fuse_ioctl_in: fh, flags, cmd, arg, in_size, out_size;
 OUT = Struct("=iIII")  # fuse_ioctl_out: result, flags, in_iovs, out_iovs; then the results
 ARGUMENTS = Struct("=QQ")
 HELLO, BIND, SETTLE, SHARE = (3 << 30 | ARGUMENTS.size << 16 | 0xE5 << 8 | n for n in (0xF0, 0xF1, 0xF2, 0xF3))  # _IOWR
-RENUMBERED, FROM_HOME = 1, 2
+RENUMBERED, FROM_HOME, RESTORED = 1, 2, 4
 """Flags in the first argument of HELLO."""
 CONTENDED, DIVERGED = 1, 2
 """Flags in the second result of SETTLE."""
@@ -22,15 +22,16 @@ TO_BE_BOUND = os.O_NOATIME | os.O_NONBLOCK
 """Flags of open(2) by which CRIU says that a file will get :func:`bind`; F_SETFL can clear them afterwards."""
 
 
-def hello(mountpoint: str, device: int, previous: int) -> int:
+def hello(mountpoint: str, device: int, previous: int, *, restored: bool = False) -> int:
     """Announce that this keeper answers queries about callers, the mount's ``device`` number, and the guest's ``previous`` one (0: home's).
 
+    It is repeated with ``restored`` for a guest that may run as root, whose requests the server could not tell from CRIU's.
     Returns how many open file descriptions the server shares with processes at home, or -1 if the server is too old.
     """
     try:
         fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            return _call(fd, HELLO, RENUMBERED * (device != previous) | FROM_HOME * (not previous), device)[0]
+            return _call(fd, HELLO, RENUMBERED * (device != previous) | FROM_HOME * (not previous) | RESTORED * restored, device)[0]
         finally:
             os.close(fd)
     except OSError as e:
@@ -63,8 +64,8 @@ def settle(fd: int) -> tuple[int, bool, bool]:
 
 
 def describe_missed_seek(path: str) -> str:
-    """Return the warning for a guest that seeks in a file whose shared position has diverged."""
-    return f"it has set its position in {path}, which other processes move too, and may have read or written at another offset than at home"
+    """Return the warning for a guest that calls lseek(2) on a file whose shared position has diverged."""
+    return f"it has set or asked for its position in {path}, which other processes move too, and may have used another offset than at home"
 
 
 def _call(fd: int, command: int, first: int, second: int) -> tuple[int, int]:

@@ -358,7 +358,7 @@ class Operations:
         ends = self._sharing.close if node.regular else close
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
-        opened.is_renumbered = r.uid == 0 and self.databases.renumbered
+        opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
         return p.OPEN_OUT.pack(self.handles.add(opened), reply | p.FOPEN_NOFLUSH * no_flush, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:

@@ -682,6 +682,7 @@ class Caller(Message, op="caller?", by="the agent", answered=(Answer,)):
     * ``pipe``: is it opening a file?
     * ``locker``: is it flock(1) or a shell?
     * ``locked``: has any process of the guest locked a directory at home?
+    * ``stale``: no question; the keeper starts to count its process's lseek(2) calls on the file.
     """
     tid: int
     """The thread's ID in the keeper's PID namespace."""

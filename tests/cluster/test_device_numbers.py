@@ -55,10 +55,11 @@ def test_a_program_that_stays_on_one_file_system_does_not_cross_a_mount_point_of
     assert lab.run("n1", f"cd {tree}; ls top; cat top/disk/file").stdout.split() == ["disk", "precious"]
 
 
-@pytest.mark.parametrize("journal", ["delete", pytest.param("wal", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("uid", [1000, 0])
+@pytest.mark.parametrize("journal", ["delete", "wal"])
 @pytest.mark.thorough
-def test_sqlite_connections_from_before_and_after_a_move_exclude_each_other(lab: Any, tree: str, journal: str) -> None:
-    with servant(lab, cwd=tree) as s:
+def test_sqlite_connections_from_before_and_after_a_move_exclude_each_other(lab: Any, tree: str, journal: str, uid: int) -> None:
+    with servant(lab, uid, cwd=tree) as s:
         s.do("import sqlite3; connect = lambda: sqlite3.connect('db', timeout=0, isolation_level=None); one = connect()")
         s.do(f"one.execute('pragma journal_mode={journal}'); one.execute('create table t (n)')")
         s.move("n2")
@@ -66,7 +67,7 @@ def test_sqlite_connections_from_before_and_after_a_move_exclude_each_other(lab:
         s.do("try: two.execute('begin immediate'); said = 'got in'\nexcept sqlite3.OperationalError as e: said = str(e)")
         assert s.ask("said") == "database is locked"
         s.do("one.execute('commit'); two.execute('insert into t values (2)')")
-        refused = lab.run("n1", ["migrate", str(s.pid), "n3"], 1000)
+        refused = lab.run("n1", ["migrate", str(s.pid), "n3"], uid)
         assert refused.returncode == 3 and "connections to the SQLite database" in refused.stderr
         s.do("two.close()")
         s.move("home")

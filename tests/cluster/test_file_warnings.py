@@ -41,6 +41,19 @@ def test_a_seek_to_its_own_offset_in_a_shared_position_is_reported(lab: Any, cwd
 
 
 @pytest.mark.parametrize(
+    ("then", "warned"),
+    [("os.lseek(1, 0, os.SEEK_CUR)", True), ("os.lseek(1, 9, os.SEEK_SET)", True), ("os.system('python3 -Sc 0')", False)],
+)
+def test_a_stale_offset_of_a_shared_output_file_is_reported(lab: Any, cwd: str, then: str, warned: bool) -> None:
+    wait = "while not os.path.exists('written'): time.sleep(0.02)"
+    job = f"import os, time\nos.write(1, b'one ')\nos.mknod('there')\n{wait}\nos.write(1, b'three')\n{then}"
+    other = "until [ -e there ]; do sleep 0.02; done; printf 'two '; touch written; wait $!"
+    r = lab.run("n1", f'{{ mosrun -q -N n2 python3 -Sc "{job}" & {other}; }} > out; cat out', 1000, cwd=cwd)
+    assert (r.returncode, r.stdout) == (0, "one two three")
+    assert (f"its position in {cwd}/out" in r.stderr) == warned, r.stderr
+
+
+@pytest.mark.parametrize(
     ("script", "status"),
     [
         (["n2", "one = connect()", "n3", "home", "two = connect()"], os.EX_IOERR),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 
 import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME
+from tests.support.faults.script_job import Script
 
 pytestmark = pytest.mark.thorough
 
@@ -38,3 +40,21 @@ def test_a_receive_that_stays_short_is_reported(lab: LabUnderTest, start: str, s
     lab.wait_for(lambda: "status" in lab.output(HOME, shell), "it exits")
     assert f"status {status}" in lab.output(HOME, shell) and "returned 4 of 8 bytes" in lab.output(HOME, shell)
     lab.path(HOME, f"/tmp/short-{pid}").unlink()
+
+
+def test_a_doubt_from_before_a_checkpoint_survives_a_recovery(lab: LabUnderTest) -> None:
+    text = f"python3 -Sc '{JOB.partition('print')[0]}os.mknod(\"up\"); a.recv(8, socket.MSG_WAITALL)'; step one; touch result done\n"
+    job = Script(lab, "doubted", "step start; " + text, "-N", "n2", "--keep", "1")
+    job.at("start")
+    job.save()
+    job.go("start")
+    lab.wait_for(lab.path(HOME, f"{job.directory}/up").exists, "it is about to receive")
+    lab.wait_for(lambda: lab.run(HOME, ["migrate", str(job.pid), "--checkpoint"]).returncode, "a checkpoint cuts the receive short")
+    job.at("one")
+    job.save()
+    lab.signal(HOME, job.pid, signal.SIGKILL)
+    lab.wait_for(lambda: not lab.guests(HOME) and not lab.guests("n2"), "it has ended")
+    job.go("one")
+    recovered = job.recover()
+    assert recovered.returncode == os.EX_IOERR, recovered
+    assert "returned 4 of 8 bytes" in recovered.stderr

@@ -73,6 +73,8 @@ class ResultFetcher:
             kept.record_takeover("put back")
             if report.get("conflicts") or report.get("error"):
                 self._report_failure(about, "its files here differ from the checkpoint from which its guard resumed it", report)
+            for doubt in report.get("doubts", ()):
+                self.events.add("recover", pid=about.pid, comm=about.comm, outcome="warning", reason=doubt)
         if answer.ended is None and answer.lacks:
             await self._run_helper(kept, "--supply")
         if answer.ended is not None:

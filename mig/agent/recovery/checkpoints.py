@@ -68,6 +68,8 @@ class Checkpoints:
 
     def __init__(self, guest: HomeGuest, keepers: Keepers, resources: Resources, requests: RequestBuilder) -> None:
         self._guest, self._keepers, self._resources, self._requests = guest, keepers, resources, requests
+        self.warnings: Callable[[], tuple[list[str], bool]] = lambda: ([], False)
+        """Returns what a checkpoint keeps as its ``warnings`` and ``unreliable``."""
         self.kept = CheckpointDir.of(guest.who)
         self.every, self.strict = 0.0, False
         self.files = JobFiles(self.kept, resources)
@@ -256,6 +258,7 @@ class Checkpoints:
             await self.files.mark(number)
             if arrival is not None:
                 arrival.manifest = await self.files.manifest()
+                arrival.warnings, arrival.unreliable = self.warnings()
         except (MigError, OSError, EOFError) as e:  # the keeper resumes the guest when no answer comes
             if marked is self._marked:
                 self._abort(failure(f"{self._guest.node.name} cannot log its changes to files", e, "it runs on").message)
@@ -380,6 +383,9 @@ class Checkpoints:
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)
+        for doubt in undone.doubts:
+            await g.event("recover", "warning", reason=doubt)
+        state.warnings += undone.doubts
         await asyncio.to_thread(self.files.check, old, number, state, booted=about.boot != g.who.boot, force=trust)
         self._resources.set_clock_offset(resumed(state, about, g.who.boot, clocks.now(), time.time()))
         about.pid, about.start, about.boot = g.who.pid, g.who.start, g.who.boot

@@ -65,6 +65,7 @@ class Supervisor:
         self._children = children
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._requests, self._checkpoints, self._signals, self._exit_report = requests, checkpoints, signals, exit_report
+        checkpoints.warnings = lambda: (exit_report.lines, exit_report.unreliable)
         self._guard = GuardLink(lambda: checkpoints.kept, guest.event, checkpoints.on_replicated, lambda: guest.post(lc.GuardTookOver()))
         self._leases = LeaseServer(guest, keepers, self._guard, resources.conflicts)
         self.cut_off: list[int] | None = None
@@ -398,6 +399,8 @@ class Supervisor:
         g = self._guest
         await _wait_until_fenced(order.checkpoint)
         state, begin = await self._checkpoints.adopt(order.checkpoint, trust=order.trust)
+        for warning in state.warnings:
+            self._exit_report.warn(warning, unreliable=state.unreliable)
         self._requests.enable_checkpoints()
         if guarded := self._checkpoints.guarded:
             self._guard.start(guarded, has_replica=True)

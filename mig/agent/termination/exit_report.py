@@ -15,6 +15,7 @@ UNRELIABLE = os.EX_IOERR
 """The exit status of a job that exited with 0, but whose output is incomplete or inconsistent."""
 _INTERRUPTS = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGKILL}
 _SHOWN_AFTER_S = 2.0
+_MAX_WARNINGS = 100
 
 
 class ExitReport:
@@ -23,21 +24,26 @@ class ExitReport:
     def __init__(self, guest: HomeGuest) -> None:
         self._guest = guest
         self._warnings: list[str] = []
-        self._unreliable = False
+        self.unreliable = False
         self._interrupted: asyncio.Future[int] | None = None
 
     def warn(self, text: str, *, unreliable: bool) -> None:
         """Add a warning to print when the guest exits. ``unreliable``: also turn exit status 0 into :data:`UNRELIABLE`."""
-        self._warnings.append(text)
-        self._unreliable |= unreliable
+        if text not in self._warnings and (len(self._warnings) < _MAX_WARNINGS or (unreliable and not self.unreliable)):
+            self._warnings.append(text)
+        self.unreliable |= unreliable
 
     def reset(self) -> None:
         """Forget the warnings that the root's exit has reported."""
-        self._warnings, self._unreliable = [], False
+        self._warnings, self.unreliable = [], False
+
+    @property
+    def lines(self) -> list[str]:
+        return list(self._warnings)
 
     @property
     def warnings(self) -> str:
-        return "; ".join(dict.fromkeys(self._warnings))
+        return "; ".join(self._warnings)
 
     def interrupt(self, sig: int) -> None:
         """Abort :meth:`flush` if the deputy got a signal that would kill a writer blocked on a full pipe."""
@@ -63,8 +69,8 @@ class ExitReport:
 
     def status(self, status: int) -> int:
         """Return the wait status to report for a guest that exited with wait status ``status``."""
-        return UNRELIABLE << 8 if self._unreliable and not status else status
+        return UNRELIABLE << 8 if self.unreliable and not status else status
 
     def print_warnings(self, what: str, *, into_files: bool = True) -> None:
         """Print the warnings on the deputy's standard error. For the arguments see :func:`mig.job_stderr.warn`."""
-        job_stderr.warn(self._guest.pid, what, dict.fromkeys(self._warnings), into_files=into_files)
+        job_stderr.warn(self._guest.pid, what, self._warnings, into_files=into_files)

@@ -8,7 +8,8 @@ import os
 from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
-from mig.homefs.callers import AT_OFFSET, AT_POSITION, BY_DESCRIPTOR, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, WILL_LOCK
+from mig.cell.resources.local_calls import StaleOffsets
+from mig.homefs.callers import AT_OFFSET, AT_POSITION, BY_DESCRIPTOR, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, STALE_OFFSET, WILL_LOCK
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
@@ -22,7 +23,7 @@ _MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
 
 
-async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]]) -> None:
+async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[None]], offsets: StaleOffsets) -> None:
     """Evaluate the yes/no query ``m`` about a thread and send the result. The answer is no if the thread is not the guest's."""
     on = False
     with contextlib.suppress(ProcessLookupError, FileNotFoundError):
@@ -31,6 +32,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
         elif int(procfs.status(m.tid).fields["Tgid"]) in guest.pids():
             if m.what == MUST_NOT_ENTER:
                 on = await asyncio.to_thread(_must_not_enter, m.tid, m.ino)
+            elif m.what == STALE_OFFSET:
+                await asyncio.to_thread(offsets.watch, m.tid, m.ino)
             elif m.what == WILL_LOCK:
                 # what the C library opens for itself is closed on exec
                 on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)

@@ -7,11 +7,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
-from mig.kernel import tracepoints
+from mig.kernel import procfs, tracepoints
 from mig.kernel.tracepoints import Counter
 
 log = logging.getLogger(__name__)
+
+_LSEEK = "syscalls/sys_enter_lseek"
+_MAX_DESCRIPTORS = 100
+"""The most descriptors in one filter, whose text has to fit in a page."""
 
 
 def count_directory_locks(device: int) -> Counter | None:
@@ -21,12 +26,51 @@ def count_directory_locks(device: int) -> Counter | None:
 
 def count_absolute_seeks(cgroup: Path, fds: Collection[int]) -> Counter | None:
     """Count the calls of lseek(2) with SEEK_SET on the descriptor numbers ``fds``. This slows down every system call on the host."""
-    return _count("syscalls/sys_enter_lseek", f"whence == 0 && ({' || '.join(f'fd == {fd}' for fd in fds)})", str(cgroup))
+    return _count(_LSEEK, f"whence == 0 && {_any_of(fds)}", cgroup=str(cgroup))
 
 
-def _count(event: str, condition: str, cgroup: str = "") -> Counter | None:
+class StaleOffsets:
+    """Detects processes that ask for or set a shared file offset after they have read or written where the host's offset is not home's.
+
+    The count ends at an exec, because many programs ask for the offsets of their standard streams when they start, without using them.
+    """
+
+    def __init__(self) -> None:
+        self._counters: dict[tuple[int, int], tuple[Counter, str]] = {}  # by PID and inode, with the file's path
+
+    def watch(self, tid: int, ino: int) -> None:
+        """Count the calls of the process of ``tid`` on its descriptors of the file ``ino``. Blocking. Raises ``ProcessLookupError``."""
+        pid = procfs.status(tid).tgid
+        found = [d for d in procfs.descriptors(pid).values() if d.ino == ino and d.target.startswith("/")][:_MAX_DESCRIPTORS]
+        if found and (pid, ino) not in self._counters:
+            condition = f"(whence == 0 || (whence == 1 && offset == 0)) && {_any_of([d.fd for d in found])}"
+            if counter := _count(_LSEEK, condition, threads=procfs.threads(pid), until_exec=True):
+                self._counters[pid, ino] = counter, found[0].target
+
+    def take(self) -> set[str]:
+        """Return the paths of the files with such a call since the last time."""
+        paths = set()
+        for key, (counter, path) in self._counters.copy().items():
+            has_exited = procfs.state(key[0]) in (None, "Z")
+            if counter.read():
+                paths.add(path)
+            if has_exited or path in paths:
+                self._counters.pop(key)[0].close()
+        return paths
+
+    def close(self) -> None:
+        """Stop counting. Idempotent."""
+        while self._counters:
+            self._counters.popitem()[1][0].close()
+
+
+def _any_of(fds: Collection[int]) -> str:
+    return f"({' || '.join(f'fd == {fd}' for fd in fds)})"
+
+
+def _count(event: str, condition: str, **where: Any) -> Counter | None:
     try:
-        return Counter(event, condition, cgroup=cgroup)
+        return Counter(event, condition, **where)
     except OSError as e:
         log.warning("the tracepoint %s cannot be used: %s", event, e)
         return None

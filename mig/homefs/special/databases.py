@@ -32,18 +32,22 @@ class Databases:
         self._restored: dict[Key, int] = {}  # the origin of each file that the guest has brought along
         self._recorded: set[Key] = set()
         self._is_running = False
+        self.is_restored = False
+        """Whether root's opens are the guest's own from now on.  Only the keeper of a guest that may run as root says so."""
+
+    def is_restoring(self, uid: int) -> bool:
+        """Return whether an open by ``uid`` is CRIU's."""
+        return uid == 0 and not self.is_restored
 
     def arrive(self, device: int, *, renumbered: bool, from_home: bool) -> None:
         """Note this mount's device number (0 from an older keeper), whether the guest had another, and whether that was home's."""
         self._device, self.renumbered, self._from_home = device or _UNKNOWN, renumbered, from_home
 
     def salt(self, node: Node, fd: int, flags: int, uid: int) -> int:
-        """Return the value to XOR into the lock owners of a file that ``uid`` has just opened, usually 0.  Uid 0 is CRIU restoring open
-        files.
-        """
+        """Return the value to XOR into the lock owners of a file that ``uid`` has just opened, usually 0."""
         if not _may_be_connection(flags):
             return 0
-        if uid == 0:
+        if self.is_restoring(uid):
             if not (self._is_running and node.handles > 1):  # else it is CRIU that dumps a file of the guest
                 self._restored.setdefault(node.key, self._origins.get(node.key, (_HOME if self._from_home else _UNKNOWN, ""))[0])
             return 0

@@ -25,7 +25,7 @@ from functools import partial
 from mig.homefs import ioctls
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
-from mig.homefs.callers import AT_OFFSET, AT_POSITION, AskCaller
+from mig.homefs.callers import AT_OFFSET, AT_POSITION, STALE_OFFSET, AskCaller
 from mig.homefs.handles import OpenFile
 from mig.homefs.operations import Deferred, Operations, Request
 from mig.kernel import libc
@@ -158,6 +158,13 @@ class Cursor:
     """Whether the guest has sought to an offset that it may have calculated from the host's."""
     asking: dict[int, threading.Event] = field(default_factory=dict)
     """By thread: set when its latest deferred request is done. The pieces of a large O_DIRECT write come at once, and keep their order."""
+    watched: set[int] = field(default_factory=set)
+    """The threads of which the keeper has been told that their offset is stale."""
+
+    def needs_watch(self, tid: int, offset: int) -> bool:
+        """Return whether a request at the position leaves the host's offset different from home's, for the first time in this thread."""
+        d = self.description
+        return tid not in self.watched and not d.seeks and offset == self.position != d.tell()
 
     def known(self, tid: int, offset: int, *, reads: bool) -> bool | None:
         """Return whether this request uses the file position, or None if the keeper must be asked."""
@@ -226,6 +233,7 @@ class SharedPositions:
         if command == ioctls.HELLO:
             self._o.keeper_answers = True
             self._o.databases.arrive(second, renumbered=bool(first & ioctls.RENUMBERED), from_home=bool(first & ioctls.FROM_HOME))
+            self._o.databases.is_restored = bool(first & ioctls.RESTORED)
             first = len(self._descriptions)
         elif command == ioctls.SHARE:
             if first in self._descriptions or len(self._descriptions) >= _MAX_DESCRIPTIONS:
@@ -259,7 +267,8 @@ class SharedPositions:
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
             return inner(r)
         earlier = c.asking.get(r.pid)
-        if earlier is None and (at_position := c.known(r.pid, offset, reads=reads)) is not None:
+        at_position = c.known(r.pid, offset, reads=reads) if earlier is None else None
+        if at_position is not None and not (at_position and c.needs_watch(r.pid, offset)):
             return self._do(r, inner, c, reads=reads, at_position=at_position)
         done = c.asking[r.pid] = threading.Event()
         later = replace(r, body=memoryview(bytes(r.body)))
@@ -270,7 +279,9 @@ class SharedPositions:
             try:
                 if earlier is not None:
                     earlier.wait()
-                at_position = self._uses_position(later.pid, self._o.nodes.get(later.node).number)
+                at_position = self._uses_position(later.pid, ino := self._o.nodes.get(later.node).number)
+                if at_position and c.needs_watch(later.pid, offset):
+                    self._have_watched(c, later.pid, ino)
                 c.random = 0 if at_position else c.random + 1
                 result = self._do(later, inner, c, reads=reads, at_position=at_position)
             except OSError as e:
@@ -289,6 +300,14 @@ class SharedPositions:
         # A new thread inherits this one's credentials, the guest's.  This one must keep serving: the keeper may be waiting for a request of
         # its own.
         return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="position", daemon=True).start(), reply)
+
+    def _have_watched(self, c: Cursor, tid: int, ino: int) -> None:
+        if len(c.watched) > 1024:  # threads that have ended
+            c.watched.clear()
+        c.watched.add(tid)
+        answers: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._ask(STALE_OFFSET, tid, ino, answers.put)
+        answers.get()
 
     def _uses_position(self, tid: int, ino: int) -> bool:
         answers: queue.SimpleQueue[bool] = queue.SimpleQueue()

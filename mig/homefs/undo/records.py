@@ -38,6 +38,7 @@ SLOT = Struct("=QQIIIII")  # Seen
 OTHERS = Struct("=I")  # the last field of SLOT
 UNCHANGED_AT, SHARED_AT = SLOT.size, SLOT.size + 1  # a byte each: the rest of Seen, which is set without a lock
 RIGHTS_AT = SLOT.size + 2  # a byte: 1 if the guest has tried to change the file's mode, owner or extended attributes
+OPEN_AT = SLOT.size + 3  # a byte: 1 if another process may have had the file open for writing at the guest's last write
 CONTENTS, CHANGE, XATTRS = Struct("=7Q"), Struct("=6Q"), Struct("=Q")  # Contents, and its two parts
 LOCAL, REMOTE = 1, 2
 CLOSED, GRANTED, UNKNOWN = 1, 2, -1

@@ -41,11 +41,14 @@ class _Torn:
     sums: bytearray = field(default_factory=bytearray)
 
 
-def repair(directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT) -> list[str]:
+def repair(
+    directory: str, to: int, failed: int, *, booted: bool = False, user: rights.User = rights.ROOT, doubts: list[str] | None = None
+) -> list[str]:
     """Repair the log from the mark ``to`` on, and return the reasons if that is impossible.  Raises ``OSError``.
 
-    ``failed`` is the latest possible time of the power failure, in ns since 1970; later changes are not the guest's.  For the other
-    arguments see :func:`mig.homefs.undo.rollback.restore.undo`.
+    ``failed`` is the latest possible time of the power failure, in ns since 1970; later changes are not the guest's.  ``doubts`` gets
+    a message for each file whose last change is taken for the guest's but may be another's.  For the other arguments
+    see :func:`mig.homefs.undo.rollback.restore.undo`.
     """
     directory = os.path.realpath(directory)
     if (begun := progress.begun(directory)) is not None:
@@ -55,7 +58,7 @@ def repair(directory: str, to: int, failed: int, *, booted: bool = False, user: 
     try:
         torn = _read(directory, to)
         if torn:
-            _Repair(directory, torn, failed, booted).run(user)
+            _Repair(directory, torn, failed, booted, [] if doubts is None else doubts).run(user)
     except r.Damaged as e:
         return [f"the log of what the job has changed since is damaged: {e}"]
     progress.begin_again(directory)
@@ -97,8 +100,8 @@ def _generation(directory: str, number: int) -> _Torn:
 
 
 class _Repair:
-    def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool) -> None:
-        self._booted = booted
+    def __init__(self, directory: str, torn: list[_Torn], failed: int, booted: bool, doubts: list[str]) -> None:
+        self._booted, self._doubts = booted, doubts
         self._torn, self._again = torn, progress.came_back(directory)
         self._earlier, self._devices = progress.undone(directory), Devices()
         self._directory = os.fsencode(directory)
@@ -241,11 +244,24 @@ class _Repair:
             except OSError:
                 continue  # the undo reports it
             if st is not None and (slot_of := slots.get(key := (st.st_dev, st.st_ino))):
+                self._note_doubt(all_slots[key], path, st)
                 self._take(*slot_of, st.st_ctime_ns, st.st_mtime_ns, st.st_nlink, st.st_mode, st.st_uid, st.st_gid)
                 at_rest |= {key} if st.st_ctime_ns < self._unsettled.start and stat.S_ISREG(st.st_mode) else set()
         for g, found in first:
             if found.key not in at_rest or (g.number, found.slot) in overwritten:
                 g.slots[found.slot * r.SLOT_SIZE + r.UNCHANGED_AT] = 0  # a request may have succeeded since that was on the disk
+
+    def _note_doubt(self, slots: list[tuple[_Torn, int]], path: bytes, st: os.stat_result) -> None:
+        """Record if the last change of a file came too late for the log to tell whose it is."""
+        g, slot = slots[-1]
+        was = r.Seen.at(g.slots, slot)
+        if st.st_ctime_ns not in self._unsettled:
+            return
+        is_open = any(g.slots[(at := slot * r.SLOT_SIZE + r.OPEN_AT) : at + 1]) and not any(r.Seen.at(h.slots, n).shared for h, n in slots)
+        has_new_rights = was.mode and (was.mode & ~_SET_ID, was.uid, was.gid) != (st.st_mode & ~_SET_ID, st.st_uid, st.st_gid)
+        if is_open or (has_new_rights and (g.number, slot) not in self._same_rights):
+            what = "what another process wrote to" if is_open else "another process's change of the mode or owner of"
+            self._doubts.append(f"the rollback may have removed {what} {os.fsdecode(path)} just before the power failure")
 
     def _with_same_rights(self, history: History) -> set[tuple[int, int]]:
         steps = [(g, step.record) for g, _, step in self._steps(history) if isinstance(step.record, r.Found | r.New)]

@@ -41,6 +41,8 @@ class Result:
     conflicts: list[str] = field(default_factory=list)
     files: int = 0
     bytes: int = 0
+    doubts: list[str] = field(default_factory=list)
+    """What the rollback may have destroyed after a power failure (:func:`mig.homefs.undo.rollback.crash_repair.repair`)."""
 
 
 def undo(

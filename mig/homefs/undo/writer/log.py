@@ -314,6 +314,9 @@ class UndoLog:
         if self._writers is not None and not file.seen[r.SHARED_AT] and (shared or was or not file.new):
             try:
                 self._writers.shared(key, fd, shared=shared)
+                was_open, file.seen[r.OPEN_AT] = file.seen[r.OPEN_AT], shared
+                if shared and not was_open and (noting := self._active) is not None:
+                    noting.sync_seen()  # that process's write may reach the disk before the record of it
             except OSError:
                 self._shared(key)
 

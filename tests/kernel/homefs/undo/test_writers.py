@@ -216,3 +216,28 @@ def test_readers_do_not_keep_a_job_from_going_on_after_a_power_failure(s: Scene)
     s.f.read_bytes()
     s.write(b"job")
     assert s.undo(power=True) == [] and s.f.read_bytes() == OLD
+
+
+def doubts_after_power_failure(s: Scene) -> list[str]:
+    s.kill()
+    doubts: list[str] = []
+    assert repair(s.log, 1, time.time_ns() + r.COARSE_NS, doubts=doubts) == []
+    return doubts
+
+
+@pytest.mark.parametrize("other", [True, False])
+def test_a_write_too_late_to_be_recorded_is_a_doubt(home: Home, log_directory: str, other: bool) -> None:
+    s = Scene(home, log_directory)
+    with (s.f if other else s.f.with_name("unrelated")).open("ab", buffering=0) as f:
+        s.write(b"job", 98)
+        s.kill()
+        f.write(b"other")
+    assert [f"wrote to {s.f} just before" in doubt for doubt in doubts_after_power_failure(s)] == [True] * other
+
+
+@pytest.mark.parametrize("other", [True, False])
+def test_a_chmod_after_the_jobs_own_is_a_doubt(s: Scene, other: bool) -> None:
+    os.chmod(f"{s.job}/f", 0o640)
+    if other:
+        s.f.chmod(0o600)
+    assert [f"mode or owner of {s.f} just before" in doubt for doubt in doubts_after_power_failure(s)] == [True] * other
