@@ -19,6 +19,7 @@ SOURCES = {
     "mospam": ("pam/mospam.c",),
     "mosrun": ("mosrun.c",),
     "pump.so": ("homefs/client/pump.c",),
+    "sandbox.so": ("sandbox/preload.c",),
     "shim.so": ("criu/shim.c",),
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),

@@ -216,6 +216,26 @@ class Rights(Mapped):
 
 
 @record()
+class Sandbox(Mapped):
+    """The chroot, mount namespace and user namespace that all processes of a tree share (:mod:`mig.sandbox`).
+
+    With the defaults it only says that a process has a root directory of its own inside home's tree, which CRIU restores.
+    """
+
+    CHROOT, NAMESPACE = "chroot", "namespace"
+
+    view: str = ""  # why it sees other files than home's: CHROOT, NAMESPACE, or "" if it does not
+    root: str = ""  # its root directory, as /proc shows it at home
+    mounts: str = ""  # of a chroot: the mount points in it
+    proc: str = ""  # rw | ro: how /proc is mounted in the view; "": not at all
+    devices: list[str] = field(default_factory=list)  # the standard devices that it can open in the view
+    has_users: bool = False  # it has a user namespace
+    uid: int = -1  # of its user in that namespace; -1: not mapped
+    gid: int = -1
+    may_set_groups: bool = False  # /proc/PID/setgroups is "allow"
+
+
+@record()
 class ProcessFacts(Mapped):
     """Everything that a destination must know about a process tree to prepare its cell, and every obstacle to the move.
 
@@ -255,6 +275,12 @@ class ProcessFacts(Mapped):
     uses: str = ""  # the CPU features that it may use (mig.cpu.features); "": an older version
     terminals: int = -1  # pseudo-terminals that the tree has open or serves, hung up ones too; -1: an older version does not count them
     semaphores: list[str] = field(default_factory=list)  # keys of those that it shares with processes at home (mig.semaphores)
+    sandbox: Sandbox | None = None
+
+    @property
+    def has_view(self) -> bool:
+        """Whether the tree sees other files than home's."""
+        return self.sandbox is not None and bool(self.sandbox.view)
 
     @classmethod
     def from_map(cls, m: dict[str, Any]) -> Self:
@@ -263,6 +289,7 @@ class ProcessFacts(Mapped):
         f.rights = f.rights if isinstance(f.rights, Rights) else Rights.from_map(f.rights)
         f.externals = [e if isinstance(e, External) else External.from_map(e) for e in f.externals]
         f.shared_files = [e if isinstance(e, SharedFile) else SharedFile.from_map(e) for e in f.shared_files]
+        f.sandbox = Sandbox.from_map(f.sandbox) if isinstance(f.sandbox, dict) else f.sandbox
         return f
 
 

@@ -8,12 +8,14 @@ the server exits on ``quit`` or EOF there. ``--ask-fd`` is a socket for the serv
 * ``--relay-fd``: the control socket of the agent's relay. Without it, the server starts its own.
 * ``--stand-in``: the PID of the guest's deputy.
 * ``--root``: the tree that is served, and ``--partial`` if that is incomplete (:mod:`mig.guard.files.partial`).
+* ``--view-namespace-fd`` and ``--view-root-fd``: a sandbox whose files are served instead (:mod:`mig.sandbox.view`).
 * ``--bare``: no encryption, for tests whose client is on this machine.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import signal
 import socket
@@ -38,6 +40,7 @@ from mig.kernel import libc, openers
 from mig.messages import file_server as f
 from mig.messages.message import Message, read
 from mig.os_errors import explain_exception, failure, shortage
+from mig.sandbox.view import View
 from mig.trust import links, listening
 
 
@@ -89,12 +92,15 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             return f.GuestKnown()
         case f.Share(pid=pid, fds=fds):
             server.descriptions.take(pid, fds)
+            if server.is_view:
+                server.synthetic.give(server.root_fd, {index: d.fd for index, d in server.descriptions.by_index.items()})
             return f.Shared()
         case f.Expire(heard=heard):
             misnamed = server.misnamed()  # first, because expiring forgets which file the host has cached under each name
             return f.Expired(complete=server.expire(heard=heard), misnamed=misnamed)
         case f.AskOriginals():
-            return f.Originals(files=server.originals(), databases=server.note_databases())
+            originals = [dataclasses.replace(o, path=server.guests_path(o.path)) for o in server.originals()]
+            return f.Originals(files=originals, databases=[server.guests_path(path) for path in server.note_databases()])
         case f.AskReplaced():
             return f.Misnamed(misnamed=server.replaced())
         case f.AskMisnamed():
@@ -198,6 +204,8 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's, meant for the guest
     logs.to_stderr(who="file server")
     logs.about("")  # it outlasts the move for which it was started
+    is_view = "--view-root-fd" in fds
+    root = View(fds["--view-namespace-fd"], fds["--view-root-fd"]).mount_privately() if is_view else given.get("--root", "/")
     allow_interrupts()
     openers.block_signals()
     with os.fdopen(fds["--token-fd"], "rb") as file:
@@ -212,7 +220,7 @@ def main() -> None:
 
             parts = BlankFiller.of(questions.lacks)
     server = HomeServer(
-        token, given.get("--root", "/"), secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, parts=parts,
+        token, root, is_view=is_view, secure=secure, ask=ask, offer=offer, ask_dying=dying, listener=questions, parts=parts,
         deputy_pid=int(given.get("--stand-in", 0)), ask_caller=default_answer if questions is None else questions.caller,
     )  # fmt: skip
     if "--barrier-fd" in fds:

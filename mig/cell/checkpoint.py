@@ -120,6 +120,7 @@ class CheckpointSource(HostSource):
 
     async def _ask(self) -> None:
         self.facts = await self._look()
+        self.sandbox.begin(self.facts, self.pid, in_cell=True)
         me = pidfd.identity(os.getpid())
         self.journal.write(BEGIN, pid=self.pid, keeper=me.pid, keeper_start=me.start, to=vars(self.dest.node))
         self.dest.sock = await agent_link.connect(self.keeper.home, HomesPart.from_map(self.request), kind="channel", id=home.IMAGES)

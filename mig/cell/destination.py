@@ -60,10 +60,11 @@ from mig.migration import workdir
 from mig.migration.journal import RUNNING
 from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
-from mig.model import NodeInfo
+from mig.model import NodeInfo, Sandbox
 from mig.network import cell as cells
 from mig.network import plain, socket_state, sockets
 from mig.network.internal import Internal
+from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
 from mig.trust import links
 
@@ -94,6 +95,7 @@ class DestinationKeeper(KeeperBase):
         self.memory = LazyMemory(request.memory_source, self.row, self.over, self._memory_whole)
         self.positions: SharedOffsets | None = None
         self._descriptions: dict[int, int] = {}  # at home: shared open file descriptions, by index in the facts
+        self._view = -1  # at home: a copy of the mounts of the guest's sandbox
         self._clocks = (0, 0)
         self._to_network: socket.socket | None = None
         self._namespace: cells.Namespace | None = None
@@ -147,6 +149,7 @@ class DestinationKeeper(KeeperBase):
             self._prepared = PreparedCell(
                 self.mid, self.mode, self.facts, self.work, files, self.proxies, self._clocks, checked=checked, used=self.request.used,
                 network=namespace.fd if namespace is not None else -1, unit=self._home_cgroups.parent, pids=pids, placeholders=placeholders,
+                view=self._view,
             )  # fmt: skip
         self.relatives.prepare(self.prepared.cell)
         self._home_cgroups.prepare(self.prepared.cell, min(self.agreed.uids), min(self.agreed.gids))
@@ -199,10 +202,15 @@ class DestinationKeeper(KeeperBase):
         if self.mode == "home":
             self._descriptions = {i: libc.pidfd_getfd(ends.pid, fd) for i, fd in (ends.files or {}).items()}
             self.semaphores.take_real(ends.pid, ends.semaphores or [])
+            if ends.view:
+                with contextlib.closing(View(*(libc.pidfd_getfd(ends.pid, fd) for fd in ends.view))) as view:
+                    self._view = view.clone()
+        self.facts.sandbox = Sandbox.from_map(ends.sandbox) if ends.sandbox else None
         self._home_cgroups = HomeCgroups(ends.cgroups)
         self.agreed = dataclasses.replace(
-            self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids
-        )
+            self.agreed, uids=frozenset(ends.uids), gids=frozenset(ends.gids), rights=ends.rights, root_allowed=0 in ends.uids,
+            has_users=self.facts.sandbox is not None and self.facts.sandbox.has_users,
+        )  # fmt: skip
 
     def _dial(self, addr: str, port: int) -> socket.socket:
         return links.dial(self.home.id, addr, port, lasting=True)
@@ -231,7 +239,8 @@ class DestinationKeeper(KeeperBase):
         img = str(self.work / "img")
         self._warm_up(img)
         helpers, in_cell = procfs.tree(os.getpid()), cell.processes()
-        head = self._expect(await self._before_images(f"/proc/{cell.init_pid}/root", in_cell), Images)
+        root = View(*cell.sandbox_fds[:2]).path if self._view >= 0 else f"/proc/{cell.init_pid}/root"
+        head = self._expect(await self._before_images(root, in_cell), Images)
         if head.connections != cell.connections:
             raise wire.WireError(f"{cell.connections} connections have come, and the images lack {head.connections}")
         t0 = time.monotonic()

@@ -112,6 +112,7 @@ async def look(keeper: Host) -> ProcessFacts:
             other_mounts=keeper.positions.mounts if keeper.positions is not None else (),
             orphans=keeper.guest.orphans,
             semaphores=then.semaphores,
+            arrived=keeper.prepared.cell.arrived,
         )
         if not now.passing:
             break

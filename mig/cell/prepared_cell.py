@@ -59,12 +59,13 @@ class PreparedCell:
         unit: Path | None = None,
         pids: tuple[PidRange, int] | None = None,
         placeholders: Placeholders | None = None,
+        view: int = -1,
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
         ``files`` are the connections to home's file server (mode ``remote``), and ``used`` is what to prefetch from it
-        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids`` and ``placeholders``, and
-        :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
+        (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids``, ``placeholders`` and
+        ``view``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
         began = time.monotonic()
         self.root = ""
@@ -86,7 +87,7 @@ class PreparedCell:
         spec = CellSpec(
             mode="home" if mode == "home" else "remote", root=self.root, work=work, img_fd=self.img_fd,
             cgroup=cell_cgroup(mid), facts=facts, externals=given, clocks=clocks, network=network, unit=unit, pids=pids,
-            placeholders=placeholders,
+            placeholders=placeholders, view=view,
         )  # fmt: skip
         try:
             self.cell = Cell.start(spec)

@@ -11,9 +11,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from mig import process_names, wire
+from mig import paths, process_names, wire
 from mig.criu import hide_memory, images, layout, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
+from mig.criu.dump_sandbox import HiddenSandbox
 from mig.criu.dump_ttys import Terminals
 from mig.criu.links import Links
 from mig.criu.log import CriuError, CriuKilled
@@ -130,7 +131,9 @@ def _look(m: Look, img_fd: int, hider: _Hider, pool: ThreadPoolExecutor) -> Look
     return Looked(bytes=hider.look(m.pids, tree), mapped=hider.mapped())
 
 
-def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hider, links: Links, pool: ThreadPoolExecutor) -> Dumped:
+def _dump(
+    worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hider, links: Links, pool: ThreadPoolExecutor, sandbox: HiddenSandbox
+) -> Dumped:
     if m.memory.mode not in ("full", "hidden"):
         raise CriuError(f"this node cannot leave memory out of a dump (asked for {m.memory.mode!r})")
     began = time.perf_counter()
@@ -139,6 +142,7 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
         hidden = hider.hide(m.memory.pids)
     hider.disguise(tree := procfs.tree(m.pid, m.orphans))
     orphans.write(f"/proc/self/fd/{img_fd}", m.pid, m.orphans)
+    sandbox.before_dump(m.pid, tree)
     ready = time.perf_counter()
     terminals = Terminals(m.pid, targets := procfs.targets(tree))
     try:
@@ -151,8 +155,11 @@ def _dump(worker: Worker, sock: socket.socket, img_fd: int, m: Dump, hider: _Hid
             if left_out:
                 hide_memory.write_left_out(left_out, name, img_fd)
         starts = pool.submit(_starts, tree)  # while we wait for CRIU
-        worker.call(options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external]), links.hold)
+        request = options.dump(m.pid, img_fd, m.freeze_cgroup, [*terminals.external(), *m.external])
+        request.opts.evasive_devices = sandbox.has_view  # its /dev/null may be another inode than ours
+        worker.call(request, links.hold)
         links.make()
+        sandbox.after_dump()
         orphans.check_dumped(f"/proc/self/fd/{img_fd}", m.orphans)
         terminals.write(f"/proc/self/fd/{img_fd}")
     finally:
@@ -190,18 +197,23 @@ def _serve(task: Begin, sock: socket.socket) -> None:
     layout.rpc()  # inside the cell, imports would come from another machine's files
     warmup.made()
     layout.image("tty")
+    preload = [] if task.sandbox is None else [os.open(paths.libexec() / "sandbox.so", os.O_RDONLY | os.O_CLOEXEC)]  # a cell lacks it
     if task.cell_init is not None:
         _enter(task.cell_init)
         base = base or (layout.CELL_BASE if os.path.isdir(layout.CELL_BASE) else None)
     img_fd = task.img_fd
-    worker = Worker.start(base=base, shim=True, pass_fds=[img_fd, task.alive], env={"MIG_FAKE": str(img_fd)})
+    sandbox = HiddenSandbox(img_fd, task.sandbox or "")
+    worker = Worker.start(
+        base=base, shim=True, sandbox="".join(f"/proc/self/fd/{fd}" for fd in preload), pass_fds=[img_fd, task.alive, *preload],
+        env={"MIG_FAKE": str(img_fd), **sandbox.environment()},
+    )  # fmt: skip
     hider = _Hider(img_fd, reads=not pagemap.scans() or worker.major < 4)
     links, pool = Links(img_fd), ThreadPoolExecutor(1)
     _send(sock, Started())
     try:
         while look := read(m := wire.recv(sock), Look):
             _send(sock, _look(look, img_fd, hider, pool))
-        _send(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, pool))
+        _send(sock, _dump(worker, sock, img_fd, Dump.from_map(m), hider, links, pool, sandbox))
         wire.recv(sock)  # EOF if the move proceeds, a message if it is aborted
         links.remove()
         _send(sock, Forgotten())

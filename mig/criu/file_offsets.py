@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mig.criu import images, layout, opened_paths
-from mig.kernel import libc, procfs
+from mig.kernel import libc, mount_api, procfs
 
 _AT_END, _CONTENDED = 1, 2
 _NO_SEEK = (1 << 64) - 1
@@ -66,6 +66,11 @@ def mark(img: str, shared: Mapping[int, Shared], targets: procfs.Targets) -> Non
         for d in descriptors:
             d.id = new_ids.get(d.id, d.id)
         images.write_entries(Path(path), magic, descriptors)
+
+
+def external_keys(fds: Mapping[int, int]) -> dict[str, int]:
+    """Return the index of each of our descriptors ``fds`` by the ``--external`` key that keeps CRIU from looking up its path."""
+    return {"file[{:x}:{:x}]".format(*mount_api.place(f"/proc/self/fd/{fd}")): index for index, fd in fds.items()}
 
 
 def name_external(img: str, paths: Mapping[str, str | None]) -> None:

@@ -37,13 +37,14 @@ def base() -> str:
     return str(paths.libexec() / "criu")
 
 
-def command(directory: str | None = None, *, shim: bool = False) -> list[str]:
+def command(directory: str | None = None, *, shim: bool = False, sandbox: str = "") -> list[str]:
     """Return the command line that starts CRIU from ``directory`` (default :func:`base`). The caller appends CRIU's arguments.
 
     ``shim`` preloads ``shim.so``, which is needed to dump another user's process without CAP_SYS_RESOURCE (see :func:`needs_shim`).
+    ``sandbox`` is a path to ``sandbox.so`` (:mod:`mig.sandbox`), which is then preloaded ahead of it.
     """
     d = directory or base()
-    preload = ["--preload", f"{d}/shim.so"] if shim else []
+    preload = ["--preload", f"{sandbox} {d}/shim.so".lstrip()] if shim else []
     return [f"{d}/ld.so", "--library-path", f"{d}/lib", *preload, f"{d}/criu", "--no-default-config"]
 
 

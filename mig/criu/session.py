@@ -10,6 +10,7 @@ from typing import Any, Self
 
 from mig import installation
 from mig.criu import layout, log
+from mig.kernel.ready import readable
 
 Notify = Callable[[str, int], bool | None]
 """A callback for CRIU's notifications, given the name and a PID. Returning False makes CRIU fail, except at ``pre-resume``."""
@@ -37,6 +38,7 @@ class Worker:
         *,
         base: str | None = None,
         shim: bool = False,
+        sandbox: str = "",
         pass_fds: Sequence[int] = (),
         stdin: int = subprocess.DEVNULL,
         env: dict[str, str] | None = None,
@@ -52,7 +54,7 @@ class Worker:
         try:
             with theirs:
                 process = subprocess.Popen(
-                    [*layout.command(base, shim=shim), "swrk", str(theirs.fileno())],
+                    [*layout.command(base, shim=shim, sandbox=sandbox), "swrk", str(theirs.fileno())],
                     pass_fds=[theirs.fileno(), *pass_fds],
                     stdin=stdin,
                     stdout=subprocess.DEVNULL,
@@ -77,15 +79,18 @@ class Worker:
         """The worker's pid, in the caller's pid namespace."""
         return self._process.pid
 
-    def call(self, req: Any, notify: Notify | None = None) -> Any:
+    def call(self, req: Any, notify: Notify | None = None, meanwhile: tuple[int, Callable[[], None]] | None = None) -> Any:
         """Send one ``criu_req``, answer notifications through ``notify``, return the final ``criu_resp``; blocking.
 
+        ``meanwhile`` is a descriptor, and a function to call whenever that is readable.
         Raises :class:`~mig.criu.log.CriuError` with CRIU's own words when it reports a failure or dies.
         """
         rpc = layout.rpc()
         try:
             self._sock.send(req.SerializeToString())
             while True:
+                while meanwhile is not None and meanwhile[0] in readable(self._sock, meanwhile[0]):
+                    meanwhile[1]()
                 packet = self._sock.recv(_MAX_PACKET)
                 if not packet:
                     raise ConnectionResetError

@@ -22,6 +22,7 @@ from typing import Any
 
 from mig import kernel_files
 from mig.criu import images, layout, orphans, warmup
+from mig.criu.sandbox_images import GIVEN
 from mig.inspect import rights
 from mig.model import ProcessFacts, Rights
 from mig.network.options import MOST_PRIORITY
@@ -64,13 +65,15 @@ class Agreement:
     """The privileges that the guest may have. At home, these are the ones it had when it left."""
     withheld: frozenset[int] = frozenset()
     """The guest's supplementary groups that it does not get on this node (:mod:`mig.criu.credentials`)."""
+    has_users: bool = False
+    """Whether the guest is restored into a user namespace, where its capabilities grant nothing on this node."""
 
     @classmethod
     def of(cls, facts: ProcessFacts, *, root_allowed: bool) -> Agreement:
         """Build the agreement from the facts of an admitted request."""
         return cls(
             frozenset({facts.uid, *facts.uids}), frozenset({facts.gid, *facts.gids}), frozenset({facts.pid, *facts.tree, *facts.tids}),
-            root_allowed,
+            root_allowed, has_users=facts.sandbox is not None and facts.sandbox.has_users,
         )  # fmt: skip
 
 
@@ -175,7 +178,7 @@ class _Validator:
         may = self.agreed.rights
         for which in ("cap_inh", "cap_prm", "cap_eff", "cap_amb"):
             mask = sum(word << 32 * i for i, word in enumerate(getattr(c, which)))
-            if mask & ~(may.caps | rights.HARMLESS):
+            if mask & ~(may.caps | rights.HARMLESS) and not self.agreed.has_users:
                 self._reject(f"{name}: {rights.names(mask)} ({which})")
         if thread.sched_policy & ~os.SCHED_RESET_ON_FORK not in (*_CLASSES, *may.policies):
             self._reject(f"{name}: scheduling class {thread.sched_policy}")
@@ -298,7 +301,7 @@ def _foreign(name: str, flags: int, pids: set[int]) -> str:
         return ""
     if top == "dev":
         inside = len(parts) >= 4 and (parts[2] == "shm" or (parts[2] == "pts" and parts[3].isdigit()))
-        return "" if name in _DEVICES or inside else "a device of this node"
+        return "" if name in _DEVICES or name == GIVEN or inside else "a device of this node"
     if top == "proc" and not kernel_files.can_reopen(name, flags, pids) and name not in (f"/proc/{p}/{kernel_files.MEMORY}" for p in pids):
         return "a file of this node's kernel"
     return ""

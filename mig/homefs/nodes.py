@@ -186,6 +186,8 @@ class NodeTable:
                     node.fd = fd
                     self._opened_one()
                 else:
+                    if self._synthetic.outside.get(key) == pinned:  # one inode on two mounts: keep the one that the guest may write through
+                        os.dup2(fd, node.fd, inheritable=False)
                     os.close(fd)
             if pinned:
                 node.handles |= NAMELESS

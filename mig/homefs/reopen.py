@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import Sequence
 from pathlib import PurePath
 
+from mig import paths
 from mig.homefs.credentials import Credentials
 from mig.homefs.guest import CHANGES, READS, RUNS, WRITES
 from mig.homefs.server import HomeServer
+from mig.kernel import syscalls
 
 _OWN = ("/dev/", "/proc/")
 """Directories that a cell provides itself, even at home.  The validation of the images has already checked files in them."""
@@ -20,7 +23,7 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
     """Return the paths in ``files`` (path, access bits) that the guest neither has permission for nor already holds with that access."""
     if server.guest.privileged:
         return []
-    wanted = [(path, needs) for path, needs in files if not path.startswith(_OWN)]
+    wanted = [(path, needs) for path, needs in files if not path.startswith(_OWN) or (server.is_view and path.startswith(paths.SHM))]
     closed: list[tuple[str, int]] = []
 
     def as_guest() -> None:
@@ -28,7 +31,7 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
         for path, needs in wanted:
             for uid in sorted(server.guest.uids):
                 guest.become(uid, server.guest.gid)
-                if _may(path, needs):
+                if _may(server, path, needs):
                     break
             else:
                 closed.append((path, needs))
@@ -40,10 +43,10 @@ def refused(server: HomeServer, files: Sequence[tuple[str, int]]) -> list[str]:
     return [path for path, needs in closed if not _held(server, path, needs)]
 
 
-def _may(path: str, needs: int) -> bool:
+def _may(server: HomeServer, path: str, needs: int) -> bool:
     """Return whether the thread's credentials allow the access ``needs`` to ``path``."""
     try:
-        fd = _directory_for(path) if needs & CHANGES else os.open(path, os.O_PATH | os.O_CLOEXEC)
+        fd = _directory_for(server, path) if needs & CHANGES else _open(server, path)
     except OSError:
         return False
     try:
@@ -58,11 +61,17 @@ def _may(path: str, needs: int) -> bool:
         os.close(fd)
 
 
-def _directory_for(path: str) -> int:
+def _open(server: HomeServer, path: str, flags: int = 0) -> int:
+    """Open ``path`` with O_PATH.  In a view it may not contain a symbolic link, which CRIU could follow in home's own tree."""
+    flags |= os.O_PATH | os.O_CLOEXEC
+    return syscalls.open_below(server.root_fd, path, flags | os.O_NOFOLLOW) if server.is_view else os.open(path, flags)
+
+
+def _directory_for(server: HomeServer, path: str) -> int:
     """Open the directory in which CRIU would create ``path``: its nearest existing ancestor."""
     for directory in PurePath(path).parents:
         with contextlib.suppress(FileNotFoundError):
-            return os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            return _open(server, str(directory), os.O_DIRECTORY)
     raise FileNotFoundError(path)
 
 
@@ -71,8 +80,9 @@ def _held(server: HomeServer, path: str, needs: int) -> bool:
     if needs & CHANGES:
         return False
     try:
-        st = os.stat(path)
-    except OSError:
-        return True
+        st = os.fstat(fd := _open(server, path))
+    except OSError as e:
+        return e.errno != errno.ELOOP
+    os.close(fd)
     known = server.access((st.st_dev, st.st_ino))
     return known is not None and not (READS if needs & RUNS else needs) & ~known

@@ -49,6 +49,7 @@ from mig.homefs.undo.writer.replica import Replica
 from mig.messages.file_server import Original
 from mig.model import HeldLock
 from mig.os_errors import failure, shortage
+from mig.sandbox import mount_table
 from mig.trust import listening
 from mig.trust.links import Resumed
 from mig.trust.rejected_peers import Strangers
@@ -85,16 +86,17 @@ class HomeServer:
         listener: Listener | None = None,
         deputy_pid: int = 0,
         parts: Callable[[HomeServer, Mount], Layer] | None = None,
+        is_view: bool = False,
     ) -> None:
         """``deputy_pid`` is the PID of the guest's deputy, or 0.  ``parts`` adds the layer for an incomplete replica
-        (:mod:`mig.guard.files.partial`).
+        (:mod:`mig.guard.files.partial`).  ``is_view``: the tree is a sandbox's, whose guest may also hold files outside of it.
         """
         if len(token) != p.TOKEN_SIZE:
             raise ValueError(f"the token must have {p.TOKEN_SIZE} bytes")
         self._token, self._secure, self.ask, self.offer, self.ask_dying = token, secure, ask, offer, ask_dying
         self.services, self.parts, self.access_log = ServiceFiles(), parts, AccessLog()
         self.groups: Groups = {} if groups is None else groups
-        self.guest = Guest()
+        self.guest, self.is_view = Guest(), is_view
         self.held = OriginalFiles()
         self.own_pipes: set[Key] = set()
         self.ask_caller, self.descriptions = ask_caller, Descriptions()
@@ -111,7 +113,7 @@ class HomeServer:
         self.root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         self.synthetic = SyntheticFiles(self.root_fd)
         self._lock = threading.Lock()
-        self.undo_log = UndoLog(self.validity.hidden, os.path.realpath(root))
+        self.undo_log = UndoLog(self.validity.hidden, "/" if is_view else os.path.realpath(root))
         self._mounts: dict[str, Mount] = {}
         self._served: set[Mount] = set()
         """Mounts that still have a connection thread."""
@@ -259,6 +261,11 @@ class HomeServer:
     def replaced(self) -> list[str]:
         """Return the paths under which hosts may know open files, but which now lead to other files."""
         return [path for m in self.mounts() for path in m.nodes.misnamed(ever=True, lost=False).values()]
+
+    def guests_path(self, path: str) -> str:
+        """Return the path by which the guest knows the file that /proc shows us as ``path``."""
+        root = os.readlink(f"/proc/self/fd/{self.root_fd}")
+        return mount_table.relative(path, root) if self.is_view and mount_table.is_below(path, root) else path
 
     def originals(self) -> list[Original]:
         """Return the guest's unlinked files that a process at home holds too (:mod:`mig.homefs.special.unlinked`)."""

@@ -15,21 +15,24 @@ from pathlib import Path
 
 from mig.channels.desktop import X11
 from mig.cpu import features, programs
-from mig.inspect import device_users, own_sockets, process, rights, sockets, sysv
+from mig.inspect import device_users, own_sockets, process, rights, sandbox, sandbox_survey, sockets, sysv
 from mig.inspect.against.pipes import is_two_way, pipe_direction
 from mig.inspect.against.sockets import is_carried, is_in_network
 from mig.inspect.outer_terminals import count, outer_terminals
 from mig.inspect.outside_holders import OutsideHolders, offset_matters
-from mig.inspect.reasons import cannot_move
+from mig.inspect.reasons import cannot_move, sentences
 from mig.inspect.snapshot import FileKey, Socket, TreeSnapshot
 from mig.kernel import libc, mounts, pidfd, procfs, semaphore_files
 from mig.model import FIRST_REMOTE_ID, External, ProcessFacts, SharedFile, twin_key
+from mig.sandbox.confinement import Arrived
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
 _MAX_INSPECTIONS = 8
 """Maximum number of inspections of a tree that keeps forking or connecting, before an obstacle is accepted as real."""
+_LASTING = ("namespace", "inner-sandbox", "new-namespace", "id-map", "mixed-chroot", "sandbox-proc", "mount-alias")
+"""The obstacles that no further inspection removes."""
 _PAUSE_S = 0.001
 """Seconds added to the delay before each further inspection, so that the tree gets CPU time to change."""
 
@@ -37,7 +40,7 @@ _PAUSE_S = 0.001
 def gather(
     pid: int, *, guest: bool = False, at_home: bool = False, known_pipes: dict[str, int] | None = None, ignore: Collection[int] = (),
     asker: int = 0, frozen: bool = False, homes_network: bool = True, by_hand: bool = False, other_mounts: Collection[int] = (),
-    orphans: Callable[[], list[int]] = list, semaphores: Collection[str] = (),
+    orphans: Callable[[], list[int]] = list, semaphores: Collection[str] = (), arrived: Arrived | None = None,
 ) -> ProcessFacts:  # fmt: skip
     """Return the facts of ``pid`` (in our PID namespace) and its descendants, including every reason against moving them.
 
@@ -53,12 +56,15 @@ def gather(
     * ``other_mounts``: IDs of mounts outside the tree's namespace on which it may have files open.
     * ``orphans`` returns the processes of a guest whose parents have exited. They and their descendants count as members of the tree.
     * ``semaphores``: the keys of those that a guest has shared with processes at home since its first move.
+    * ``arrived``: a guest's sandbox and namespaces as they were restored. Without it they are not examined.
 
     Raises ``ProcessLookupError`` if there is no such process.
     """
     for n in range(1 if frozen else _MAX_INSPECTIONS):
         time.sleep(n * _PAUSE_S)
-        facts = _inspect(pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans, semaphores)
+        facts = _inspect(
+            pid, guest, at_home, known_pipes or {}, ignore, asker, homes_network, by_hand, other_mounts, orphans, semaphores, arrived
+        )
         facts.passing = bool(facts.reasons) and facts.passing
         if not facts.passing:
             break
@@ -67,17 +73,20 @@ def gather(
 
 def _inspect(
     pid: int, guest: bool, at_home: bool, known: dict[str, int], ignore: Collection[int], asker: int, homes_network: bool, by_hand: bool,
-    other_mounts: Collection[int], orphans: Callable[[], list[int]], semaphores: Collection[str],
+    other_mounts: Collection[int], orphans: Callable[[], list[int]], semaphores: Collection[str], arrived: Arrived | None,
 ) -> ProcessFacts:  # fmt: skip
     before = procfs.tree(pid, adopted := orphans())
     scene, seen = _scene(pid, adopted, guest, at_home, known, ignore, asker, homes_network)
     scene = dataclasses.replace(scene, by_hand=by_hand, mounts=scene.mounts and scene.mounts.union(other_mounts))
     scene = dataclasses.replace(scene, semaphores=_semaphores(scene, semaphores))
     outer, status = list(seen), list(seen.values())
+    scene, found = _sandbox(scene, seen, arrived, other_mounts, at_home=at_home)
+    is_lasting = bool(scene.root.shut_in) or any(o.kind in _LASTING for o in found.obstacles)
     externals = _pipes(scene, known, {m.pid: p for p, m in zip(outer, scene.members, strict=True)})
     externals += _services(scene, known, len(externals))
     free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < FIRST_REMOTE_ID)]) + 1
     externals += outer_terminals(scene, outer, known, free_id)
+    shared = _shared_files(scene, found.outside)
     st = procfs.stat(pid)
     root = scene.root
     each = [rights.of(p, s) for p, s in seen.items()]
@@ -105,21 +114,48 @@ def _inspect(
         cpu_s=procfs.cpu_s_of(outer),
         age_s=time.clock_gettime(time.CLOCK_BOOTTIME) - st.start / TICKS,
         externals=externals,
-        shared_files=_shared_files(scene),
+        shared_files=shared if guest or found.sandbox is None else _distinct(shared),
+        sandbox=found.sandbox,
         privileges=[f"{m.comm} ({m.pid}): {what}" for m, r in zip(scene.members, each, strict=True) for what in rights.words(r)],
         terminals=count(scene),
         semaphores=sorted(semaphore_files.key(*place) for place in scene.semaphores),
         uses="" if guest or (cpu := features.here()) is None else programs.together(programs.started_here(outer, cpu)).text,
         connected=any(is_in_network(f) for m in scene.members for f in m.files),
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
-        reasons=cannot_move(scene),
+        reasons=sentences(found.obstacles) + cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
         # A child born meanwhile looks like an outside process, and one that has not called exec yet shares its parent's memory.
-        passing=any(m.borrows_memory_of for m in scene.members)
-        or _has_unowned_peer(scene)
-        or procfs.tree(pid, orphans()) != before
-        or _holder_exited(scene),  # asked last: a child that the tree has no more has ended by then
+        passing=not is_lasting
+        and (
+            any(m.borrows_memory_of for m in scene.members)
+            or _has_unowned_peer(scene)
+            or procfs.tree(pid, orphans()) != before
+            or _holder_exited(scene)  # asked last: a child that the tree has no more has ended by then
+        ),
     )
+
+
+def _sandbox(
+    scene: TreeSnapshot, seen: dict[int, procfs.Status], arrived: Arrived | None, given: Collection[int], *, at_home: bool
+) -> tuple[TreeSnapshot, sandbox_survey.Survey]:
+    """Survey the tree's sandbox, and return it with a snapshot that tells which processes have restricted themselves further."""
+    members = dict(zip(seen, scene.members, strict=True))
+    if not scene.guest:
+        found = sandbox_survey.at_home(members)
+    else:
+        found = sandbox_survey.Survey() if arrived is None else sandbox_survey.in_cell(members, *arrived, given, at_home=at_home)
+    if found.obstacles or (found.sandbox is not None and found.sandbox.view):
+        scene = dataclasses.replace(scene, mounts=None)  # a sandbox may have files of other mount namespaces; the survey judges them
+    if found.obstacles or (scene.guest and found.sandbox is None):  # CRIU itself fails in any other guest that uses Landlock
+        return scene, found
+    probed = list(members.values())
+    for i, (p, m) in enumerate(members.items()):
+        by = sandbox.shut_in(p, seen[p], strict=found.sandbox is not None) if m.exe else ""
+        if by and not (scene.guest and by == sandbox.BY[sandbox.FILTER]):
+            probed[i] = dataclasses.replace(m, shut_in=by)
+            if not i:
+                break  # its children have inherited it
+    return dataclasses.replace(scene, members=tuple(probed)), found
 
 
 def _scene(
@@ -278,10 +314,26 @@ def _services(scene: TreeSnapshot, known: dict[str, int], free_id: int) -> list[
     ]
 
 
-def _shared_files(scene: TreeSnapshot) -> list[SharedFile]:
+def _distinct(shared: list[SharedFile]) -> list[SharedFile]:
+    """Return the first descriptor of each open file description. Probing a sandbox takes longer than many a child lives."""
+    out: list[SharedFile] = []
+    for f in shared:
+        if not any((o.dev, o.ino) == (f.dev, f.ino) and _is_same(o, f) for o in out):
+            out.append(f)
+    return out
+
+
+def _is_same(first: SharedFile, other: SharedFile) -> bool:
+    try:
+        return libc.kcmp(first.pid, other.pid, libc.KCMP_FILE, first.fd, other.fd) == 0
+    except OSError:
+        return not os.path.lexists(f"/proc/{other.pid}/fd/{other.fd}")  # closed meanwhile, so there is nothing to carry
+
+
+def _shared_files(scene: TreeSnapshot, outside: Collection[tuple[int, int]]) -> list[SharedFile]:
     return [
         SharedFile(m.pid, f.fd, f.dev, f.ino, f.flags, f.pos)
         for m in scene.members
         for f in m.files
-        if offset_matters(f) and (m.pid, f.fd) in scene.same
+        if (offset_matters(f) and (m.pid, f.fd) in scene.same) or (m.pid, f.fd) in outside
     ]

@@ -11,7 +11,7 @@ import stat
 import struct
 
 from mig import kernel_files, paths
-from mig.inspect import sandbox, sockets
+from mig.inspect import sockets
 from mig.inspect.against.files import SET_ID
 from mig.inspect.against.terminals import is_terminal
 from mig.inspect.snapshot import Mapping, Member, OpenFile
@@ -24,9 +24,6 @@ _AT_RANDOM = 25
 """The auxv entry with the address of 16 random bytes, which differ for every exec."""
 _FILES_GONE = (errno.ECONNABORTED, errno.ENOTCONN)
 """The errnos of a FUSE mount whose server has exited."""
-NAMESPACES = {"mnt": "mnt", "pid": "pid", "net": "net", "ipc": "ipc", "uts": "uts", "user": "user", "cgroup": "cgroup",
-              "time": "time", "time_for_children": "time"}  # fmt: skip
-"""The user-facing name of each entry in /proc/PID/ns."""
 OUR_PROGRAMS = {"omdiscd": "omdiscd", "moslab": "moslab", "criu": "criu"}
 OUR_MODULES = {
     "mig.agent.main": "a home agent",
@@ -72,10 +69,8 @@ def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: 
     return Member(
         **{
             **vars(base),
-            "namespaces": () if guest else _foreign_namespaces(pid),
             "bits": bits,
             "role": _role(pid, exe),
-            "shut_in": "" if guest else sandbox.shut_in(pid, status),
             "borrows_memory_of": _shares(pid, ppid, libc.KCMP_VM),  # between vfork and exec
             "shares_directory_with": _shares(pid, ppid, libc.KCMP_FS),
             "exe": exe,
@@ -87,11 +82,6 @@ def _inside(base: Member, pid: int, ppid: int, status: procfs.Status, *, guest: 
             "mappings": tuple(_mappings(pid)),
         }
     )
-
-
-def _foreign_namespaces(pid: int) -> tuple[str, ...]:
-    ours = os.listdir("/proc/self/ns")  # a kernel need not have all of them
-    return tuple(dict.fromkeys(name for n, name in NAMESPACES.items() if n in ours and procfs.ns(pid, n) != procfs.ns(os.getpid(), n)))
 
 
 def open_file(pid: int, d: procfs.Descriptor, diag: sockets.UnixDiag, *, guest: bool = False) -> OpenFile | None:

@@ -7,14 +7,15 @@ and a test compares the two.
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
-from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sockets, terminals
+from mig.inspect.against import devices, files, ipc, locks, memory, objects, pipes, processes, sandboxes, sockets, terminals
 from mig.inspect.against.obstacle import Kind, Obstacle, who
 from mig.inspect.snapshot import Member, OpenFile, TreeSnapshot
 
 SUBJECTS: dict[str, dict[str, Kind]] = {
-    "Processes": processes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS, "Device numbers": devices.KINDS,
+    "Processes": processes.KINDS, "Sandboxes": sandboxes.KINDS, "Terminals": terminals.KINDS, "Files": files.KINDS,
+    "Device numbers": devices.KINDS,
     "Locks": locks.KINDS, "Pipes": pipes.KINDS, "Sockets": sockets.KINDS, "Other kernel objects": objects.KINDS, "Memory": memory.KINDS,
     "System V and POSIX IPC": ipc.KINDS,
 }  # fmt: skip
@@ -23,8 +24,13 @@ KINDS: dict[str, Kind] = {key: kind for kinds in SUBJECTS.values() for key, kind
 
 def cannot_move(scene: TreeSnapshot) -> list[str]:
     """Return a message for every reason why the tree cannot move; empty if it can."""
+    return sentences(obstacles(scene))
+
+
+def sentences(found: Iterable[Obstacle]) -> list[str]:
+    """Return a message for each of these obstacles. Those that differ only in the descriptor get one together."""
     grouped: dict[Obstacle, list[int]] = {}
-    for o in obstacles(scene):
+    for o in found:
         key = Obstacle(o.kind, o.member, o.what, o.other)
         grouped.setdefault(key, [])
         if o.fd >= 0 and o.fd not in grouped[key]:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from mig.kernel import procfs
 from mig.model import Rights
+from mig.sandbox import confinement
 
 HARMLESS = 1 << 35
 """The capabilities that do not count as privileges: CAP_WAKE_ALARM, which systemd grants to every process of a local login."""
@@ -26,7 +27,8 @@ def of(pid: int, status: procfs.Status) -> Rights:
     mask = 0
     for name in _SETS:
         mask |= int(status.fields.get(name, "0"), 16)
-    out = Rights(caps=mask & ~HARMLESS)
+    mask &= ~HARMLESS
+    out = Rights(caps=0 if mask and confinement.has_own_users(pid) else mask)
     try:
         out.nice = min(0, procfs.stat(pid).nice)
         out.oom_score_adj = min(0, procfs.oom_score_adj(pid))

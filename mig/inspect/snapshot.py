@@ -96,7 +96,6 @@ class Member:
     tracer: int = 0
     kernel_thread: bool = False
     hidden: bool = False  # we may not look into it: what follows is unknown
-    namespaces: tuple[str, ...] = ()  # those (mnt, pid, …) in which it is elsewhere than we are
     bits: int = 64
     role: str = ""  # one of our own processes: omdiscd, agent, keeper, criu, moslab, deputy
     shut_in: str = ""  # its sandbox: "Landlock", or "seccomp" if the filter would kill a deputy

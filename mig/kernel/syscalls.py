@@ -161,6 +161,11 @@ def open_in_root(directory: int, path: str, flags: int) -> int:
     return _openat2(directory, os.fsencode(path), flags, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS)
 
 
+def open_below(directory: int, path: str, flags: int) -> int:
+    """Open an existing file like :func:`open_in_root`, but fail with ``ELOOP`` at any symbolic link."""
+    return _openat2(directory, os.fsencode(path), flags, RESOLVE_IN_ROOT | RESOLVE_NO_SYMLINKS)
+
+
 def open_directly(path: bytes, flags: int) -> int:
     """open(2) of an existing file by a path in which nothing is a symbolic link; raises ``OSError`` (``ELOOP``) where something is."""
     return _openat2(AT_FDCWD, path, flags, RESOLVE_NO_SYMLINKS)

@@ -57,6 +57,8 @@ class Begin(Message, by="the source", answered=(Started, Failed)):
     """The first process of the cell in which the helper is to work."""
     base: str | None = None
     """The directory in which CRIU is installed."""
+    sandbox: str | None = None
+    """For a sandboxed tree, the root directory of its view as /proc shows it, or "" if it has no view."""
 
 
 @record(frozen=True, kw_only=True)

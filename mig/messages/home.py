@@ -535,6 +535,10 @@ class Ends(Message, op="ends", by="the agent"):
     """The agent's descriptor for each open file whose offset the guest shares with processes at home."""
     semaphores: list[int] | None = None
     """The agent's descriptor for each semaphore in the guest's facts."""
+    sandbox: dict[str, Any] | None = None
+    """The sandbox that the process had when it left (:class:`mig.model.Sandbox`)."""
+    view: list[int] | None = None
+    """The agent's descriptors for that sandbox's mount namespace and root directory."""
 
 
 @record(frozen=True, kw_only=True)

@@ -48,11 +48,13 @@ _READ = 256 << 10
 """Size of the receive buffer for images, in bytes."""
 MAX_FILES = 200_000
 
-RESTORES = 5
+RESTORES = 6
 """The restore capability level that this version advertises. Raise it when processes become movable that older cells cannot restore.
 
 Versions that advertise no level are below all of these.
 """
+SANDBOXES = 6
+"""The lowest :data:`RESTORES` level that supports a guest with a view or a user namespace (:mod:`mig.sandbox`)."""
 SEMAPHORES = 5
 """The lowest :data:`RESTORES` level that supports semaphores that stay at home (:mod:`mig.semaphores`)."""
 ORPHANS = 4

@@ -43,7 +43,8 @@ from mig.migration import home_locks, workdir
 from mig.migration.file_identity import FileIdentities
 from mig.migration.journal import ARRIVED, COMMIT, ROLLED_BACK, Journal
 from mig.migration.machine import Outcome
-from mig.migration.peer import NEARBY, ORPHANS, SEMAPHORES, SERVICES, Destination
+from mig.migration.peer import NEARBY, ORPHANS, SANDBOXES, SEMAPHORES, SERVICES, Destination
+from mig.migration.sandboxed_source import SandboxedSource
 from mig.migration.shared_precopy import SharedPrecopy
 from mig.model import MoveResult, NodeInfo, ProcessFacts
 from mig.network import plain, socket_state, transient_states
@@ -89,6 +90,7 @@ class SourceBase:
         self._takes_calls = False
         self.external_files: Collection[str] = ()
         """CRIU ``--external`` keys of open files whose mounts it would not find."""
+        self.sandbox = SandboxedSource()
         self._semaphore_names: dict[str, int] = {}
         self._renumbered = False
         self.minds_device = True
@@ -162,7 +164,9 @@ class SourceBase:
         if what := await backlog.lasting(self.pid, self.members):
             hint = "move it when that connection has been accepted"
             raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be moved now", reasons=[f"it has {what}"], hint=hint)
+        self.sandbox.begin(self.facts, self.pid, in_cell=cell_init is not None)
         memory = await self.carrier.prepare()
+        used = [(self.sandbox.name(path), pieces) for path, pieces in used]
         ours = SourcesPart(facts=self.facts, used=used, memory_source=dataclasses.asdict(memory) if memory else {})
         await self.dest.ask_for_cell(request | ours.to_map())
         helper = asyncio.ensure_future(self.start_dumper(cell_init))
@@ -176,6 +180,9 @@ class SourceBase:
                 )
             if self.dest.restores < ORPHANS and self.orphans():
                 why = f"{self.dest.node.name} runs an older version, which cannot take a process whose parent has exited"
+                raise CannotMove(why, hint="update it, or take another node")
+            if self.dest.restores < SANDBOXES and self.sandbox.is_rebuilt:
+                why = f"{self.dest.node.name} runs an older version, which cannot take a process in a sandbox"
                 raise CannotMove(why, hint="update it, or take another node")
             if self.facts.semaphores and request.get("store"):
                 raise CannotMove(f"{self.facts.comm} ({self.facts.pid}) cannot be stored", reasons=[NOT_SAVED])
@@ -236,7 +243,7 @@ class SourceBase:
         self.work = workdir.make(self.mid, "source", self.facts.rss)
         self.img_fd = os.open(self.img, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         layout.image("core")  # imported here: 0.1 s that would otherwise fall into the freeze
-        self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init)
+        self.dumper = await Dumper.start(self.img_fd, cell_init=cell_init, sandbox=self.sandbox.root)
 
     async def precopy(self) -> None:
         """Do everything that can precede the freeze: send memory, read what is slow to read, and warm up caches."""
@@ -250,7 +257,8 @@ class SourceBase:
             await self.shared.send(self.dest.sock, self.group.procs(), self.wanted[1])
             self.bytes += self.shared.bytes
         self._takes_calls = faulted.takes_calls(self.group.procs())
-        self._builds = await asyncio.to_thread(build_ids.of_processes, self.group.procs())
+        builds = await asyncio.to_thread(build_ids.of_processes, self.group.procs())
+        self._builds = {self.sandbox.name(path): build for path, build in builds.items()}
         # the next kernel of a stored guest is not known yet
         elsewhere = self.dest.node.kernel != self.node.kernel or self.wanted[0] == LEAVING
         self._other_vdso = elsewhere or await asyncio.to_thread(vdso.foreign, self.group.procs())
@@ -273,7 +281,8 @@ class SourceBase:
             targets = procfs.targets(self.group.procs())
             held = {name for its in targets.values() for name in its.values()}
             only_mapped = [name for name, private in self._mapped.items() if private and name not in held]
-            await self.dest.look_up([*prefetch.opened(targets), *self._mapped], only_mapped)
+            names = [self.sandbox.name(path) for path in (*prefetch.opened(targets), *self._mapped)]
+            await self.dest.look_up(names, [] if self.facts.has_view else only_mapped)
 
     async def _warm_up(self) -> None:
         """Run the pause's code on dummy images so that it is fast later. See :mod:`mig.criu.warmup`."""
@@ -295,7 +304,7 @@ class SourceBase:
             io_uring.must_suit(self.dest.rings, io_uring.places(), self.dest.node.name)
         await self.carrier.frozen()
         if self.at_home:
-            self._files = FileIdentities([*prefetch.opened(self.targets), *self._mapped])
+            self._files = FileIdentities(self.sandbox.path(name) for name in (*prefetch.opened(self.targets), *self._mapped))
         shared, orphans = self.shared.left_out(), [procfs.inner(p) for p in self.orphans()]
         chosen: asyncio.Future[list[tuple[int, int]]] = asyncio.Future()
         self._semaphore_names = external_names(self.targets, self.semaphore_keys())
@@ -314,6 +323,7 @@ class SourceBase:
             if not rest.done():
                 rest.cancel()
                 await asyncio.wait([rest])
+        self.sandbox.after_dump(self.img)
         self.forgotten = process_attrs.with_starts(found, result.starts | self.started)
         process_attrs.unlock(self.img, self.forgotten)
         self._links, self._dumped = result.links, result
@@ -434,6 +444,7 @@ class SourceBase:
             return f"process {p} has been on the way to the signal of a fault"
         if self._other_vdso and (p := vdso.first(pids)):
             return f"process {p} has been reading the clock, which another kernel does in another way"
+        self.sandbox.check_unchanged(pids)
         self.targets = procfs.targets(pids)
         if found := eventfd.first_semaphore(self.targets):  # before Linux 6.5 only a frozen process can be examined
             who = f"process {procfs.inner(found[0], found[0])}"

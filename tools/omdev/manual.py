@@ -77,7 +77,8 @@ _PLACES = {"who": "PROGRAM (PID)", "fd": "descriptor N", "what": "…", "other":
 _OBJECTS_HEAD = """# What moves, and what does not
 
 These tables list the kernel objects that a process may have. Each object either moves unchanged, moves with the stated difference, or
-causes the move to be refused before anything is changed; a refusal links to its reason and remedy. [limits.md](limits.md) has more.
+causes the move to be refused before anything is changed; a refusal links to its reason and remedy. [limits.md](limits.md) has more,
+and [sandboxes.md](sandboxes.md) covers a chroot, a mount namespace and a user namespace.
 
 Each row is a small program in `tests/guests/objects`. A test moves it to a second node, to a third and back home, as root and as an
 ordinary user, and the program checks its object after each move.

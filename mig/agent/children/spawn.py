@@ -29,6 +29,7 @@ from mig.deputy.convert import Deputy
 from mig.kernel import hierarchies, oom, procfs, seccomp
 from mig.kernel.cgroup import Cgroup
 from mig.kernel.fullio import write_all
+from mig.sandbox import confinement
 
 NEW_SESSION = -1
 _GRANT_MARK = b"mig-spawn-grant:"
@@ -54,6 +55,8 @@ class Request(NamedTuple):
 
 def can_fork(deputy: int) -> bool:
     """Return whether a deputy may be asked to run the spawner: a seccomp filter might kill it for that. Raises ``ProcessLookupError``."""
+    if confinement.has_own_users(deputy):  # a capability there chooses no PID
+        return False
     status = procfs.status(deputy)
     return not status.no_new_privs and status.fields.get("Seccomp_filters") == procfs.status(os.getpid()).fields.get("Seccomp_filters")
 
@@ -69,7 +72,8 @@ def filters_allow_spawner(deputy: int) -> bool:
 
 async def unnamed(creator: DeputyLink, pgid: int) -> Deputy:
     """Have ``creator`` make a deputy that stands for no process, in group ``pgid`` if possible. Raises as :func:`by_deputy` does."""
-    uid = procfs.status(creator.deputy.pid).uids[0]
+    # root of a user namespace has no other user to become
+    uid = 0 if confinement.has_own_users(creator.deputy.pid) else procfs.status(creator.deputy.pid).uids[0]
     return await by_deputy(creator, Request(0, pgid, uid, link.name_packet(b"mig-deputy", b"")), as_child=False)
 
 

@@ -22,6 +22,7 @@ from mig.agent.resources.resources import Resources
 from mig.cpu import features, programs
 from mig.cpu.features import NOTHING, Abilities
 from mig.criu import file_offsets, images, pipe_data
+from mig.criu.sandbox_images import GIVEN, check_given
 from mig.deputy.helper import Helper
 from mig.errors import CannotMove
 from mig.homefs.client import prefetch
@@ -217,9 +218,14 @@ class HomeSource(SourceBase):
                 raise Changed("it opened a pipe or terminal shared with others while the move was prepared")
 
     async def _dump(self) -> None:
-        await self.dump(self.pid, str(self.group.path))
         files = self.home.resources.externals.files()
+        self.external_files = file_offsets.external_keys(files) if self.facts.has_view else {}
+        await self.dump(self.pid, str(self.group.path))
+        if self.external_files:
+            file_offsets.name_external(self.img, dict.fromkeys(self.external_files, GIVEN))
         file_offsets.mark(self.img, {i: file_offsets.Shared(fd, os.lseek(fd, 0, os.SEEK_CUR)) for i, fd in files.items()}, self.targets)
+        if self.external_files:
+            check_given(self.img)
         images.restart_interrupted(self.img, self.calls)
         self.drop_signals = images.pending_signals(self.img, self.pid)
 

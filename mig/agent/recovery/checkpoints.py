@@ -41,6 +41,7 @@ from mig.messages import file_server as f
 from mig.messages import home, orders
 from mig.model import ProcessFacts, ProcessId, SaveResult
 from mig.os_errors import explain_exception, failure
+from mig.sandbox.view import View
 
 log = logging.getLogger(__name__)
 
@@ -380,6 +381,8 @@ class Checkpoints:
                 f"{about.comm} ({about.pid}) is not resumed automatically", reasons=[why], hint=f"mosctl recover --force {old.name}"
             )
         _, state = await asyncio.to_thread(old.load, number)
+        if (sandbox := state.facts.sandbox) is not None and sandbox.view:
+            self._resources.set_view(View.reopen(sandbox, has_given=bool(state.facts.shared_files)))
         undone = await asyncio.to_thread(home_files.put_back, old, number, trust=trust, emptied=state.files is not None)
         if undone.conflicts:
             raise CannotMove("home's files cannot be rolled back to that checkpoint", reasons=undone.conflicts)

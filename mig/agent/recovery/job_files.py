@@ -90,7 +90,7 @@ class JobFiles:
         """
         entries = [Entry.from_map(m) for m in state.files or ()]
         paths = [e.path for e in entries if e.use & USED]
-        gone = [] if self._kept.about().root else await asyncio.to_thread(removed.missing, entries)
+        gone = [] if self._kept.about().root or state.facts.has_view else await asyncio.to_thread(removed.missing, entries)
         self._introduced, self._untracked = state.files is not None, state.files is None
         return await self._track(number=number, paths=paths, removed=gone, began=int(self._kept.about().began * 1e9))
 
@@ -99,9 +99,10 @@ class JobFiles:
     ) -> None:
         """After the undo, restore /tmp if home has ``booted``, and verify the job's inputs. Raises :class:`CannotMove`. Blocks."""
         user, root, lost = user_of(kept), kept.about().root, []
-        if booted and not root:
+        view = self._resources.view
+        if booted and not root and view is None:
             lost = scratch.restore([Entry.from_map(m) for m in state.files or ()], Copies(kept.directory / COPIES), user)
-        self._inputs = Inputs(kept, number, state, user, root, unwritten)
+        self._inputs = Inputs(kept, number, state, user, root, unwritten, "/" if view is None else view.path)
         verdict, self._large = self._inputs.check(), self._inputs.large
         if reasons := verdict.fatal + ([] if force else lost + verdict.changed):
             more = [f"and {len(reasons) - _NAMED} more"] if len(reasons) > _NAMED else []

@@ -14,6 +14,7 @@ from mig.errors import MigError
 from mig.homefs.guest import Guest
 from mig.messages.file_server import Failed, GivenUp, Groups, GroupsKnown, GuestKnown, Identity, Listen, Listening, LocksBack, Moved, Serve
 from mig.messages.message import M, Message, read
+from mig.sandbox.view import View
 from mig.trust import links
 
 log = logging.getLogger(__name__)
@@ -31,12 +32,12 @@ class FileServerLink:
 
     @classmethod
     async def start(
-        cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, deputy_pid: int, root: str = ""
+        cls, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, deputy_pid: int, root: str = "", view: View | None = None
     ) -> FileServerLink:
         """Spawn the server on ``addr``, on any port. Clients must present ``token``.
 
         ``groups``: supplementary groups by uid. ``guest``: the credentials with which it serves. ``deputy_pid``: the PID of the guest's
-        deputy. ``root``: on a guard, the replica of another home's files to serve in place of ours.
+        deputy. ``root``: on a guard, the replica of another home's files to serve in place of ours. ``view``: likewise a sandbox's files.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -51,6 +52,8 @@ class FileServerLink:
             fds = {"--token-fd": token_r, "--control-fd": theirs.fileno(), "--ask-fd": its.fileno(), "--barrier-fd": tickets.fileno()}
             if (relay := links.lend()) is not None:
                 fds["--relay-fd"] = relay
+            if view is not None:
+                fds |= {"--view-namespace-fd": view.namespace, "--view-root-fd": view.root}
             args = [str(x) for option in [*fds.items(), ("--stand-in", deputy_pid)] for x in option]
             args += ["--root", root, "--partial"] if root else []
             proc = spawn.start("mig.agent.fileserver", "--listen", addr, *args, fds=fds.values())
@@ -66,7 +69,7 @@ class FileServerLink:
             raise MigError("the file server of the guest did not start", hint="see the agent's log under /run/mig/log") from e
         server = cls(proc, ours, questions, addr, hello.port)
         await server.serve(guest)
-        server.again = lambda deputy: cls.start(server.addr, token, groups, server._guest, deputy, root)
+        server.again = lambda deputy: cls.start(server.addr, token, groups, server._guest, deputy, root, view)
         if groups:
             await server.ask(Groups(groups=groups), GroupsKnown)
         return server

@@ -19,9 +19,10 @@ from mig.agent.resources.fifo_peers import FifoPeers
 from mig.agent.resources.fifos import NamedPipes
 from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.mmap_conflict import ConflictResolver
+from mig.errors import CannotMove
 from mig.faults import Fault, reach
 from mig.homefs.guest import Guest
-from mig.kernel import clocks, ipc, procfs
+from mig.kernel import clocks, ipc, mount_api, procfs
 from mig.messages import file_server as f
 from mig.messages import home, semaphores
 from mig.messages.message import read
@@ -30,6 +31,7 @@ from mig.model import HeldLock, ProcessFacts
 from mig.network import sockets
 from mig.network.home import HomeNetwork
 from mig.network.rules import Connection
+from mig.sandbox.view import View
 from mig.tasks import Tasks, all_of
 
 log = logging.getLogger(__name__)
@@ -47,6 +49,8 @@ class Resources:
         self._peers = FifoPeers(conflicts.is_away, self.pipes.is_held, self._pipe_opened, self._pipe_missed)
         self.root = ""
         """On a guard: the replica of another home's files that is served in place of ours (:mod:`mig.guard`)."""
+        self.view: View | None = None
+        """The files that a sandboxed guest sees, which are served in place of ours."""
         self.used = ""
         """The file in which the file server logs which files the guest uses, for the job's guard."""
         self.clock_offset: clocks.Pair = (0, 0)
@@ -66,6 +70,10 @@ class Resources:
     def set_root(self, root: str) -> None:
         """Set :attr:`root`.  Call before :meth:`open`."""
         self.root = root
+
+    def set_view(self, view: View) -> None:
+        """Set :attr:`view` for a guest whose deputy is not in its sandbox.  Call before :meth:`open`."""
+        self.view = view
 
     def log_accesses(self, file: str) -> None:
         """Set :attr:`used`.  Call before :meth:`open`."""
@@ -101,15 +109,29 @@ class Resources:
 
     async def open(self, facts: ProcessFacts, addr: str) -> None:
         """Duplicate every descriptor that will be proxied, and start the file server on ``addr`` unless it runs already."""
+        if facts.sandbox is not None and (self.used or self._replication):
+            raise CannotMove(f"{facts.comm} ({facts.pid}) is in a sandbox, which no other node could recreate after home's failure")
+        if self._files is not None and not self._serves(facts):  # it has entered a sandbox since a move that failed
+            await self._files.stop()
+            self._files = self.view = None
         self.externals.open(facts)
         if self._files is None:
             groups = {facts.uid: list(procfs.status(self._guest.pid).groups)}
             guest = Guest.of(self._guest.pid, facts.tree)
             if self.root:  # on a guard the deputy may lack some of the groups that its user has at home
                 groups, guest = {facts.uid: list(facts.gids if facts.groups is None else facts.groups)}, Guest.from_facts(facts)
-            self._files = await FileServerLink.start(addr, self._keepers.listener.token, groups, guest, self._guest.pid, self.root)
+            if facts.has_view and self.view is None:
+                self.view = View.of(self._guest.pid)
+            token = self._keepers.listener.token
+            self._files = await FileServerLink.start(addr, token, groups, guest, self._guest.pid, self.root, self.view)
             await self._configure_server()
         await self._share()
+
+    def _serves(self, facts: ProcessFacts) -> bool:
+        """Return whether the running file server has the files that the guest's process sees now."""
+        if self.view is None or not facts.has_view:
+            return self.view is None and not facts.has_view
+        return mount_api.place(self.view.path) == mount_api.place(f"/proc/{self._guest.pid}/root")
 
     async def _share(self) -> None:
         await self.files.ask(f.Share(pid=os.getpid(), fds=self.externals.files()), f.Shared)
@@ -249,6 +271,7 @@ class Resources:
                 ends_here = home.Ends(
                     pid=os.getpid(), fds=fds, uids=facts.uids, gids=facts.gids, rights=facts.rights, cgroups=groups,
                     files=self.externals.files() or None, semaphores=self.externals.semaphores.fds() or None,
+                    sandbox=facts.sandbox.to_map() if facts.sandbox else None, view=list(self.view) if self.view else None,
                 )  # fmt: skip
                 await k.send(ends_here)
             case home.AskRefused(files=wanted, sockets=ends):

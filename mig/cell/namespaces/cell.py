@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Any, Self
 
 from mig import paths, timeouts, wire
-from mig.cell.namespaces import init, program
+from mig.cell.namespaces import init, program, sandbox
 from mig.cell.namespaces.mounts import TOOLBOX
 from mig.cell.namespaces.parent import MAX_PACKET, recv_packet, send_packet
 from mig.cell.namespaces.spec import CellError, CellSpec
@@ -38,6 +38,8 @@ from mig.kernel.ready import readable
 from mig.messages import cell as c
 from mig.messages.cell import Continued, Exited, Stopped
 from mig.messages.message import M, Message, read
+from mig.sandbox import confinement
+from mig.sandbox.confinement import Arrived
 
 __all__ = ["Cell", "CellError", "CellSpec", "Continued", "Event", "Exited", "Stopped"]
 
@@ -70,6 +72,10 @@ class Cell:
         self.connections = 0
         """Number of connections that :meth:`connect` has recreated."""
         self.tty_masters: dict[int, int] = {}
+        self.arrived: Arrived | None = None
+        """The guest's sandbox and namespaces, known after :meth:`restore`."""
+        self.sandbox_fds: list[int] = []
+        """The sandbox's :attr:`mig.cell.restore.sandbox_entry.SandboxEntry.descriptors`, which keep its namespaces alive."""
         self._control = control
         self._tty_sock = tty_sock
         self._child = middle
@@ -118,7 +124,7 @@ class Cell:
             top.remove()
             raise CellError("fork", str(e)) from e
         finally:
-            for fd in set(spec.given_fds):
+            for fd in {*spec.given_fds, spec.view} - {-1}:
                 os.close(fd)
         control_far.close()
         tty_far.close()
@@ -150,7 +156,7 @@ class Cell:
                     # The worker's parent no longer waits for it, and the guest will be created in this group.
                     self.guest_cgroup.add(worker := procfs.host_pid(self.own_cgroup.procs(), pid))
                 case c.Pivoted():
-                    pass
+                    self.sandbox_fds = fds
                 case _:
                     raise _failure(m, "prepare")
             waiting.discard(m.op)
@@ -211,6 +217,9 @@ class Cell:
         self.guest_pid = procfs.host_pid(self.guest_cgroup.procs(), facts.pid)
         self._pidfd = os.pidfd_open(self.guest_pid)
         self.restored = procfs.tree(self.guest_pid, self._restored_orphans())
+        self.arrived = Arrived(facts.sandbox, confinement.of(self.guest_pid))
+        if self.sandbox_fds:
+            sandbox.finish(facts, self.sandbox_fds, self.restored)
         pipe_owners.chown_pipes(self.restored, self._pipes_of_home)
         if self.spec.led_terminal is not None and facts.tpgid > 0:
             await self._terminal(c.Foreground(group=facts.tpgid))
@@ -312,6 +321,8 @@ class Cell:
             self._replies.put_nowait(None)
             self._tty_replies.put_nowait(None)
             self._events.put_nowait(None)
+        while self.sandbox_fds:
+            os.close(self.sandbox_fds.pop())
         self._control.close()
         self._tty_sock.close()
         if self._pidfd >= 0:

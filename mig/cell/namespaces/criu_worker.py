@@ -9,8 +9,10 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
+from mig import paths
 from mig.cell.namespaces.processes import fork_sibling, next_pid, reset_signals
 from mig.cell.namespaces.ptys import LEADERS
+from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import layout, orphans
 from mig.criu.session import Worker
 from mig.kernel import libc, oom
@@ -24,7 +26,9 @@ class WorkerLauncher:
     the descriptors of requests in that process.
     """
 
-    def __init__(self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = ()) -> None:
+    def __init__(
+        self, criu_dir: str, pid: int, group: int, img_fd: int, uid: int, groups: Sequence[int] = (), sandbox: SandboxEntry | None = None
+    ) -> None:
         """``groups`` is the GID and supplementary groups of the tree, if all its processes belong to ``uid``."""
         self.pid = pid
         self.group = group
@@ -36,7 +40,9 @@ class WorkerLauncher:
         self.env["MIG_ORPHANS"] = f"/proc/{os.getpid()}/fd/{img_fd}/{orphans.IMAGE}"
         if groups:
             self.env["MIG_OWNER"] = " ".join(map(str, (uid, *groups)))
-        self.argv = [*layout.command(criu_dir, shim=True), "swrk", str(self.theirs.fileno())]
+        self.env |= sandbox.environment(img_fd) if sandbox is not None else {}
+        preload = str(paths.libexec() / "sandbox.so") if sandbox is not None else ""
+        self.argv = [*layout.command(criu_dir, shim=True, sandbox=preload), "swrk", str(self.theirs.fileno())]
 
     def fork(self, *, sibling: bool, pass_fds: Iterable[int]) -> None:
         """Fork and exec the worker as our child or, with ``sibling``, as our parent's child in our session."""

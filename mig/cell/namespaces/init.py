@@ -26,13 +26,14 @@ from pathlib import Path
 from typing import NoReturn
 
 from mig import paths
-from mig.cell.namespaces import ancestors, mounts, parent, processes, terminal
+from mig.cell.namespaces import ancestors, mounts, parent, processes, sandbox, terminal
 from mig.cell.namespaces.ancestors import Ancestors
 from mig.cell.namespaces.criu_worker import WorkerLauncher
 from mig.cell.namespaces.parent import TerminalControl, report, send_packet
 from mig.cell.namespaces.processes import fork_as
 from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
+from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu.session import Worker
 from mig.kernel import clocks, libc
 from mig.kernel.cgroup import Cgroup
@@ -90,6 +91,7 @@ def _close_others(spec: CellSpec, control: socket.socket, tty_control: socket.so
     """Close all inherited descriptors that the cell does not need, because a stray copy would keep its peer from seeing EOF."""
     keep = {0, 1, 2, control.fileno(), tty_control.fileno(), spec.img_fd}
     keep |= {*spec.given_fds, *([spec.network] if spec.network >= 0 else []), *(spec.pids[1:] if spec.pids else ())}
+    keep |= {spec.view} - {-1}
     edges = sorted(keep | ({spec.placeholders.link} if spec.placeholders else set()))
     for a, b in zip(edges, [*edges[1:], 1 << 32], strict=True):
         if b - a > 1:
@@ -106,6 +108,7 @@ class Init:
         self.tty_sock = tty_control
         self.tty_control: TerminalControl | None = None
         self.launch: WorkerLauncher | None = None
+        self.sandbox: SandboxEntry | None = None
         self.program = Program()
         self.slave = -1
         self.reports = -1
@@ -126,6 +129,8 @@ class Init:
         if spec.mode == "remote" and spec.facts.hostname:
             socket.sethostname(spec.facts.hostname)
         self.root = mounts.mount_all(spec, self.guest_cgroup)
+        self.step = "sandbox"
+        self.sandbox = sandbox.create(spec, self.root)
         self.step = "terminal"
         for tty in spec.terminals:
             master = terminal.make(self.root, tty, spec.facts.uid)
@@ -143,10 +148,10 @@ class Init:
         self.step = "root"
         if spec.mode == "remote":
             mounts.enter(self.root)
-        send_packet(self.control, messages.Pivoted())
+        send_packet(self.control, messages.Pivoted(), *(self.sandbox.descriptors if self.sandbox is not None else ()))
         self.step = "restore"
         if worker is not None:
-            parent.restore(spec, worker, self.control, self.tty_control)
+            parent.restore(spec, worker, self.control, self.tty_control, self.sandbox)
         self._close_guest_ends()
         duties = self._duties(spec.facts.pid)._replace(leader=layout.leader if spec.led_terminal is not None else 0)
         if spec.pids:
@@ -231,7 +236,7 @@ class Init:
         os.write(up, b"1")
         os.close(up)
         self.step = "restore"
-        parent.restore(self.spec, worker, self.control, self.tty_control)
+        parent.restore(self.spec, worker, self.control, self.tty_control, self.sandbox)
         self._close_guest_ends()
         self.program.execute(_FOSTER, self._duties(self.spec.facts.pid))
 
@@ -260,7 +265,7 @@ class Init:
     def _launch(self, layout: Ancestors) -> WorkerLauncher:
         facts = self.spec.facts
         groups = () if facts.groups is None else (facts.gid, *facts.groups)
-        return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups)
+        return WorkerLauncher(str(self.spec.criu_dir), layout.worker, layout.group, self.spec.img_fd, facts.uid, groups, self.sandbox)
 
     def _start_worker(self, launch: WorkerLauncher, layout: Ancestors, *, sibling: bool) -> None:
         launch.fork(sibling=sibling, pass_fds=self.spec.given_fds)

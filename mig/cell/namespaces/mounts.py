@@ -13,6 +13,7 @@ from pathlib import Path
 from mig import paths
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.kernel import libc, syscalls
+from mig.sandbox.mount_table import MASKED
 
 KDAT = "/run/criu.kdat"
 """CRIU's cache of kernel features. Without it each restore probes the kernel again (22 ms)."""
@@ -23,6 +24,9 @@ TOOLBOX = "/.cell"
 It contains ``criu/``, ``cg/`` (the guest's cgroup), ``tmp/``, ``dev/`` (home's /dev) and ``shm/`` (:mod:`mig.criu.unlinked`).
 """
 
+FILES = f"{TOOLBOX}/files"
+"""Where the cell of a guest with a view has the mount of home's files."""
+
 _NODES = (("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0))
 _LINKS = (
     ("ptmx", "pts/ptmx"),
@@ -31,7 +35,6 @@ _LINKS = (
     ("stdout", "/proc/self/fd/1"),
     ("stderr", "/proc/self/fd/2"),
 )
-_HIDDEN = ("kcore", "kmsg", "keys", "sysrq-trigger", "timer_list", "kpagecount", "kpageflags", "kpagecgroup", "mtrr", "slabinfo")
 _READ_ONLY = ("sys", "irq", "bus", "fs", "driver")
 _DEVPTS = "newinstance,ptmxmode=0666,mode=620,gid=5"
 
@@ -42,21 +45,26 @@ def mount_all(spec: CellSpec, guest_cgroup: Path) -> str:
     if spec.mode == "home":
         libc.mount("proc", "/proc", "proc")
         _homes_boot_id("/proc", spec)
-        if spec.terminals or spec.facts.terminals != 0:
+        if has_own_terminals(spec):
             # an instance of its own: only there a terminal can have the number that the real one has outside
             libc.mount("devpts", "/dev/pts", "devpts", 0, _DEVPTS)
         return ""
     root = spec.root
     if not os.path.ismount(root):
         raise CellError("mounts", f"{root} is not a mount point: home's files are not there")
+    if spec.facts.has_view:
+        root = _empty_root(spec.work / "empty")
     shm = _homes_shm(root)
     libc.mount("proc", root + "/proc", "proc")
     if any(e.x11 for e in spec.facts.externals):
         _no_segments(root + "/proc")
-    _hide(root + "/proc")
+    harden(root + "/proc")
     _homes_boot_id(root + "/proc", spec)
     _toolbox(root + TOOLBOX, spec.criu_dir, guest_cgroup)
     _devices(root + "/dev", root + TOOLBOX)
+    if spec.facts.has_view:
+        os.mkdir(root + FILES)
+        libc.mount(spec.root, root + FILES, None, libc.MS_BIND)
     os.mkdir(root + paths.CELL_SHM, 0o700)
     if shm is not None:
         libc.mount(f"/proc/self/fd/{shm}", root + "/dev/shm", None, libc.MS_BIND)
@@ -66,6 +74,21 @@ def mount_all(spec: CellSpec, guest_cgroup: Path) -> str:
     # pid 1 works with the cell's processes before the root changes
     libc.mount("proc", "/proc", "proc")
     return root
+
+
+def has_own_terminals(spec: CellSpec) -> bool:
+    """Return whether a cell at home needs a devpts instance of its own."""
+    return bool(spec.terminals) or spec.facts.terminals != 0
+
+
+def _empty_root(at: Path) -> str:
+    """Create the root in which CRIU works for a guest with a view. The guest's user may control the view, so that must not be the root."""
+    at.mkdir()
+    libc.mount("tmpfs", at, "tmpfs", libc.MS_NOSUID | libc.MS_NODEV, "mode=755")
+    for name in ("/proc", "/dev", "/run", TOOLBOX):
+        os.mkdir(f"{at}{name}")
+    Path(f"{at}{KDAT}").touch()
+    return str(at)
 
 
 def enter(root: str) -> None:
@@ -138,11 +161,11 @@ def _homes_boot_id(proc: str, spec: CellSpec) -> None:
     libc.mount(file, f"{proc}/sys/kernel/random/boot_id", None, libc.MS_BIND)
 
 
-def _hide(proc: str) -> None:
+def harden(proc: str) -> None:
     """Mask the /proc entries through which root could harm this node. CRIU opens guest files as root, and home's symlinks may lead
     anywhere.
     """
-    for name in _HIDDEN:
+    for name in MASKED:
         if os.path.exists(f"{proc}/{name}"):
             libc.mount("/dev/null", f"{proc}/{name}", None, libc.MS_BIND)
     for name in _READ_ONLY:

@@ -11,11 +11,13 @@ import os
 import socket
 
 from mig import wire
+from mig.cell.namespaces.mounts import FILES, TOOLBOX
 from mig.cell.namespaces.ptys import Terminals
 from mig.cell.namespaces.spec import CellError, CellSpec
 from mig.cell.restore import shared_memory
 from mig.cell.restore.connections import Connections
 from mig.cell.restore.mapped_files import MappedFiles
+from mig.cell.restore.sandbox_entry import SandboxEntry
 from mig.criu import file_offsets, options, ttys, unix_ends, unlinked, warmup
 from mig.criu.log import CriuError
 from mig.criu.session import Worker
@@ -23,6 +25,7 @@ from mig.errors import MigError
 from mig.kernel.ready import readable
 from mig.messages.cell import Barrier, Connect, Connected, Done, Failed, Foreground, Go, Open, Opened, Restore, Restored, Share
 from mig.messages.message import M, Message, read
+from mig.sandbox.view import given_name
 
 MAX_PACKET = 1 << 16
 _MOST_FDS = 253
@@ -58,7 +61,9 @@ def report(sock: socket.socket, step: str, e: Exception) -> None:
     send_packet(sock, Failed(step=getattr(e, "step", step), **error.to_wire()))
 
 
-def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control: TerminalControl | None) -> None:
+def restore(
+    spec: CellSpec, worker: Worker, control: socket.socket, tty_control: TerminalControl | None, sandbox: SandboxEntry | None
+) -> None:
     """Restore the guest on the keeper's request, wait at the barrier for Go, and let CRIU finish. Raises CRIU's errors.
 
     This process has nothing to do while the keeper keeps the cgroup of CRIU and the guest frozen.
@@ -85,11 +90,14 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control:
         inherit.key, inherit.fd = g.external.key, g.alt_fd if g.external.id in message.alternatives else g.fd
     files += shared_memory.lead(f"/proc/self/fd/{spec.img_fd}", dict(zip(message.shared or (), files, strict=True)))
     if spec.mode == "remote":  # at home opening a file asks nobody
-        mapped.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(message.same_mapped))
+        if not spec.facts.has_view:
+            mapped.lead(f"/proc/self/fd/{spec.img_fd}", same=bool(message.same_mapped))
         unlinked.to_cell(f"/proc/self/fd/{spec.img_fd}")
     connections.lead(f"/proc/self/fd/{spec.img_fd}")
     with Terminals(spec.img_fd) as terminals:
         terminals.make()
+        if sandbox is not None:
+            sandbox.lead(f"/proc/self/fd/{spec.img_fd}", lambda index: f"{FILES}{TOOLBOX}/{given_name(index)}")
         dismissed = False
 
         def notify(name: str, _pid: int) -> bool:
@@ -105,7 +113,7 @@ def restore(spec: CellSpec, worker: Worker, control: socket.socket, tty_control:
             return True
 
         try:
-            worker.call(req, notify)
+            worker.call(req, notify, None if sandbox is None else (sandbox.arrivals, sandbox.admit))
         except CriuError:
             if not dismissed or worker.close() >= 0:  # if CRIU was killed after Go, its death has detached it, which was its last task
                 raise

@@ -73,6 +73,8 @@ class CellSpec:
     """The PID range to allocate from, and init's end of its link to the keeper (:mod:`mig.pids`)."""
     placeholders: Placeholders | None = None
     """Only for a part (:mod:`mig.cell.split.relatives`)."""
+    view: int = -1
+    """In mode ``home``, a detached copy of the mounts that a sandboxed guest sees (:meth:`mig.sandbox.view.View.clone`)."""
     criu_dir: Path = field(default_factory=lambda: paths.libexec() / "criu")
 
     @property

@@ -22,6 +22,7 @@ from pathlib import Path
 from mig.cell.resources import local_calls
 from mig.criu import file_offsets as criu_offsets
 from mig.criu.file_offsets import Mark, Shared
+from mig.criu.sandbox_images import GIVEN, check_given
 from mig.errors import MoveFailed
 from mig.homefs import ioctls
 from mig.homefs.inode_numbers import may_be
@@ -42,7 +43,7 @@ def prepare(img: str, root: str, served: int) -> dict[int, Mark]:
     """
     marks = criu_offsets.marks(img)
     if marks and served > 0:
-        criu_offsets.add_flags(img, dict.fromkeys(marks, ioctls.TO_BE_BOUND))
+        criu_offsets.add_flags(img, {i: ioctls.TO_BE_BOUND for i, m in marks.items() if not m.flags & os.O_APPEND})
         return marks
     if appended := [i for i, m in marks.items() if m.at_end and m.flags & os.O_ACCMODE == os.O_WRONLY and _has_others(root, m)]:
         criu_offsets.add_flags(img, dict.fromkeys(appended, os.O_APPEND))
@@ -71,6 +72,8 @@ class SharedOffsets:
         here = {procfs.inner(p): p for p in pids} if shared else {}
         self._fds: dict[int, int] = {}
         self._real, self._bound = set(marks), bind
+        self._appending = {i for i, m in marks.items() if m.flags & os.O_APPEND}  # passed into a sandbox; the offset does not matter
+        self._given = any(m.name == GIVEN for m in marks.values())
         self._numbers: tuple[int, ...] = ()
         self._queue: tuple[socket.socket, socket.socket] | None = None
         self._lock = threading.Lock()
@@ -78,17 +81,16 @@ class SharedOffsets:
         self.warnings: list[str] = []
         """A message for each file in which home may have missed a seek. The caller removes those that it has reported."""
         self.mounts: set[int] = set()
-        """At home, the IDs of the mounts outside the cell's namespace to which the descriptions belong."""
+        """At home or in a view, the IDs of the mounts outside the guest's namespace to which the descriptions belong."""
         self.external: dict[str, int] = {}
-        """At home, the index of each description by its CRIU ``--external`` key, which the foreign mounts make necessary."""
+        """Likewise the index of each description by its CRIU ``--external`` key, which the foreign mounts make necessary."""
         for i, m in marks.items():
             self._fds[i] = libc.pidfd_getfd(here[m.pid], m.fd)
-            if bind:
+            if bind and i not in self._appending:
                 self._bind(i, m)
-            else:
-                d = procfs.descriptor(os.getpid(), self._fds[i])
-                self.mounts.add(d.mnt_id)
-                self.external[f"file[{d.mnt_id:x}:{os.fstat(d.fd).st_ino:x}]"] = i
+        if self._given or not bind:
+            self.mounts = {procfs.descriptor(os.getpid(), fd).mnt_id for fd in self._fds.values()}
+            self.external = criu_offsets.external_keys(self._fds)
         for i, f in enumerate(() if marks else shared):
             if f.pid not in here:
                 continue
@@ -153,8 +155,10 @@ class SharedOffsets:
             with self._lock:
                 self._take_out()
                 if self.external:
-                    criu_offsets.name_external(img, {key: _path(self._fds[i]) for key, i in self.external.items()})
+                    criu_offsets.name_external(img, {k: GIVEN if self._given else _path(self._fds[i]) for k, i in self.external.items()})
                 criu_offsets.mark(img, {i: self._settle(i) for i in self._real}, targets)
+                if self._given:
+                    check_given(img)
         except OSError as e:
             raise MoveFailed(f"a file position that it shares with a process at home cannot be carried on: {e}") from e
         finally:
@@ -162,7 +166,7 @@ class SharedOffsets:
 
     def _settle(self, index: int) -> Shared:
         fd = self._fds[index]
-        if not self._bound:
+        if not self._bound or index in self._appending:
             return Shared(fd, os.lseek(fd, 0, os.SEEK_CUR))
         position, contended, has_diverged = ioctls.settle(fd)
         if has_diverged and index in self._seeks and self._seeks[index][0].read():

@@ -99,12 +99,15 @@ class Survey:
 
     def _facts(self) -> ProcessFacts:
         keeper, then = self.keeper, self.keeper.facts
-        now = gather(self.here, guest=True, known_pipes=self.ids, homes_network=keeper.network.is_homes)
+        arrived = keeper.prepared.cell.arrived
+        now = gather(self.here, guest=True, known_pipes=self.ids, homes_network=keeper.network.is_homes, arrived=arrived)
         reasons = self.cut.reasons or now.reasons
         if not os.access(f"/proc/{self.here}/root{self.program}", os.X_OK):
             reasons.append(f"its user may not execute {self.program} at home")
         if procfs.status(self.here).fields.get("Seccomp_filters") != procfs.status(os.getpid()).fields.get("Seccomp_filters"):
             reasons.append(f"{now.comm} ({now.pid}) has a seccomp filter, which might kill its reverse deputy")
+        if then.sandbox is not None:
+            reasons.append(f"{now.comm} ({now.pid}) is in a sandbox, whose processes move only together")
         if now.uids != [then.uid] and now.uids != then.uids:
             reasons.append(f"{now.comm} ({now.pid}) runs as a different user from its guest")
         return dataclasses.replace(

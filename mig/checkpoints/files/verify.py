@@ -42,11 +42,14 @@ class Verdict:
 class Inputs:
     """The files that the checkpoint ``number`` depends on.
 
-    ``root`` is a guard's replica tree if that replaces home's files.  ``unwritten``: see :class:`accesses.Writer`.
+    ``root`` is a guard's replica tree if that replaces home's files.  ``unwritten``: see :class:`accesses.Writer`.  ``view`` leads
+    to the root directory of a sandboxed job.
     """
 
-    def __init__(self, kept: CheckpointDir, number: int, state: State, user: User, root: str, unwritten: bytes = b"") -> None:
-        self._state, self._user, self._root = state, user, root
+    def __init__(
+        self, kept: CheckpointDir, number: int, state: State, user: User, root: str, unwritten: bytes = b"", view: str = "/"
+    ) -> None:
+        self._state, self._user, self._root, self._view = state, user, root, view
         self._copies = Copies(kept.directory / COPIES)
         self._since = accesses.since(kept.directory / ACCESSES, number, unwritten)
         entries = [Entry.from_map(m) for m in state.files or ()]
@@ -133,7 +136,7 @@ class Inputs:
     def _found(self, path: str) -> Iterator[int]:
         """Provide an O_PATH descriptor for ``path``, or -1.  A file that the job's user cannot reach is opened as root, but never read."""
         with contextlib.ExitStack() as stack:
-            stack.callback(os.close, root := os.open(self._root or "/", os.O_PATH | os.O_CLOEXEC))
+            stack.callback(os.close, root := os.open(self._root or self._view, os.O_PATH | os.O_CLOEXEC))
             try:
                 with acting_as(self._user):
                     fd = reading(lambda: syscalls.open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))

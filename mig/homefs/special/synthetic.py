@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import stat
 
 from mig.kernel import libc
+from mig.sandbox import view
 
 
 class SyntheticFiles:
@@ -15,6 +17,8 @@ class SyntheticFiles:
 
     def __init__(self, root_fd: int) -> None:
         self.fds: dict[tuple[tuple[int, int], bytes], int] = {}
+        self.outside: dict[tuple[int, int], bool] = {}
+        """For each given file that is not reached by its name in the view, whether the guest has it open for writing."""
         work = f"/tmp/.mig-homefs-{os.urandom(12).hex()}"  # another user could take a predictable name first
         os.mkdir(work, 0o755)
         try:
@@ -29,6 +33,18 @@ class SyntheticFiles:
         except FileNotFoundError:
             return
         self._add(run, b"criu.kdat", os.memfd_create("criu.kdat", os.MFD_CLOEXEC))
+
+    def give(self, root_fd: int, descriptions: dict[int, int]) -> None:
+        """Name these open files of a sandboxed guest in ``/.cell``, where its host reopens them but the guest cannot look."""
+        for entry in [entry for entry in self.fds if entry[0] == self.toolbox]:
+            os.close(self.fds.pop(entry))
+        self.outside.clear()
+        for index, description in descriptions.items():
+            link = f"/proc/self/fd/{description}"
+            if (fd := view.open_same(root_fd, link)) < 0:
+                fd, key = os.open(link, os.O_PATH | os.O_CLOEXEC), libc.identity(link)
+                self.outside[key] = self.outside.get(key, False) or bool(os.lstat(link).st_mode & stat.S_IWUSR)
+            self.fds[self.toolbox, os.fsencode(view.given_name(index))] = fd
 
     def _add(self, where: os.stat_result, name: bytes, fd: int) -> None:
         self.fds[(where.st_dev, where.st_ino), name] = fd

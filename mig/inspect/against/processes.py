@@ -73,12 +73,7 @@ KINDS = {
         "{who} is sandboxed by {what}",
         "run it at home, or without its sandbox",
         "Landlock rules cannot be read back from the kernel, so a copy would run without them (`xz -dc` 5.8 uses them). A strict seccomp "
-        "filter would also stop the deputy, which needs system calls of its own.",
-    ),
-    "namespace": Kind(
-        "{who} lives in another {what} namespace than omdiscd",
-        "run omdiscd inside its container too, or start it outside",
-        "Home is the system that omdiscd sees; a container has other files and names.",
+        "filter would also stop the deputy, which needs system calls of its own. A limit on user namespaces is not recreated.",
     ),
     "foreign-session": Kind(
         "{who} belongs to session {what}, whose leader is neither in its tree nor the session of its parent process",
@@ -119,10 +114,8 @@ def process(scene: TreeSnapshot, m: Member) -> Iterator[Obstacle]:
         yield Obstacle("vfork", m, m.borrows_memory_of)
     elif m.shares_directory_with and m is not scene.root:
         yield Obstacle("shared-directory", m, m.shares_directory_with)
-    if m.shut_in.startswith("Landlock") or (m.shut_in and m is scene.root):
+    if m.shut_in and (m.shut_in != "seccomp" or m is scene.root):
         yield Obstacle("sandbox", m, m.shut_in)
-    if m.namespaces and not scene.guest:
-        yield Obstacle("namespace", m, " and ".join(m.namespaces))
     if m.exe_ghost > GHOST_LIMIT:
         yield Obstacle("ghost", m, m.exe, str(m.exe_ghost >> 20))
     if m.sid == 0 and not scene.guest:

@@ -318,10 +318,3 @@ def own_cgroups() -> Stops:
     call("unshare", 0x02000000)
     while True:
         yield
-
-
-@refused("its own mount namespace", "namespace", root=True)
-def own_mounts() -> Stops:
-    call("unshare", 0x20000)
-    while True:
-        yield

@@ -463,7 +463,7 @@ areas = [libc.syscall(9, 0, ctypes.c_long(4096), 3, 1, fd, ctypes.c_long(at)) fo
 def test_a_process_in_other_namespaces() -> None:
     libc = "libc.unshare(0x00020000 | 0x04000000)"  # mount and uts
     (reason,) = reasons_of(libc)
-    assert "another mnt and uts namespace" in reason
+    assert "another uts namespace" in reason
 
 
 def test_a_file_opened_in_another_mount_namespace(tmp_path: Path) -> None:
@@ -509,7 +509,7 @@ def test_a_guest_in_its_cell_is_told_in_its_own_numbers() -> None:
         assert (f.pid, f.ppid, f.tree, f.tids, f.reasons) == (2, 1, [2], [2], [])
         assert [(e.id, e.key, e.dir, e.holders) for e in f.externals] == [(7, key, "r", [[2, 0]])]
         assert gather(guest, guest=True).externals == []  # a pipe that the keeper does not know is the guest's own
-        assert "another mnt and pid namespace" in gather(guest).reasons[0]
+        assert "another pid namespace" in gather(guest).reasons[0]
     finally:
         p.kill()
         p.wait()

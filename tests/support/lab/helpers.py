@@ -11,7 +11,7 @@ import select
 import signal
 import textwrap
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -60,14 +60,17 @@ def node_of(lab: Any, pid: int) -> str:
 class Servant:
     """A process on n1 that evaluates lines of Python: what a guest sees and does.  Pipes connect it with the test."""
 
-    def __init__(self, lab: Any, uid: int = 1000, *, env: dict[str, str] | None = None, cwd: str = "/") -> None:
+    def __init__(
+        self, lab: Any, uid: int = 1000, *, env: dict[str, str] | None = None, cwd: str = "/", wrapper: Sequence[str] = ()
+    ) -> None:
+        """``wrapper`` is a command that starts it in a sandbox, which has only the system's Python."""
         self.lab = lab
         take, self._to = os.pipe()
         self._from, give = os.pipe()
         for fd in (take, give):
             os.fchown(fd, uid, uid)  # as if its user's shell had made them
         self._read = b""
-        argv = ["python3", "-S", str(GUESTS / "servant.py")]
+        argv = [*wrapper, "/usr/bin/python3" if wrapper else "python3", "-S", str(GUESTS / "servant.py")]
         env = {**enter.environment(), **(env or {})}
         try:
             self.running = enter.Running(lab.lab, lab.lab.node("n1"), argv, user=str(uid), stdio=[take, give, give], env=env, cwd=cwd)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mig.inspect.against import devices
+from mig.inspect.against import devices, sandboxes
 from mig.inspect.against.ipc import MQUEUE
 from mig.inspect.against.memory import SECRETMEM
 from mig.inspect.against.obstacle import Obstacle
@@ -58,7 +58,6 @@ PROCESS = [
     ("deputy", member(role="deputy")),
     ("32-bit", member(bits=32)),
     ("vfork", member(borrows_memory_of="its parent, make (7)")),
-    ("namespace", member(namespaces=("mnt", "pid"))),
     ("sandbox", member(shut_in="Landlock")),
     ("sandbox", member(shut_in="seccomp")),
     ("session-leader", member(sid=100, tty_nr=PTS)),
@@ -179,7 +178,8 @@ def test_only_an_enforcing_profile_can_be_mistaken_for_landlock() -> None:
 
 def test_every_kind_has_a_case_here() -> None:
     tried = {c[0] for c in (*PROCESS, *FILES, *MAPPINGS)} | {"foreign-session", "asker", "sysv-object", "shared-directory"}
-    assert tried | set(devices.KINDS) == set(KINDS)  # those are found in real processes: tests/kernel/inspect/test_device_numbers.py
+    # the others are found in real processes: tests/kernel/inspect/test_device_numbers.py and test_sandboxes.py
+    assert tried | set(devices.KINDS) | set(sandboxes.KINDS) == set(KINDS)
 
 
 def test_a_member_of_another_session_whose_leader_is_elsewhere() -> None:
@@ -261,7 +261,7 @@ def test_whatever_hangs_below_init_does_not_matter() -> None:
 
 
 def test_a_guest_is_only_asked_what_is_new() -> None:
-    m = member(sid=100, tty_nr=PTS, namespaces=("mnt", "pid"), files=(OpenFile(0, "pipe:[5]", os.O_RDWR), unix(3, 9, 10)))
+    m = member(sid=100, tty_nr=PTS, files=(OpenFile(0, "pipe:[5]", os.O_RDWR), unix(3, 9, 10)))
     assert found(scene_of(m, guest=True, known_pipes={"pipe:[5]": 0})) == ["unix-peer"]
 
 
