@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.lab import split
 from tests.support.lab.helpers import Servant, Shell, migrate, servant
 from tests.support.waiting import PATIENCE
 
@@ -207,3 +208,19 @@ def test_deputies_match_the_guest_again_after_a_restart(lab: Any) -> None:
         lab.wait_for(lambda: lab.events("n1", kind="move", pid=s.pid, was="stored", outcome="arrived"), "a restart")
         assert count(lab, s, kept) == 1
         assert ps(lab, kept, "lstart") == started
+
+
+@pytest.mark.thorough
+def test_pkill_signals_each_process_of_a_guest_at_home_once(lab: Any) -> None:
+    """It finds both the processes and their deputies. SIGRTMAX is read last, and so marks the end."""
+    count = "len(list(iter(lambda: signal.sigwait([signal.SIGRTMIN, signal.SIGRTMAX]), signal.SIGRTMAX)))"
+    with split.parent(lab) as s:
+        name = f"once-{s.pid}"
+        s.do(f"signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN, signal.SIGRTMAX]); ctypes.CDLL(None).prctl(15, b'{name}')")
+        pid = split.child(lab, s)
+        s.move("home")
+        lab.wait_for(lambda: lab.run("n1", f"pgrep -cx {name}").stdout in ("3\n", "4\n"), "the child is listed twice")
+        lab.run("n1", f"pkill -RTMIN -x {name}; kill -RTMIN {s.pid} {pid}; kill -RTMAX {s.pid} {pid}", 1000, check=True)
+        assert s.ask(f"ask({pid}, {count!r}), {count}") == (2, 2)
+        s.do(f"tell({pid}, 'os._exit(0)'); wait({pid})")
+        assert s.end() == 0

@@ -42,6 +42,15 @@ def test_workers_move_out_on_home_and_out_again(lab: Any, kind: str) -> None:
     pool.finish()
 
 
+@pytest.mark.long
+def test_the_balancer_spreads_the_workers_of_an_unmodified_pool(lab: Any) -> None:
+    pool = Pool(lab, "pool-fork", 0.5, prefix="mosrun --children")
+    lab.let_move(True)
+    lab.wait_for(lambda: {where(lab, pid) for pid in pool.workers} >= {"n2", "n3"}, "workers on both other nodes")
+    pool.wait_for_tasks(*pool.workers)
+    pool.finish()
+
+
 def test_a_lock_excludes_threads_and_processes_on_all_nodes(lab: Any) -> None:
     """The counter is a token in a pipe that each side reads and writes, so a poll under the lock must find it."""
     shared = """

@@ -44,6 +44,35 @@ def test_signals_stops_and_the_exit_status_reach_the_parent(lab: Any) -> None:
     nothing_left(lab)
 
 
+def test_a_part_signals_its_parent_its_siblings_and_its_group(lab: Any) -> None:
+    with parent(lab) as s:
+        s.do(COUNTS)
+        sender, away, stays = (child(lab, s) for _ in range(3))
+        migrate(lab, sender, "n3")
+        migrate(lab, away, "home")
+        young = child(lab, s)
+        lab.wait_for(lambda: s.ask(f"ask({sender}, 'os.path.exists(\"/proc/{young}\")')"), "a later sibling has a placeholder")
+        others = {s.pid: "{}", **{pid: f"ask({pid}, {{!r}})" for pid in (away, stays, young)}}
+        s.do(f"ask({sender}, '[os.kill(pid, signal.SIGRTMIN) for pid in {list(others)}]')")
+        migrate(lab, sender, "n2")
+        s.do(f"ask({sender}, 'os.kill(0, signal.SIGRTMIN)')")
+        for there in others.values():
+            assert s.ask(there.format("[int(signal.sigwait([signal.SIGRTMIN])) for _ in range(2)]")) == [signal.SIGRTMIN] * 2
+        for _ in range(2):
+            s.do(f"ask({sender}, 'os.kill({stays}, signal.SIGSTOP)')")
+            assert s.ask(f"wait({stays}, os.WUNTRACED)") == "stopped by SIGSTOP"
+            s.do(f"ask({sender}, 'os.kill({stays}, signal.SIGCONT)')")
+            assert s.ask(f"wait({stays}, os.WCONTINUED)") == "continued"
+        assert [s.ask(there.format(COUNT)) for there in others.values()] == [0] * 4, "each signal has arrived once"
+        s.do(f"ask({sender}, 'os.kill({young}, signal.SIGTERM)')")
+        assert s.ask(f"wait({young})") == "status -15"
+        lab.wait_for(lambda: not s.ask(f"ask({sender}, 'os.path.exists(\"/proc/{young}\")')"), "its placeholder is gone")
+        s.do(f"tell({sender}, '[os.kill({away}, 9), os.kill({stays}, 9), os._exit(5)]')")
+        assert s.ask(f"wait({sender}), wait({away}), wait({stays})") == ("status 5", "status -9", "status -9")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
 def test_parts_share_a_pipe_and_a_file_position_with_their_parent(lab: Any) -> None:
     with parent(lab) as s:
         s.do("name = f'/tmp/split-{os.getpid()}'; out = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC); r, w = os.pipe()")

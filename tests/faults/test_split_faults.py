@@ -11,8 +11,8 @@ import pytest
 
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import Faults, nothing_left
-from tests.support.lab.helpers import Servant, migrate, node_of, where
-from tests.support.lab.split import child, parent
+from tests.support.lab.helpers import Servant, Shell, migrate, node_of, where
+from tests.support.lab.split import child, parent, wait_until_listed
 
 BEFORE_COMMIT = [("n3", "before_prepare"), ("n2", "before_freeze"), ("n2", "after_freeze"), ("n2", "after_dump"), ("n2", "mid_transfer")]
 BEFORE_COMMIT += [("n3", "before_restore"), ("n3", "at_barrier"), ("n2", "before_commit")]
@@ -135,4 +135,108 @@ def test_the_loss_of_one_cell_is_an_exit_for_the_other(lab: LabUnderTest, lost: 
             lab.wait_for(lambda: copies(lab) == ["n1"], "the part lives on")
             lab.path("n1", f"/tmp/{NAME}").unlink()
             lab.signal("n1", pid, signal.SIGTERM)
+    nothing_left(lab)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("point", ["", "at_barrier"])
+def test_a_power_loss_of_the_destination_ends_only_what_runs_there(lab: LabUnderTest, faults: Faults, point: str) -> None:
+    """After the split the part is lost. Before the commit the child stays with its parent."""
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, COUNTER)
+        if point:
+            faults.set("n3", point, "hang")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait("n3", point) if point else moved.result()
+        lab.kill("n3")
+        lab.start("n3")
+        assert moved.result().returncode == (4 if point else 0), moved.result().stderr
+        if point:
+            runs_once(lab, s, pid, "n2", 0)
+            lab.signal("n1", pid, signal.SIGKILL)
+        assert s.ask(f"wait({pid}), CHILDREN[{pid}][1].read()") == ("status -9", "")
+        assert s.end() == 0
+    nothing_left(lab)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("point", "survives"), [("after_dump", False), ("before_replaced", True)])
+def test_a_power_loss_of_the_source_spares_a_part_after_its_commit(lab: LabUnderTest, faults: Faults, point: str, survives: bool) -> None:
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, COUNTER)
+        faults.set("n2", point, "hang")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait("n2", point)
+        if survives:  # so that it does not exit at the end of its input
+            lab.signal("n3", lab.wait_for(lambda: next((g["host_pid"] for g in lab.ask("n3", "guests", all=True)["guests"]), 0)), 19)
+        lab.kill("n2")
+        lab.start("n2")
+        assert s.wait() == 128 + signal.SIGKILL
+        assert (moved.result().returncode == 0) == survives, moved.result().stderr
+        if survives:
+            assert copies(lab) == ["n3"] and lab.alive("n1", pid)
+            lab.signal("n1", pid, signal.SIGKILL)
+        lab.wait_for(lambda: not copies(lab) and not lab.alive("n1", pid), "no copy is left")
+    nothing_left(lab)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("node", ["n2", "n3"])
+def test_a_partition_only_delays_what_passes_between_the_parts(lab: LabUnderTest, node: str) -> None:
+    with parent(lab) as s:
+        s.do("signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])")
+        pid = child(lab, s, COUNTER)
+        migrate(lab, pid, "n3")
+        s.do(f"tell({pid}, '[signal.sigwait([signal.SIGRTMIN]), os.kill({s.pid}, signal.SIGRTMIN), next(count)][2]')")
+        lab.cut(node)
+        lab.signal("n1", pid, signal.SIGRTMIN)
+        lab.wait_for(lambda: any(n["name"] == node and n["state"] != "alive" for n in lab.ask("n1", "status")["nodes"]), "it is missed")
+        lab.heal(node)
+        assert s.ask(f"hear({pid}), int(signal.sigwait([signal.SIGRTMIN]))") == (0, signal.SIGRTMIN)
+        runs_once(lab, s, pid, "n3", 1)
+        ends(lab, s, pid)
+
+
+@pytest.mark.long
+def test_a_partition_before_the_commit_leaves_one_copy(lab: LabUnderTest, faults: Faults) -> None:
+    with parent(lab) as s, ThreadPoolExecutor(1) as pool:
+        pid = child(lab, s, COUNTER)
+        faults.set("n2", "after_dump", "hang")
+        moved = pool.submit(lab.run, "n1", ["migrate", str(pid), "n3"], 1000)
+        faults.wait("n2", "after_dump")
+        lab.cut("n3")
+        faults.clear("n2", "after_dump")
+        assert moved.result().returncode == 4, moved.result().stderr
+        lab.heal("n3")
+        runs_once(lab, s, pid, "n2", 0)
+        ends(lab, s, pid)
+
+
+@pytest.mark.long
+def test_ctrl_z_and_ctrl_c_reach_each_part_once(lab: LabUnderTest) -> None:
+    """Each process counts its SIGINTs until SIGRTMIN, which is forwarded by the same route."""
+    program = """import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, WANTED := [signal.SIGINT, signal.SIGRTMIN])
+if child := os.fork():
+    print('pids', os.getpid(), child)
+while signal.sigwait(WANTED) == signal.SIGINT:
+    os.write(1, b'caught\\n')
+os._exit(os.wait()[1] >> 8 if child else 7)
+"""
+    lab.path("n1", script := f"/tmp/{NAME}.py").write_text(program)
+    shell = Shell(lab)
+    shell.type(f"mosrun -N n2 python3 -S {script}")
+    pids = [int(pid) for pid in shell.expect(r"pids (\d+) (\d+)\r").groups()]
+    wait_until_listed(lab, pids[1])
+    migrate(lab, pids[1], "n3")
+    shell.c.sendcontrol("z")
+    assert "Stopped" in shell.prompt()
+    lab.wait_for(lambda: [r["state"] for r in lab.guests("n1") if r["pid"] in pids] == ["stopped"] * 2, "both are stopped")
+    shell.type("fg")
+    lab.wait_for(lambda: [r["state"] for r in lab.guests("n1") if r["pid"] in pids] == ["running"] * 2, "both run")
+    shell.c.sendcontrol("c")
+    shell.expect("(?s)caught.*?caught")
+    lab.run("n1", f"kill -RTMIN {pids[0]} {pids[1]}", 1000, check=True)
+    assert "caught" not in shell.prompt()
+    assert shell.status() == 7
     nothing_left(lab)

@@ -52,7 +52,7 @@ class Chaos:
         """Jobs, by their pids, whose host or one of whose helpers was killed."""
         self._no_locks = set[int]()
         self._harmed = set[int]()
-        """Jobs whose CRIU was killed at home."""
+        """Jobs whose CRIU was killed at home, or a placeholder in one of whose cells was."""
         self._got: dict[Surviving, tuple[int, float]] = {}
         """How far each job is, and since when."""
         self._unanswered: list[str] = []
@@ -220,19 +220,23 @@ class Chaos:
             if not jobs or not (pids := (job := chance.choice(jobs)).pids):
                 continue
             pid, to = chance.choice([pids[0], *pids]), chance.choice([*self.hosts, "home"])
-            asked = time.monotonic()
-            try:
-                self.lab.ask(HOME, "migrate", wait=PATIENCE, pid=pid, to=to)
-                outcome = "arrived"
-            except Lost as e:  # omdiscd is started anew; the agent moves it all the same
-                outcome = str(e)
-            except MigError as e:  # it is there, moves already, or has ended; its node is off
-                outcome = "; ".join([e.message, *e.reasons])
-            if time.monotonic() - asked >= PATIENCE:
-                self._unanswered.append(f"{pid} to {to}: {outcome}")
-            self.seen["moves of a child or orphan that arrived"] += outcome == "arrived" and pid != pids[0]
-            self.seen["moves that arrived" if outcome == "arrived" else "moves that did not"] += 1
-            self._note(f"{job.directory.rpartition('-')[2]} ({pid}) to {to}: {outcome}")
+            self.seen["moves of a child or orphan that arrived"] += self._move(job.directory, pid, to) and pid != pids[0]
+
+    def _move(self, directory: str, pid: int, to: str) -> bool:
+        """Order a move, and return whether it has arrived."""
+        asked = time.monotonic()
+        try:
+            self.lab.ask(HOME, "migrate", wait=PATIENCE, pid=pid, to=to)
+            outcome = "arrived"
+        except Lost as e:  # omdiscd is started anew; the agent moves it all the same
+            outcome = str(e)
+        except MigError as e:  # it is there, moves already, or has ended; its node is off
+            outcome = "; ".join([e.message, *e.reasons])
+        if time.monotonic() - asked >= PATIENCE:
+            self._unanswered.append(f"{pid} to {to}: {outcome}")
+        self.seen["moves that arrived" if outcome == "arrived" else "moves that did not"] += 1
+        self._note(f"{directory.rpartition('-')[2]} ({pid}) to {to}: {outcome}")
+        return outcome == "arrived"
 
     # -- faults ----------------------------------------------------------------------------------------------------------------
 
@@ -240,9 +244,12 @@ class Chaos:
         self.story.append(f"{time.strftime('%T')} {what}")
 
     def _faults(self) -> None:
-        faults = {self._power: 2, self._cut: 2, self._daemon: 2, self._helper: 4, self._login: 2, self._full: 1, self._nothing: 3}
         while not self._over.wait(len(self.jobs) / 5):  # jobs must get to their next checkpoints
-            self.random.choices(list(faults), list(faults.values()))[0]()
+            self._fault()
+
+    def _fault(self) -> None:
+        faults = {self._power: 2, self._cut: 2, self._daemon: 2, self._helper: 4, self._login: 2, self._full: 1, self._nothing: 3}
+        self.random.choices(list(faults), list(faults.values()))[0]()
 
     def _nothing(self) -> None:
         self._watch(self.random.uniform(0, 5))
@@ -299,6 +306,9 @@ class Chaos:
         if victim.kind in ("mig.agent.fileserver", "criu") or cell_at_home:  # its locks may be free (docs/internals/states.md)
             self._no_locks.add(victim.guest)
         if (victim.node, victim.kind) == (HOME, "criu"):
+            self._harmed.add(victim.guest)
+        if victim.kind in ("mig-foster", "mig-stand-in"):  # in a part's cell that kills the process for which it stands
+            self._hit.add(victim.guest)
             self._harmed.add(victim.guest)
 
     def _login(self) -> None:

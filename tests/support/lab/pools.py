@@ -13,12 +13,12 @@ PYTHON = "/usr/bin/python3"
 
 
 class Pool:
-    """The pool, once each of its ``workers`` has run a task."""
+    """The pool, once each of its ``workers`` has run a task. ``prefix`` is a command that starts it."""
 
-    def __init__(self, lab: Any, kind: str, cpu_s: float = 0.0) -> None:
+    def __init__(self, lab: Any, kind: str, cpu_s: float = 0.0, prefix: str = "") -> None:
         self.lab, self.directory = lab, f"/tmp/pool-{secrets.token_hex(4)}"
         command = f"{PYTHON} {GUESTS}/process_pool.py {kind} {self.directory} {cpu_s}"
-        self.shell = lab.spawn("n1", ["sh", "-c", f"{command}; echo status $?"], 1000)
+        self.shell = lab.spawn("n1", ["sh", "-c", f"{prefix} {command}; echo status $?"], 1000)
         lab.wait_for(lambda: len(self._workers()) == 3, "each worker has run a task")
         self.workers = self._workers()
         lab.spawned += [("n1", pid) for pid in (*lab.children("n1", self.shell), *self.workers)]
