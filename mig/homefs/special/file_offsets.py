@@ -262,8 +262,10 @@ class SharedPositions:
             return offset if d.seeks else d.tell(), flags
 
     def _transfer(self, r: Request, inner: Do, *, reads: bool) -> bytes | int | Deferred:
-        fh, offset, _, flags, *_ = p.READ_IN.unpack_from(r.body)
+        fh, offset, _, flags, _, status_flags, _ = p.READ_IN.unpack_from(r.body)
         c = self._cursors.get(fh)
+        if not reads and status_flags & os.O_ACCMODE:  # write-back and copies carry no status flags
+            _follow_append(self._o.handles.file(fh), c, status_flags & os.O_APPEND)
         if c is None or not flags & p.LOCKOWNER:  # without an owner it is the page cache's, for a mapping
             return inner(r)
         earlier = c.asking.get(r.pid)
@@ -374,3 +376,11 @@ class SharedPositions:
             if not appends and done < size:
                 os.lseek(d.fd, done - size, os.SEEK_CUR)
             d.used(offset, offset + done)
+
+
+def _follow_append(f: OpenFile, c: Cursor | None, append: int) -> None:
+    """Repeat at home the guest's fcntl(2) that set or cleared O_APPEND.  FUSE reports it only in the flags of the next write."""
+    if f.flags & os.O_APPEND != append:
+        for fd in (f.fd, c.description.fd) if c else (f.fd,):
+            fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_APPEND | append)
+        f.flags ^= os.O_APPEND

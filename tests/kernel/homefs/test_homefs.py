@@ -68,6 +68,28 @@ def test_an_unlinked_open_file_lives_until_it_is_closed(home: Home, host: Host) 
     s.end()
 
 
+def test_fcntl_switches_appending_on_and_off(home: Home, host: Host) -> None:
+    """GNU make sets O_APPEND on its output, so that it does not overwrite what others append."""
+    s = host.start("""
+        import fcntl
+        fd = os.open("log", os.O_WRONLY | os.O_CREAT)
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+        os.write(fd, b"first ")
+        say("written"); sys.stdin.readline()
+        os.write(fd, b"third")
+        fcntl.fcntl(fd, fcntl.F_SETFL, 0)
+        os.pwrite(fd, b"F", 0)
+    """)
+    assert s.line() == "written"
+    home.run("""
+        with open("log", "a") as f: f.write("second ")
+    """)
+    s.end()
+    home.run("""
+        assert (text := open("log").read()) == "First second third", text
+    """)
+
+
 def test_names_links_and_renames(home: Home, host: Host) -> None:
     host.run("""
         os.mkdir("a"); os.mkdir("b", 0o700)
