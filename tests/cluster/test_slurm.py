@@ -30,12 +30,13 @@ def why_not(lab: Any, node: str) -> str:
     return str(lab.ask(node, "pool")["pool"]["why_not"])
 
 
-def test_a_guest_leaves_before_a_job_starts(slurm: Slurm) -> None:
+def test_a_guest_leaves_when_a_job_starts(slurm: Slurm) -> None:
     lab = slurm.lab
     guest = lab.spawn("n1", "exec sleep 1000")
     lab.wait_for(lambda: lab.path("n1", f"/proc/{guest}/comm").read_text() == "sleep\n", "the guest's program")
     migrate(lab, guest, "n2")
-    said = lab.run("n1", "srun -w n2 mosctl pool", 1000, cwd=SHARED, check=True).stdout
+    script = "until mosctl pool | grep -q '0 guests run here'; do sleep 0.1; done; mosctl pool"  # a job does not wait for a small guest
+    said = lab.run("n1", ["srun", "-w", "n2", "sh", "-c", script], 1000, cwd=SHARED, check=True).stdout
     assert "reserved for slurm" in said and "0 guests run here" in said
     lab.wait_for(lambda: where(lab, guest) in ("n1", "n3") and not why_not(lab, "n2"), "the guest runs elsewhere, and n2 is open again")
 
