@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import GUESTS, PYTHON, migrate, where
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def test_a_job_waits_beyond_the_grace_period_only_for_much_memory(own_lab: Any, 
     pid = lab.spawn("n1", f"exec {PYTHON} {GUESTS}/heavy.py {mib} 0.1 /tmp/stop")
     lab.wait_for(lambda: lab.output("n1", pid), "the guest has its memory")
     migrate(lab, pid, "n2")
-    assert lab.ask("n2", "expel for", name="slurm:1", grace_s=0.001)["moved"] == is_waited_for
+    assert lab.ask("n2", "expel for", wait=PATIENCE, name="slurm:1", grace_s=0.001)["moved"] == is_waited_for
     lab.wait_for(lambda: where(lab, pid) == "n1", "the guest has left")
 
 
