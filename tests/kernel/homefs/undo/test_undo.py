@@ -46,7 +46,7 @@ def test_changes_are_undone(home: Home, host: Host, log_directory: str, what: st
     undone = home.ask("undo", to=1)
     assert undone["conflicts"] == []
     assert picture(f"{home.here}/tree") == before
-    late = host.start("")
+    late = host.start('open("late", "w")')
     assert "Error: " in late.communicate()[1], "its mount is over"
     home.hosts.remove(host)
     host.end()
