@@ -58,7 +58,8 @@ def test_commands_pages_and_completion_are_where_the_system_looks(tree: Path) ->
     assert (tree / "usr/share/openmosix/alerts.yml").is_file() and (tree / "usr/share/openmosix/dashboard.json").is_file()
     page = tree / "usr/share/cockpit/openmosix"
     assert (page / "manifest.json").is_file() and '"/usr/bin/python3"' in (page / "interpreter.js").read_text()
-    assert field(tree, "Suggests") == "cockpit, debian-archive-keyring, dnsmasq-base, fuse3, keepalived, mmdebstrap, nftables, squashfs-tools"
+    suggested = "cockpit, debian-archive-keyring, dnsmasq-base, fuse3, keepalived, mmdebstrap, nftables, squashfs-tools"
+    assert field(tree, "Suggests") == suggested
     unit = (tree / "usr/lib/systemd/system/omdiscd.service").read_text()
     assert "ExecStart=/usr/bin/omdiscd -n\n" in unit
     assert (tree / "usr/lib/systemd/system/omdiscd.service.wants/omdiscd-criu.service").is_file()
