@@ -46,9 +46,9 @@ def test_a_move_takes_along_what_a_checkpoint_had_taken_out(lab: LabUnderTest, f
     faults.clear("n2", "after_dump")
     move.join()
     assert where(lab, pid) == "n3"
+    sh.type("two")  # its echo must be over before the job prints, or it may land between two writes of one print()
     lab.path(HOME, "/var/tmp/read").touch()
-    sh.c.sendline("two")
-    sh.expect("got (one|two)")
-    assert sh.c.match[1] == "one"
+    sh.c.expect_exact("got two\r\n")
+    assert sh.c.before == "got one\r\n"
     sh.c.sendcontrol("d")
-    sh.prompt()
+    assert sh.prompt() == ""
