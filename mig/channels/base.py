@@ -102,13 +102,13 @@ class Link:
         if not self.open:
             raise ConnectionResetError(errno.ECONNRESET, "the channel's connection is gone")
         self._serial += 1
-        done = self._loop.create_future()
-        self._waiting[self._serial] = done
+        serial, done = self._serial, self._loop.create_future()
+        self._waiting[serial] = done
         try:
-            self.send(kind, number(self._serial))
+            self.send(kind, number(serial))
             await done
         finally:
-            self._waiting.pop(self._serial, None)
+            del self._waiting[serial]
 
     def close(self) -> None:
         """Close the connection; idempotent.  Frames that the kernel has not taken yet are dropped: wait for an ACK where it matters."""
