@@ -2,8 +2,8 @@
  *
  *     session  optional  pam_exec.so  quiet seteuid  /…/mospam
  *
- * A login must never wait for us: nothing here can block (files of a tmpfs, datagrams that are dropped rather than queued without end),
- * and after 50 ms a timer ends us whatever we do.  It must never fail for us either: called by PAM we always end with 0.
+ * A login must never wait for us, but it must be recorded even if guests keep every CPU busy.  So a child does the work, and after 50 ms
+ * we exit without it.  A login must never fail for us either: called by PAM we always exit with 0.
  *
  * The file is authoritative; the notification only saves omdiscd from polling.  The file names the process that called us (sshd's
  * monitor, login, su: it lives exactly as long as its session), so a missing close is detected when that process exits, and an
@@ -23,10 +23,11 @@
 #include <sys/stat.h>
 #include <sys/time.h>
 #include <sys/un.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { LIMIT_MS = 50, LONGEST = 200 };
+enum { LIMIT_MS = 50, CHILD_LIMIT_S = 120, LONGEST = 200 };
 enum { NOT_PERMITTED = 6, BAD_INPUT = 2 };
 
 static const char USAGE[] =
@@ -74,8 +75,6 @@ static void tell(const char *format, ...)
 static void too_late(int sig)
 {
 	(void)sig;
-	static const char text[] = "mospam: gave up after 50 ms; omdiscd finds out by itself\n";
-	put(2, text, sizeof text - 1);
 	_exit(0);
 }
 
@@ -158,6 +157,43 @@ static int note(const char *path, const char *text, int n)
 	return error;
 }
 
+/* Records that the session of `caller` opens or closes, and notifies omdiscd. */
+static void report(const char *run, pid_t caller)
+{
+	char type[LONGEST + 1], service[LONGEST + 1], user[LONGEST + 1], tty[LONGEST + 1], host[LONGEST + 1];
+	if (value("PAM_TYPE", type) || value("PAM_SERVICE", service) || value("PAM_USER", user) || value("PAM_TTY", tty) || value("PAM_RHOST", host)) {
+		tell("the session of process %d has a user, service, terminal or host that makes no sense; it is not counted", (int)caller);
+		return;
+	}
+	int opens = !strcmp(type, "open_session"), closes = !strcmp(type, "close_session");
+	if ((!opens && !closes) || !service[0] || !user[0]) {
+		tell("PAM calls me for '%s' of user '%s', service '%s': only sessions concern me; nothing was noted", type, user, service);
+		return;
+	}
+	char directory[512], path[576], text[2048];
+	snprintf(directory, sizeof directory, "%s/logins", run);
+	mkdir(run, 0755);
+	mkdir(directory, 0700); /* there already, as a rule */
+	snprintf(path, sizeof path, "%s/%d", directory, (int)caller);
+	int error = 0;
+	if (opens) {
+		char class[LONGEST + 1]; /* display managers put it into PAM's environment for pam_systemd: "greeter" for the login screen */
+		value("XDG_SESSION_CLASS", class); /* one that makes no sense is none */
+		struct timespec now;
+		clock_gettime(CLOCK_BOOTTIME, &now);
+		int n = snprintf(text, sizeof text, "start=%llu\nsince=%lld\nclass=%s\nservice=%s\nuser=%s\ntty=%s\nhost=%s\n", started(caller),
+				 (long long)now.tv_sec, class, service, user, tty, host);
+		if ((error = note(path, text, n)))
+			tell("the login of %s (%s) cannot be noted in %s: %s", user, service, directory, strerror(error));
+	} else if (unlink(path) < 0 && errno != ENOENT) {
+		tell("the note %s cannot be removed: %s", path, strerror(errno));
+	}
+	int n = snprintf(text, sizeof text, "%s %s %d", type, service, (int)caller);
+	if ((error = ring(run, text, n)))
+		tell("omdiscd does not hear of the %s of %s (%s): %s; it finds the note when it looks", opens ? "login" : "logout", user, service,
+		     error == ENOENT || error == ECONNREFUSED ? "it does not run" : error == EAGAIN ? "it does not read" : strerror(error));
+}
+
 int main(int argc, char **argv)
 {
 	const char *run = "/run/mig";
@@ -184,38 +220,13 @@ int main(int argc, char **argv)
 	struct itimerval limit = { .it_value = { .tv_usec = LIMIT_MS * 1000 } };
 	setitimer(ITIMER_REAL, &limit, NULL);
 
-	/* from here on PAM waits for us: whatever is wrong, the login goes on */
-	char type[LONGEST + 1], service[LONGEST + 1], user[LONGEST + 1], tty[LONGEST + 1], host[LONGEST + 1];
-	if (value("PAM_TYPE", type) || value("PAM_SERVICE", service) || value("PAM_USER", user) || value("PAM_TTY", tty) || value("PAM_RHOST", host)) {
-		tell("the session of process %d has a user, service, terminal or host that makes no sense; it is not counted", (int)caller);
+	pid_t child = fork(); /* it does not inherit the timer; if fork fails, we do its work within our own limit */
+	if (child > 0) {
+		waitpid(child, NULL, 0);
 		return 0;
 	}
-	int opens = !strcmp(type, "open_session"), closes = !strcmp(type, "close_session");
-	if ((!opens && !closes) || !service[0] || !user[0]) {
-		tell("PAM calls me for '%s' of user '%s', service '%s': only sessions concern me; nothing was noted", type, user, service);
-		return 0;
-	}
-	char directory[512], path[576], text[2048];
-	snprintf(directory, sizeof directory, "%s/logins", run);
-	mkdir(run, 0755);
-	mkdir(directory, 0700); /* there already, as a rule */
-	snprintf(path, sizeof path, "%s/%d", directory, (int)caller);
-	int error = 0;
-	if (opens) {
-		char class[LONGEST + 1]; /* display managers put it into PAM's environment for pam_systemd: "greeter" for the login screen */
-		value("XDG_SESSION_CLASS", class); /* one that makes no sense is none */
-		struct timespec now;
-		clock_gettime(CLOCK_BOOTTIME, &now);
-		int n = snprintf(text, sizeof text, "start=%llu\nsince=%lld\nclass=%s\nservice=%s\nuser=%s\ntty=%s\nhost=%s\n", started(caller),
-				 (long long)now.tv_sec, class, service, user, tty, host);
-		if ((error = note(path, text, n)))
-			tell("the login of %s (%s) cannot be noted in %s: %s", user, service, directory, strerror(error));
-	} else if (unlink(path) < 0 && errno != ENOENT) {
-		tell("the note %s cannot be removed: %s", path, strerror(errno));
-	}
-	int n = snprintf(text, sizeof text, "%s %s %d", type, service, (int)caller);
-	if ((error = ring(run, text, n)))
-		tell("omdiscd does not hear of the %s of %s (%s): %s; it finds the note when it looks", opens ? "login" : "logout", user, service,
-		     error == ENOENT || error == ECONNREFUSED ? "it does not run" : error == EAGAIN ? "it does not read" : strerror(error));
+	if (child == 0)
+		alarm(CHILD_LIMIT_S);
+	report(run, caller);
 	return 0;
 }

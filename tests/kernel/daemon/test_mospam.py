@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ctypes.util
+import fcntl
 import math
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -21,7 +23,7 @@ from mig import paths
 from mig.adaptive.membership import Membership
 from mig.adaptive.rules import Rules
 from mig.kernel import procfs
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 MOSPAM = Path(sys.prefix) / "libexec" / "mig" / "mospam"
 LIBPAM = ctypes.util.find_library("pam") or "libpam.so.0"
@@ -32,16 +34,20 @@ for line in sys.stdin:
     kind, _, rest = line.strip().partition(" ")
     env = {{"PAM_TYPE": kind, "PAM_SERVICE": "sshd", "PAM_USER": "ann", "PAM_TTY": "ssh", "PAM_RHOST": "10.0.0.9"}}
     env |= dict(x.split("=", 1) for x in rest.split()) if rest else {{}}
-    r = subprocess.run([{str(MOSPAM)!r}, "--run", sys.argv[1]], env=env, capture_output=True, text=True)
-    print(r.returncode, r.stderr.replace(chr(10), " "), flush=True)
+    r = subprocess.run([{str(MOSPAM)!r}, "--run", sys.argv[1]], env=env, stderr=int(sys.argv[2]), text=True)
+    print(r.returncode, (r.stderr or "").replace(chr(10), " "), flush=True)
 """
 
 
 class Caller:
-    """A process with libpam, which calls mospam as pam_exec does."""
+    """A process with libpam, which calls mospam as pam_exec does.
 
-    def __init__(self, run: Path) -> None:
-        self.p = subprocess.Popen([sys.executable, "-c", CALLER, str(run)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    With a pipe as ``stderr``, a call returns when mospam's work is done. With ``DEVNULL`` it returns when a login would go on.
+    """
+
+    def __init__(self, run: Path, stderr: int = subprocess.PIPE) -> None:
+        command = [sys.executable, "-c", CALLER, str(run), str(stderr)]
+        self.p = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def call(self, line: str) -> str:
         assert self.p.stdin and self.p.stdout
@@ -157,6 +163,27 @@ def test_it_never_waits_for_a_daemon_that_does_not_read(run: Path, caller: Calle
                 break
         assert answers[0] == "0" and "does not read; it finds the note when it looks" in answers[-1]
         assert all(a.startswith("0") for a in answers) and noted(run) == [str(caller.p.pid)]
+
+
+def test_a_login_goes_on_while_its_record_is_held_up_and_is_still_reported(run: Path) -> None:
+    """A file lease blocks the record's open(2), as a busy CPU or disk would delay it."""
+    (run / "logins").mkdir()
+    caller = Caller(run, subprocess.DEVNULL)
+    try:
+        (draft := run / "logins" / f"{caller.p.pid}.new").touch()
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as bell:
+            bell.bind(str(run / "bell.sock"))
+            with draft.open() as leased:
+                fcntl.fcntl(leased, fcntl.F_SETSIG, signal.SIGURG)  # ignored by default, unlike SIGIO
+                fcntl.fcntl(leased, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+                assert caller.call("open_session") == "0"
+                assert noted(run) == [draft.name]
+            until(lambda: noted(run) == [str(caller.p.pid)], "the login is recorded")
+            bell.settimeout(PATIENCE)
+            assert bell.recv(100) == b"open_session sshd %d" % caller.p.pid
+        assert [s.user for s in presence().sessions() if s.source == "pam"] == ["ann"]
+    finally:
+        caller.end()
 
 
 def test_the_bell_is_rung_by_root_alone(run: Path, caller: Caller) -> None:
