@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from mig import paths, process_names, wire
-from mig.criu import hide_memory, images, layout, options, orphans, warmup
+from mig.criu import hide_memory, images, imports, layout, options, orphans, warmup
 from mig.criu.dump_epolls import list_leftovers
 from mig.criu.dump_sandbox import HiddenSandbox
 from mig.criu.dump_ttys import Terminals
@@ -197,8 +197,10 @@ def _serve(task: Begin, sock: socket.socket) -> None:
     layout.rpc()  # inside the cell, imports would come from another machine's files
     warmup.made()
     layout.image("tty")
+    layout.image("remap_file_path")
     preload = [] if task.sandbox is None else [os.open(paths.libexec() / "sandbox.so", os.O_RDONLY | os.O_CLOEXEC)]  # a cell lacks it
     if task.cell_init is not None:
+        imports.forbid_more()
         _enter(task.cell_init)
         base = base or (layout.CELL_BASE if os.path.isdir(layout.CELL_BASE) else None)
     img_fd = task.img_fd

@@ -50,11 +50,12 @@ def command(directory: str | None = None, *, shim: bool = False, sandbox: str = 
 
 NOTHING = "/proc/self/fdinfo"
 """A directory that exists in every root and in which nobody can create a file."""
-ENVIRONMENT = {"CRIU_FAULT": "130", "CRIU_CONFIG_FILE": "", "CRIU_LIBS_DIR": NOTHING, "PATH": NOTHING}
+ENVIRONMENT = {"CRIU_FAULT": "130", "CRIU_CONFIG_FILE": "", "CRIU_LIBS_DIR": NOTHING, "PATH": NOTHING, "GNUTLS_NO_IMPLICIT_INIT": "1"}
 """Environment overrides for every CRIU that dumps or restores.
 
 In a cell CRIU runs as this machine's root in another machine's tree, so it must not load options, plugins (``/usr/lib/criu``) or
 programs (``sh``, ``iptables``) from there. It needs none, and this machine's own, made for containers, would only disturb moves.
+GnuTLS, which CRIU links for its page server, would read ``/etc/gnutls/config`` when it is loaded.
 
 ``CRIU_FAULT`` 130 (``FI_NO_BREAKPOINTS`` from CRIU's tests, since version 2) makes it find the end of its parasite code by tracing a few
 system calls instead of setting a hardware breakpoint. The first breakpoint on a machine waits for every CPU to schedule (12 to 17 ms of

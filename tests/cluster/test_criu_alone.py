@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -9,6 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from mig.criu import layout
+from tests.support.lab.helpers import servant
 
 SAID = "/var/tmp/loaded"
 LIBRARY = f"""
@@ -57,3 +61,31 @@ def test_nothing_of_home_runs_in_it(furnished: Any) -> None:
     loaded = lab.path("n1", SAID).read_bytes().split(b"\n")
     assert any(b"sleep" in line for line in loaded), "the library is loaded into ordinary programs of home"
     assert not [line for line in loaded if b"swrk" in line]
+
+
+MARKER = f"""
+import os as _os
+if _os.path.isdir("/.cell/criu"):
+    with open("{SAID}", "a") as _said:
+        print(__name__, file=_said)
+"""
+
+
+@pytest.mark.thorough
+def test_a_host_uses_neither_homes_python_modules_nor_its_gnutls_configuration(own_lab: Any) -> None:
+    """That configuration can name a PKCS #11 module. The guest's files make the helpers read the rarer kinds of images."""
+    lab = own_lab("--set", "auto=none", nodes=2)
+    said, configuration = lab.path("n1", SAID), lab.path("n1", "/etc/gnutls/config")
+    said.touch()
+    said.chmod(0o666)
+    for module in lab.path("n1", f"{layout.base()}/python/pycriu/images").glob("*_pb2.py"):
+        module.write_text(module.read_text() + MARKER)
+    configuration.parent.mkdir(exist_ok=True)
+    configuration.write_text("[overrides]\n")
+    with servant(lab) as s:
+        s.do("os.mkdir('/var/tmp/own'); os.chdir('/var/tmp/own'); deleted, renamed = open('deleted', 'w'), open('first', 'w')")
+        s.do("os.unlink('deleted'); os.link('first', 'second'); os.unlink('first')")
+        s.move("n2")
+        os.utime(configuration, (0, 0))
+        s.move("home")
+    assert (said.read_text(), configuration.stat().st_atime) == ("", 0)

@@ -101,6 +101,7 @@ class Cell:
         in ``spec.externals`` are closed, also on error. Raises :class:`CellError` naming the failed step, and leaves nothing behind.
         """
         layout.rpc()  # imported once here, not in each process of the cell
+        layout.image("ghost_file")
         ttys.warm_up()
         warmup.made()
         mapped_files.warm_up()

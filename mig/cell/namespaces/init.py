@@ -34,6 +34,7 @@ from mig.cell.namespaces.processes import fork_as
 from mig.cell.namespaces.program import Duties, Program
 from mig.cell.namespaces.spec import CellSpec
 from mig.cell.restore.sandbox_entry import SandboxEntry
+from mig.criu import imports
 from mig.criu.session import Worker
 from mig.kernel import clocks, libc
 from mig.kernel.cgroup import Cgroup
@@ -142,6 +143,7 @@ class Init:
         cursor = open_cursor() if spec.pids else -1  # before the root changes: a host's /proc/sys is read-only
         layout = ancestors.plan(spec.facts, pid_max(), spec.pids[0].first if spec.pids else 0)
         ready, up = os.pipe()
+        imports.forbid_more()
         self._fork_ancestors(layout, up)
         self.step = "CRIU"
         worker = self._wait_for_worker(layout, ready, up)
