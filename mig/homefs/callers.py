@@ -29,6 +29,8 @@ process of the guest locked a directory?
 """
 BY_DESCRIPTOR = "fstat"
 """The query whether a thread asks for the status of a descriptor, not of a name."""
+MODIFIES = "modifies"
+"""The query whether a thread is in a call that would modify the file whose name it looks up."""
 STALE_OFFSET = "stale"
 """Not a query: the thread is about to use a shared file position that differs from the host's offset, so lseek(2) will mislead it."""
 COMES_HOME = {

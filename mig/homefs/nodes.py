@@ -197,6 +197,7 @@ class NodeTable:
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
+            asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
             keep_name = known and not asked and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
             return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
 

@@ -59,6 +59,30 @@ def test_files_that_were_passed_into_a_sandbox_stay_open_and_hidden(lab: Any, na
         assert s.end() == 0
 
 
+CHANGES = f"""
+log = "{TOP}/written"
+def changes():
+    by_name = (lambda: open(log, "a"), lambda: open(log, "r+"), lambda: os.open(log, os.O_TRUNC), lambda: os.truncate(log, 0),
+               lambda: os.chmod(log, 0o600), lambda: os.chown(log, 1000, 1000), lambda: os.utime(log),
+               lambda: os.setxattr(log, "user.a", b""))
+    return [str(attempt(change)) for change in by_name], os.access(log, os.W_OK), os.access(log, os.R_OK)
+"""
+
+
+@thorough
+def test_a_file_that_was_passed_in_for_writing_stays_read_only_by_its_name(lab: Any) -> None:
+    with sandboxed(lab, "bwrap", redirect=f"3>>{TOP}/written; chown 1000:1000 {TOP}/written") as s:
+        s.do(CHANGES + "reader = open(log)")
+        for node in ("n1", *ROUTE[:2]):
+            if node != "n1":
+                s.move(node)
+            s.do(f"os.listdir('{TOP}'); os.stat(log); os.write(3, b'{node} ')")
+            assert s.ask("changes()") == (["Read-only file system"] * 8, False, True), node
+            s.do("with open('/dev/fd/3', 'a') as again: again.write('again')")
+            assert s.ask("reader.read(), text(log) == os.pread(reader.fileno(), 99, 0).decode()") == (f"{node} again", True)
+        assert s.end() == 0
+
+
 @long
 def test_a_connection_in_a_user_namespace_goes_on(lab: Any) -> None:
     with sandboxed(lab, "mapped-root") as s:

@@ -9,7 +9,17 @@ from collections.abc import Awaitable, Callable
 
 from mig.cell.guest import Guest
 from mig.cell.resources.local_calls import StaleOffsets
-from mig.homefs.callers import AT_OFFSET, AT_POSITION, BY_DESCRIPTOR, LOCKED_DIRECTORY, MUST_NOT_ENTER, OPENS_PIPE, STALE_OFFSET, WILL_LOCK
+from mig.homefs.callers import (
+    AT_OFFSET,
+    AT_POSITION,
+    BY_DESCRIPTOR,
+    LOCKED_DIRECTORY,
+    MODIFIES,
+    MUST_NOT_ENTER,
+    OPENS_PIPE,
+    STALE_OFFSET,
+    WILL_LOCK,
+)
 from mig.inspect import commands
 from mig.kernel import libc, procfs, syscalls
 from mig.messages.home import Answer, Caller
@@ -18,6 +28,9 @@ from mig.messages.message import Message
 _READ, _WRITE, _READV, _WRITEV, _SENDFILE, _SPLICE, _COPY_FILE_RANGE, _PREADV2, _PWRITEV2 = 0, 1, 19, 20, 40, 275, 326, 327, 328
 _CREAT, _OPENAT2, _FLAGS_AT = 85, 437, {2: 1, 257: 2}  # open and openat: which argument has the flags
 _FSTAT, _STAT_AT = 5, (262, 332)  # newfstatat and statx, whose second argument is the path
+_MODE_AT = {21: 1, 269: 2, 439: 2}  # access, faccessat and faccessat2: which argument has the mode
+_MODIFYING = {_CREAT, 76, 90, 268, 452, 92, 94, 260, 132, 235, 261, 280, 188, 189, 463, 197, 198, 466}
+"""creat, truncate, and the variants of chmod, chown, utime, setxattr and removexattr that take a path."""
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
@@ -39,6 +52,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
                 on = os.path.basename(os.readlink(f"/proc/{m.tid}/exe")) in _LOCKERS and _opens(await _call(m.tid), without=os.O_CLOEXEC)
             elif m.what == OPENS_PIPE:
                 on = _opens(await _call(m.tid), without=os.O_PATH)
+            elif m.what == MODIFIES:
+                on = await asyncio.to_thread(_modifies, await _call(m.tid), m.tid)
             elif m.what == BY_DESCRIPTOR:
                 on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
             else:
@@ -57,6 +72,23 @@ async def _call(tid: int) -> procfs.Syscall:
 
 def _opens(call: procfs.Syscall, *, without: int) -> bool:
     return call.nr in (_CREAT, _OPENAT2) or (call.nr in _FLAGS_AT and not call.args[_FLAGS_AT[call.nr]] & without)
+
+
+def _modifies(call: procfs.Syscall, tid: int) -> bool:
+    """Return whether ``call`` fails with EROFS for an existing file on a read-only mount."""
+    if call.nr in _MODE_AT:
+        return bool(call.args[_MODE_AT[call.nr]] & os.W_OK)
+    if call.nr in _FLAGS_AT:
+        flags = call.args[_FLAGS_AT[call.nr]]
+    elif call.nr == _OPENAT2:
+        try:
+            flags = int.from_bytes(libc.process_vm_readv(tid, call.args[2], 8), "little")
+        except OSError:
+            return True  # another thread has unmapped its open_how
+    else:
+        return call.nr in _MODIFYING
+    must_be_new = flags & os.O_CREAT and flags & os.O_EXCL
+    return bool(flags & (os.O_ACCMODE | os.O_TRUNC)) and not flags & os.O_PATH and not must_be_new
 
 
 def _stats_descriptor(call: procfs.Syscall, tid: int) -> bool:

@@ -3,4 +3,5 @@
 :mod:`.file_offsets`: offsets shared with processes at home.  :mod:`.home_only`: named pipes and directory locks.
 :mod:`.service_sockets` and :mod:`.socket_names`: unix sockets.  :mod:`.unlinked`: deleted files.  :mod:`.databases`: SQLite.
 :mod:`.synthetic`: mount points that only the host sees.  :mod:`.code_files`: headers and libraries.
+:mod:`.read_only_names`: a sandbox's read-only name for a file that was passed in for writing.
 """
