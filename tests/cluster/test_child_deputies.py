@@ -224,3 +224,18 @@ def test_pkill_signals_each_process_of_a_guest_at_home_once(lab: Any) -> None:
         assert s.ask(f"ask({pid}, {count!r}), {count}") == (2, 2)
         s.do(f"tell({pid}, 'os._exit(0)'); wait({pid})")
         assert s.end() == 0
+
+
+@pytest.mark.long
+def test_a_signal_to_the_group_reaches_processes_that_are_being_forked(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        forks = "sleep 600 & read x; for i in $(seq 200); do sleep 600 & sleep 0.01; done; wait"
+        for _ in range(3):
+            leader = s.ask(f"(p := subprocess.Popen(['sh', '-c', '{forks}'], stdin=-1, stderr=-3, process_group=0)).pid")
+            lab.wait_for(lambda leader=leader: len(lab.run("n1", f"pgrep -g {leader}").stdout.split()) == 2, "both have deputies")
+            s.do("p.stdin.close()")
+            lab.wait_for(lambda leader=leader: len(lab.run("n1", f"pgrep -g {leader}").stdout.split()) > 2, "it forks")
+            kill(lab, f"-- -{leader}")
+            assert s.ask("p.wait()") == -signal.SIGTERM
+            lab.wait_for(lambda leader=leader: s.ask(f"os.system('kill -0 -{leader} 2>/dev/null')"), "nothing is left")

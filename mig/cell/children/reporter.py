@@ -10,11 +10,12 @@ import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 
 from mig import wire
 from mig.cell.agent_link import AgentLink
 from mig.cell.children.scan import MIN_AGE_S, Scanner
-from mig.cell.children.signals import GroupSignals
+from mig.cell.children.signals import GroupSignals, Receiver
 from mig.cell.guest import Guest
 from mig.errors import CannotMove
 from mig.kernel import procfs
@@ -35,6 +36,9 @@ _RETRY_S = 1.0
 _WATCHED = 128
 """How many processes have a pidfd that reports their exit."""
 _MESSAGE_BYTES = 1 << 19
+_SWEEPS = 8
+"""The most scans for one signal to a group. Each finds the processes that were forked during the previous one."""
+_IGNORED_BY_DEFAULT = signal.SIGCHLD, signal.SIGURG, signal.SIGWINCH
 _PID_STEP = 32
 """Home is told of the cursor's progress in steps of this many PIDs."""
 
@@ -197,39 +201,49 @@ class ProcessReporter:
         if self._running is None or (group and sig != signal.SIGCONT):
             guest.signal(sig, group=group)
         elif group:  # the deputies of the others report their own SIGCONT, if it was meant for them
-            self._kill(self._group_of(guest.pid) - self.covered, sig)
+            with contextlib.suppress(ProcessLookupError):
+                self._kill(self._members(os.getpgid(guest.pid)).keys() - self.covered, sig)
         else:
-            others = self._targets(self._facts.pid, guest.pid, sig, sender) - {self._facts.pid}
-            guest.signal(sig, group=False)
-            self._kill(others, sig)
+            self._deliver(self._facts.pid, guest.pid, sig, sender, lambda: guest.signal(sig, group=False))
 
     def signal_child(self, pid: int, sig: int, sender: int) -> None:
         """Deliver a signal that the deputy of process ``pid`` has received."""
-        if (here := self.find(pid)) is not None:
-            self._kill(self._targets(pid, here, sig, sender), sig)
+        self._deliver(pid, self.find(pid), sig, sender, lambda: self._kill({pid}, sig))
         if sig in (signal.SIGSTOP, signal.SIGCONT):
             self._sent.pop(pid, None)  # home has guessed its state, and must be told even if that has not changed
 
-    def _targets(self, pid: int, here: int, sig: int, sender: int) -> set[int]:
-        if sig == signal.SIGCONT or not self.covered:
-            return {pid}
-        try:
-            key = os.getpgid(here), sig, sender
-        except ProcessLookupError:
-            return {pid}
-        return self._group_signals.note(pid, key, time.monotonic(), lambda: self._group_of(here), {self._facts.pid, *self.covered})
+    def _deliver(self, pid: int, here: int | None, sig: int, sender: int, send: Callable[[], None]) -> None:
+        """Call ``send`` for process ``pid``, and signal the rest of its group if this report shows that the signal was for all of it."""
+        signals, now = self._group_signals, time.monotonic()
+        key = signals.key_awaiting(pid, sig, sender)
+        if here is not None:
+            with contextlib.suppress(ProcessLookupError):
+                key = os.getpgid(here), sig, sender
+        if key is None or sig == signal.SIGCONT or not self.covered:
+            send()
+            return
+        members = partial(self._members, key[0])
+        if (broadcast := signals.note(_receiver(pid, here, sig), key, now, members, {self._facts.pid, *self.covered})) is None:
+            return
+        send()
+        for _ in range(_SWEEPS if broadcast.is_for_group else 0):
+            if not (missed := broadcast.missed(members())):
+                break
+            for other in sorted(missed):
+                broadcast.reach(_receiver(other, self._host_pids.get(other), sig))
+                signals.note_inferred(other, key, now)
+                self._kill({other}, sig)
 
-    def _group_of(self, here: int) -> set[int]:
-        """Return the PIDs, in the cell, of the process group of the host's process ``here``."""
-        members: set[int] = set()
-        with contextlib.suppress(ProcessLookupError):
-            group = os.getpgid(here)
-            for p in self._running[0].pids() if self._running is not None else ():
-                with contextlib.suppress(ProcessLookupError):
-                    if os.getpgid(p) == group:
-                        members.add(inner := procfs.inner(p))
-                        self._host_pids[inner] = p
-        return members
+    def _members(self, group: int) -> dict[int, int]:
+        """Return the members of the host's process group ``group``, each with its parent, as the cell numbers them."""
+        inner, parents = {}, {}
+        for p in self._running[0].pids() if self._running is not None else ():
+            with contextlib.suppress(ProcessLookupError):
+                if os.getpgid(p) == group:
+                    status = procfs.status(p)
+                    inner[p], parents[p] = status.nspid[-1], status.ppid
+        self._host_pids |= {pid: p for p, pid in inner.items()}
+        return {pid: inner.get(parents[p], 0) for p, pid in inner.items()}
 
     def find(self, pid: int) -> int | None:
         """Return the host PID of the guest's process ``pid``."""
@@ -258,6 +272,23 @@ class ProcessReporter:
                 asyncio.get_running_loop().remove_reader(self._link)
             self._link.close()
         self._link = self._running = None
+
+
+def _receiver(pid: int, here: int | None, sig: int) -> Receiver:
+    """Describe process ``pid``, whose host PID is ``here``, before it gets a signal."""
+    try:
+        if here is None:
+            return Receiver(pid)
+        status = procfs.status(here)
+        forked = procfs.children(here)
+    except ProcessLookupError:
+        return Receiver(pid)
+    children = []
+    for child in forked:
+        with contextlib.suppress(ProcessLookupError):
+            children.append(procfs.inner(child))
+    is_handled = bool((status.sig_caught | status.sig_blocked | status.sig_ignored) >> (sig - 1) & 1)
+    return Receiver(pid, children, is_handled or sig in _IGNORED_BY_DEFAULT)
 
 
 def _batches(processes: list[Process]) -> list[list[dict[str, object]]]:
