@@ -153,6 +153,7 @@ class Keeper(DestinationKeeper):
                 await pending.drain(self.prepared.device)
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
+            await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
             await self.tell_agent(home.Exit(status=status, positions=at))
             self.over.set()

@@ -42,6 +42,7 @@ class Lease:
         self._group, self._held = group, held
         self._ahead = time.monotonic_ns() + ahead - clock()
         self._until: int | None = None
+        self._thaw_by: float | None = None  # when a renewed lease stops waiting for the guest's copies
         self.is_frozen = False
         """Whether the guest is frozen because it has no valid lease."""
         self.paused = False
@@ -81,11 +82,21 @@ class Lease:
         if self._held():
             return  # CRIU may be freezing and thawing the guest itself
         if self.is_frozen and allowed:
-            log.info("the lease is renewed: resuming the guest")
-            short_writes.thaw(self._group)
-            self.is_frozen = False
+            self._resume()
         elif not allowed:
+            self._thaw_by = None
             if not self.is_frozen and not self.paused:
                 log.warning("home is silent and may restart the guest elsewhere: freezing it here")
             self._group.begin_to_freeze()
             self.is_frozen = True
+
+    def _resume(self) -> None:
+        """Thaw the guest, unless a ``sendfile`` or a similar call that the freeze cuts short is still waiting for home's file."""
+        if short_writes.has_unfinished_copy(self._group):
+            self._thaw_by = self._thaw_by or time.monotonic() + short_writes.COPY_S
+            if time.monotonic() < self._thaw_by:
+                return
+            short_writes.report(["a copy was still waiting for its file when the job was resumed, and may have returned a short count"])
+        log.info("the lease is renewed: resuming the guest")
+        short_writes.thaw(self._group)
+        self.is_frozen, self._thaw_by = False, None

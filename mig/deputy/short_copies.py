@@ -106,10 +106,15 @@ class Rest:
         finally:
             os.close(pipe)
 
+    @property
+    def can_advance(self) -> bool:
+        """Whether something is left that a repeated call can transfer."""
+        return bool(self.left) and not self._is_torn
+
     def advance(self) -> None:
         """Start the call for the rest, or see whether it has returned. It runs only while the thread's cgroup is thawed."""
         try:
-            while self.left and not self._is_torn:
+            while self.can_advance:
                 if self._stops is None:
                     self._start()
                 found, status = os.waitpid(self.thread.tid, pt.WALL | os.WNOHANG)

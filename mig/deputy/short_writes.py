@@ -16,8 +16,8 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Coroutine, Iterable, Sequence
+from typing import Any, NamedTuple
 
 from mig.deputy import short_copies
 from mig.deputy.restart_syscalls import Call, calls
@@ -38,7 +38,7 @@ POLL = 0.002
 _FLAGS = {NR_SENDTO: 3, NR_RECVFROM: 3, NR_SENDMSG: 2, NR_RECVMSG: 2}
 """The index of the flags among the arguments of each socket call."""
 _GENERATORS = ("/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
-_COPY_S = 120.0
+COPY_S = 120.0
 """Seconds for the rest of a copy to a regular file, which is at most 2 GiB and waits for no reader."""
 _losses: list[str] = []
 _completing: set[asyncio.Task[None]] = set()
@@ -237,7 +237,7 @@ class _Held:
             if transfer is None:
                 _detach(thread)
             else:
-                self._transfers[thread.tid] = transfer, time.monotonic() + (_COPY_S if transfer.is_to_file else self._timeout)
+                self._transfers[thread.tid] = transfer, time.monotonic() + (COPY_S if transfer.is_to_file else self._timeout)
 
     def seize(self, waiting: Iterable[Call]) -> bool:
         """Examine the frozen threads whose calls may have been cut short, and return whether there were any."""
@@ -309,6 +309,24 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
     return waiting
 
 
+def has_unfinished_copy(group: Cgroup) -> bool:
+    """Return whether a thread has not reached the group's freezer yet, and may be in a call of :mod:`.short_copies`.
+
+    Such a call returns a short count even if the group is thawed first, and :func:`thaw` can complete it only once it has returned.
+    """
+    return any(_may_be_copying(p, t) for p in group.procs() for t in _threads(p)) and group.is_freeze_requested()
+
+
+def _may_be_copying(pid: int, tid: int) -> bool:
+    try:
+        if procfs.stat(pid, tid).state not in ("R", "D"):
+            return False
+        call = procfs.syscall(pid, tid)
+    except ProcessLookupError:
+        return False
+    return call is None or call.nr in short_copies.CALLS  # a running thread does not show its call
+
+
 def thaw(group: Cgroup) -> None:
     """Thaw a group whose freeze could not wait (:meth:`Cgroup.begin_to_freeze`), and complete its short transfers in the background."""
     held = _Held(None)
@@ -339,12 +357,17 @@ def _complete_in_background(held: _Held) -> None:
             await asyncio.sleep(POLL)
 
     if held or held.killed:
-        _completing.add(task := asyncio.ensure_future(complete()))
-        task.add_done_callback(_completing.discard)
+        in_background(complete())
+
+
+def in_background(work: Coroutine[Any, Any, None]) -> None:
+    """Start ``work``, which ends when some transfers are complete or reported, as a task that :func:`wait_for_background` awaits."""
+    _completing.add(task := asyncio.ensure_future(work))
+    task.add_done_callback(_completing.discard)
 
 
 async def wait_for_background() -> None:
-    """Wait for the transfers that :func:`thaw` or a cancelled :func:`freeze` still completes."""
+    """Wait for the transfers that are still being completed after :func:`thaw`, or after a cancelled freeze or pre-copy."""
     while _completing:
         await asyncio.wait(_completing)
 

@@ -6,19 +6,21 @@ and is locked. The lock ends with the injector, just before the kernel kills the
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from mig import paths
+from mig import paths, process_names
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.kernel import procfs
 from mig.kernel.fullio import write_all
 
 _KILLED = "was killed, because the helper that starts pre-copy died while it had modified that process"
+_POLL_S = 0.01
 
 
 def _path(pid: int) -> Path:
@@ -67,6 +69,25 @@ def _take(pids: Iterable[int]) -> list[str]:
     return found
 
 
+def _injectors(pids: Iterable[int]) -> set[int]:
+    """Return the PIDs of the injectors that trace a thread of these processes."""
+    tracers = set()
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            for tid in procfs.threads(pid):
+                with contextlib.suppress(ProcessLookupError):
+                    tracers.add(procfs.status(pid, tid).tracer)
+    return set(filter(_is_injector, tracers - {0}))
+
+
+def _is_injector(pid: int) -> bool:
+    try:
+        status = procfs.status(pid)
+    except ProcessLookupError:
+        return False
+    return status.name == process_names.NAMES["mig.memory.inject"] and status.fields["State"][0] != "Z"
+
+
 class Reader:
     """The notes about the processes ``pids`` from now on."""
 
@@ -86,10 +107,17 @@ class Reader:
         """Wrap the pre-copy, and raise :class:`MoveFailed` afterwards if there is a note."""
         try:
             yield
-        except Exception:
-            if not self.killed():
+        except BaseException as e:
+            if injectors := _injectors(self._pids):  # one outlives the pre-copy while it completes a write
+                short_writes.in_background(self._read_after(injectors))
+            if not (isinstance(e, Exception) and self.killed()):
                 raise
         finally:
             self.killed()
         if self._notes:
             raise MoveFailed(self._notes[0], reasons=self._notes[1:], hint="check the program's results before you rely on them")
+
+    async def _read_after(self, injectors: set[int]) -> None:
+        while any(map(_is_injector, injectors)):
+            await asyncio.sleep(_POLL_S)
+        self.killed()

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from mig import timeouts
-from mig.deputy import short_writes
+from mig.deputy import short_copies, short_writes
 from mig.kernel import procfs
 from mig.kernel import ptrace as pt
 from mig.kernel.cgroup import POLL
@@ -73,6 +73,8 @@ class _Thread:
     """The original first three arguments of its futex call."""
     waits_on: tuple[int, int] | None = None
     is_woken: bool = False
+    copy: short_copies.Rest | None = None
+    """The rest of a call that it repeats after an ignored signal. That object waits for the thread's stops meanwhile."""
 
 
 class Tracer:
@@ -134,7 +136,9 @@ class Tracer:
             self._queue.clear()
             for tid, t in list(self._threads.items()):
                 with contextlib.suppress(ProcessLookupError):
-                    if t.held is None:
+                    if t.copy is not None:
+                        self._end_copy(t, t.copy)
+                    elif t.held is None:
                         pt.ptrace(pt.PTRACE_INTERRUPT, tid)
                     elif tid != self._in_flight:
                         self._resume(t, t.held)
@@ -209,6 +213,8 @@ class Tracer:
                 todo = list(self._threads)
 
     def _check(self, tid: int) -> None:
+        if self._threads[tid].copy is not None:
+            return
         try:
             found, status = os.waitpid(tid, pt.WALL | os.WNOHANG)
         except ChildProcessError:  # it has called exec, and has its leader's ID now
@@ -241,9 +247,13 @@ class Tracer:
         if t.calls and status.sig_caught >> (sig - 1) & 1:
             t.handlers += 1
         # Without a tracer the kernel would have discarded an ignored signal, instead of waking the thread for it.
-        if _ignored(status) >> (sig - 1) & 1 and not self._is_detaching and (write := short_writes.ended_early(t.tracee)) is not None:
+        is_spurious = _ignored(status) >> (sig - 1) & 1 and not self._is_detaching
+        if is_spurious and (write := short_writes.ended_early(t.tracee)) is not None:
             t.held = 0
             self._finish_write(t, write)
+        elif is_spurious and (copy := short_copies.ended_early(t.tracee)) is not None:
+            t.copy = copy
+            self._finish_copy(t, copy, status.sig_blocked)
         else:
             self._resume(t, sig)
 
@@ -253,10 +263,35 @@ class Tracer:
             with contextlib.suppress(ProcessLookupError):
                 write.advance()
                 status = procfs.status(t.tracee.tid)
-                if write.left and not (status.sig_pending | status.shd_pending) & ~status.sig_blocked & ~_ignored(status):
+                if write.left and not _pending(status) & ~status.sig_blocked:
                     asyncio.get_running_loop().call_later(short_writes.POLL, self._finish_write, t, write)
                 else:
                     self._resume(t)
+
+    def _finish_copy(self, t: _Thread, copy: short_copies.Rest, blocked: int) -> None:
+        """Complete a ``sendfile`` or a similar call like :meth:`_finish_write`. ``blocked`` is the thread's own signal mask."""
+        if t.copy is not copy or self._threads.get(t.tracee.tid) is not t:
+            return
+        try:
+            with contextlib.suppress(ProcessLookupError):
+                copy.advance()
+                is_signalled = bool(_pending(procfs.status(t.tracee.tid)) & ~blocked)
+                if copy.can_advance and not is_signalled:
+                    asyncio.get_running_loop().call_later(short_writes.POLL, self._finish_copy, t, copy, blocked)
+                    return
+                self._end_copy(t, copy, is_signalled=is_signalled)
+        except Exception as e:  # otherwise the thread would stay stopped forever
+            self._on_error(e)
+        t.copy = None
+        asyncio.get_running_loop().call_soon(self._poll)  # for an exit whose SIGCHLD came meanwhile
+
+    def _end_copy(self, t: _Thread, copy: short_copies.Rest, *, is_signalled: bool = False) -> None:
+        """Resume the thread with its total count, and report a short count that no signal accounts for."""
+        t.copy = None
+        copy.stop()
+        if copy.left and not is_signalled:
+            short_writes.report([f"{copy}, because of a signal that it ignores; a program that ignores this count has lost data"])
+        self._resume(t)
 
     def _resume(self, t: _Thread, sig: int = 0) -> None:
         t.held = None
@@ -348,6 +383,11 @@ class Tracer:
 def _ignored(status: procfs.Status) -> int:
     """Return the mask of the signals that a process ignores."""
     return status.sig_ignored | _IGNORED_BY_DEFAULT & ~status.sig_caught
+
+
+def _pending(status: procfs.Status) -> int:
+    """Return the mask of a thread's pending signals that its process does not ignore."""
+    return (status.sig_pending | status.shd_pending) & ~_ignored(status)
 
 
 def _by_name(regs: pt.user_regs_struct) -> dict[str, int]:

@@ -221,6 +221,37 @@ def test_an_ignored_signal_does_not_cut_a_write_short(lab: Any) -> None:
         assert s.ask("os.close(w), go.release(), heard(), len(open(r, 'rb').read()), heard()")[2:] == ("sent", 4 << 20, 4 << 20)
 
 
+@pytest.mark.parametrize("is_handled", [False, True])
+def test_only_a_handled_signal_cuts_a_sendfile_short(lab: Any, is_handled: bool) -> None:
+    """The ignored SIGWINCH comes first. The call is larger than any socket buffer."""
+    body = f"""
+        go.acquire()
+        import socket
+        main, size, (near, far) = threading.get_ident(), 8 << 20, socket.socketpair()
+        os.write(file := os.memfd_create('file'), content := os.urandom(size))
+        signal.signal(signal.SIGUSR1, lambda *_: None)
+        returned = threading.Event()
+        def is_asleep():
+            return open('/proc/self/syscall').read().startswith('40 ') and ') S ' in open('/proc/self/stat').read()
+        def interrupt():
+            while not is_asleep(): time.sleep(0.01)
+            signal.pthread_kill(main, signal.SIGWINCH)
+            time.sleep(0.1)
+            while not (is_asleep() or returned.is_set()): time.sleep(0.01)
+            if {is_handled}: signal.pthread_kill(main, signal.SIGUSR1), returned.wait()
+            got = far.makefile('rb').read()
+            say((n == size, got == content[:n], blocked))
+        (thread := threading.Thread(target=interrupt)).start()
+        n, blocked = os.sendfile(near.fileno(), file, 0, size), len(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+        near.close(), returned.set(), thread.join()
+    """
+    with servant(lab) as s:
+        child = child_of(s, "go = mp.Semaphore(0)", body)
+        migrate(lab, child, "n2")
+        assert s.ask("go.release(), heard()")[1] == (not is_handled, True, 0)
+        assert s.ask("os.waitpid(child, 0)[1]") == 0
+
+
 def test_refusals(lab: Any) -> None:
     """Shared values cannot move, and a worker cannot be saved without its parent."""
     with servant(lab) as s:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ctypes
 import fcntl
+import mmap
 import os
 import select
 import socket
@@ -16,14 +19,15 @@ from pathlib import Path
 
 import pytest
 
+from mig import paths
 from mig.cell.lease import Lease
 from mig.criu.hide_memory import read_areas
 from mig.deputy import short_writes
 from mig.deputy.transfer_ends import MAX_PIPE_SIZE
 from mig.errors import CannotMove, MoveFailed
 from mig.inspect import sandbox
-from mig.kernel import procfs
-from mig.memory import inject
+from mig.kernel import procfs, uffd
+from mig.memory import inject, injection_notes
 from tests.support.kernel.deputy_lab import Start, Target, built, start
 from tests.support.waiting import until
 
@@ -426,3 +430,72 @@ def test_a_write_is_completed_when_a_lease_is_renewed(start: Start, pipe: tuple[
     asyncio.run(pause())
     assert t.line() == "500000"
     assert read(pipe[0]) == data(500_000)
+
+
+@contextlib.contextmanager
+def inode_locked(fd: int) -> Iterator[None]:
+    """Keep other writers of the file in state D, by a write whose buffer waits for a userfaultfd."""
+    with mmap.mmap(-1, uffd.PAGE, mmap.MAP_PRIVATE) as page, ThreadPoolExecutor(1) as other:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(page))
+        faults = ctypes.CDLL(None).syscall(323, os.O_CLOEXEC)  # userfaultfd
+        try:
+            fcntl.ioctl(faults, uffd.UFFDIO_API, struct.pack("QQQ", uffd.UFFD_API, 0, 0))
+            fcntl.ioctl(faults, uffd.UFFDIO_REGISTER, struct.pack("QQQQ", address, uffd.PAGE, uffd.UFFDIO_REGISTER_MODE_MISSING, 0))
+            written = other.submit(os.pwrite, fd, page, 0)
+            os.read(faults, uffd.MESSAGE)
+            yield
+        finally:
+            os.close(faults)
+        assert written.result() == uffd.PAGE
+
+
+SENDER = """
+import os
+os.write(source := os.memfd_create("source"), os.urandom(4 << 20))
+print("up", flush=True)
+print(os.sendfile(0, source, 0, 4 << 20), os.pread(0, 8 << 20, 0) == os.pread(source, 8 << 20, 0), flush=True)
+"""
+
+
+def test_a_sendfile_that_still_waits_for_its_file_is_completed_when_a_lease_is_renewed(start: Start) -> None:
+    """A guest's calls wait like this while its home is unreachable."""
+
+    async def pause(sink: int) -> Target:
+        with inode_locked(sink):
+            t = start(SENDER, stdin=sink)
+            blocked(t, 40)
+            lease = Lease(t.group, 0, lambda: False)
+            for lease.paused in (True, False):
+                lease.enforce()
+        until(lambda: lease.enforce() or not lease.is_frozen, "the guest is resumed")
+        await short_writes.wait_for_background()
+        return t
+
+    with open(os.memfd_create("sink"), "rb") as sink:
+        assert asyncio.run(pause(sink.fileno())).line() == f"{4 << 20} True"
+    assert short_writes.take_losses() == []
+
+
+@pytest.mark.thorough
+def test_a_write_that_the_injector_cuts_short_after_the_move_was_cancelled_is_reported(
+    start: Start, pipe: tuple[int, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MIG_RUN", str(tmp_path))
+    monkeypatch.setattr(paths, "RUN", tmp_path)
+    t = writer(start, pipe, "write", 3_000_000)
+    memory = [(a.mapping.start, a.mapping.end) for a in read_areas(t.pid)]
+
+    async def cancelled() -> list[str]:
+        with ThreadPoolExecutor(1) as other:
+            with contextlib.suppress(asyncio.CancelledError), injection_notes.Reader([t.pid]).checked():
+                tracked = other.submit(inject.track, {t.pid: memory})
+                until(lambda: procfs.state(t.pid) in ("t", "Z"), "the injector has stopped it")
+                raise asyncio.CancelledError
+            await short_writes.wait_for_background()
+            losses, begun = short_writes.take_losses(), tracked.result()[t.pid]
+        if not isinstance(begun, str):
+            os.close(begun[0])
+        return losses
+
+    losses = asyncio.run(cancelled())
+    assert len(losses) == 1 and f"returned {t.line()} of 3000000 bytes" in losses[0]
