@@ -206,6 +206,9 @@ class Channels:
     def __init__(self, me, pipes):
         self.me, self.pipes = me, pipes
         self.listener = socket.create_server(("127.0.0.1", 0))
+        # Home refuses clients until it learns of a guest's first use of the network (docs/limits.md).  The guest's own waits for that.
+        with socket.create_connection(self.listener.getsockname()):
+            self.listener.accept()[0].close()
         publish(f"../port{me}", self.listener.getsockname()[1])
         self.ports, self.pids = ([published(f"../{what}{actor}") for actor in ACTORS] for what in ("port", "pid"))
 
