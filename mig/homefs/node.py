@@ -39,6 +39,11 @@ def passable(st: os.stat_result) -> tuple[int, int, int]:
     return st.st_mode, st.st_uid, st.st_gid
 
 
+def is_unchanged(before: os.stat_result, now: os.stat_result) -> bool:
+    """Return whether two results of stat(2) show the same file in the same state."""
+    return os.path.samestat(before, now) and version(before) == version(now) and passable(before) == passable(now)
+
+
 def settled(v: Version) -> Version | None:
     """Return ``v`` if its ctime is old enough that any further change would alter it, else None."""
     return v if time.time_ns() - v[1] > SETTLE_NS else None

@@ -16,7 +16,7 @@ from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import InodeNumbers
-from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, passable, settled, version
+from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
 
@@ -199,7 +199,15 @@ class NodeTable:
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
             keep_name = known and not asked and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
-            return self._validity.entry(node, st, keep_name=keep_name, keep=keep)
+        is_current = pinned or not known or self._is_current(parent, name, st)
+        return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
+
+    def _is_current(self, parent: int, name: bytes, st: os.stat_result) -> bool:
+        """Return whether ``name`` still has the attributes ``st``.  A change before they were recorded as cached causes no invalidation."""
+        try:
+            return is_unchanged(st, os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False))
+        except OSError:
+            return False
 
     def _is_stable(self, node: Node, st: os.stat_result) -> bool:
         above = self.by_id.get(node.parent)
@@ -221,6 +229,7 @@ class NodeTable:
         standing = self._mode_of(node)
         st, is_watched = self._watch_links(node.fd, os.stat(node.fd))
         keep = self._grant_attributes(node, st, standing, now, is_watched=is_watched)
+        keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
@@ -296,10 +305,17 @@ class NodeTable:
         return key[1] if node is None else node.number
 
     @contextlib.contextmanager
-    def renaming(self, *names: Name) -> Iterator[None]:
-        """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation."""
+    def renaming(self, *names: Name, moves: Iterable[tuple[Name, Name]] = ()) -> Iterator[None]:
+        """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation.
+
+        ``moves`` has the old and new name of each entry that the host's kernel moves, with its timeout.  The new name is recorded first,
+        because home may change it as soon as it exists.
+        """
         with self._lock:
             were = {name: self._entries.withdraw(name) for name in names}
+            for old, new in moves:
+                if (was := were[old]) is not None:
+                    self._entries.restore(new, (time.monotonic() + self._longest_entry_s, was[1]))
         try:
             yield
         except OSError:
@@ -380,7 +396,7 @@ class NodeTable:
 
     @staticmethod
     def _stale_attributes(node: Node, st: os.stat_result | None, now: float) -> list[bytes]:
-        if node.attrs_until <= now:
+        if not node.attrs_until:  # expiry here proves nothing: the host's timeout starts only when the reply arrives
             return []
         if st is not None and version(st) == node.sent_version and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
             return []  # unchanged since it was sent, or changed by the guest itself
@@ -397,7 +413,7 @@ class NodeTable:
         ]
 
     def renamed(self, parent: int, name: bytes) -> None:
-        """Record a file's new name after the guest renamed it: the host has cached that entry, and reopening the descriptor needs it."""
+        """Record a file's new name after the guest renamed it, because reopening the descriptor needs it."""
         try:
             st = os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False)
         except OSError:
@@ -406,7 +422,6 @@ class NodeTable:
             node = self._by_key.get((st.st_dev, st.st_ino))
             if node is not None:
                 node.parent, node.name = parent, name
-                self._entries.grant((parent, name), node.id, time.monotonic(), self._longest_entry_s)
                 self._add_dentry((parent, name), node.id)
 
     def forget(self, node_id: int, count: int) -> None:

@@ -185,7 +185,9 @@ class Operations:
         (new_parent,) = p.U64.unpack_from(r.body)
         old = _name(r.body, offset)
         new = _name(r.body, offset + len(old) + 1)
-        with self.nodes.renaming((r.node, old), (new_parent, new)):
+        source, target = (r.node, old), (new_parent, new)
+        moves = [(source, target), (target, source)] if flags & RENAME_EXCHANGE else [(source, target)]
+        with self.nodes.renaming(source, target, moves=moves):
             syscalls.renameat2(self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
         self.nodes.renamed(new_parent, new)
         if flags & RENAME_EXCHANGE:

@@ -29,7 +29,7 @@ class CachedEntries:
             return False
         self._names[name] = now + timeout_s, node
         if len(self._names) > self._prune_at:
-            self._names = {k: v for k, v in self._names.items() if v[0] > now}
+            self._names = {k: v for k, v in self._names.items() if v[0] + ARRIVED_S > now}
             self._prune_at = max(4096, 2 * len(self._names))
         return True
 
@@ -43,8 +43,10 @@ class CachedEntries:
         return self._names.pop(name, None)
 
     def restore(self, name: Name, was: tuple[float, int] | None) -> None:
-        """Undo :meth:`withdraw`."""
-        if was is not None:
+        """Set the record of ``name`` to a result of :meth:`withdraw`, even in a directory whose entries are uncacheable."""
+        if was is None:
+            self._names.pop(name, None)
+        else:
             self._names[name] = was
 
     def mark_stale(self, name: Name) -> set[int]:

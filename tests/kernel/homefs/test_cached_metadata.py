@@ -1,0 +1,91 @@
+"""Home invalidates every entry and attribute that a host has cached, however the host got it and whenever home changes the file."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.support.kernel.relayed_host import RelayedGuest
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("relay_build")]
+
+_CHANGES_ONCE = """
+import os
+from mig.homefs.nodes import NodeTable
+def changing(self, *arguments, inner=NodeTable.{method}, **options):
+    if os.path.exists(armed := os.path.join(self.test_directory, "armed")) and ({condition}):
+        os.unlink(armed)
+        d = self.test_directory
+        {change}
+        self._changes.catch_up()
+    return inner(self, *arguments, **options)
+def lookup(self, parent, name, inner=NodeTable.lookup, **options):
+    if name == b"it.h": self.test_directory = f"/proc/self/fd/{{self.get(parent).fd}}"
+    return inner(self, parent, name, **options)
+NodeTable.{method}, NodeTable.lookup, NodeTable.test_directory = changing, lookup, "/nonexistent"
+"""
+"""A change to the server: if ``armed`` lies beside ``it.h``, home changes that directory ``d`` and reads the events before a call."""
+_LATE_ATTRIBUTES = """
+from mig.homefs.node import CacheTimeouts
+CacheTimeouts.of_attributes = lambda self, node: 0.0
+"""
+"""A change with which attributes expire at home before they do on the host, as they do by the time that the reply takes."""
+
+
+def _make(guest: RelayedGuest, *names: str) -> None:
+    for name in names:
+        (path := guest.here / name).parent.mkdir(exist_ok=True)
+        path.write_text(name)
+        for made in (path, path.parent):
+            os.chown(made, 1000, 1000)
+
+
+def test_a_name_that_the_guest_renamed_into_a_busy_directory_is_invalidated(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path) as guest:
+        _make(guest, "busy/gone.h", "quiet/it.h")
+        guest.ask("read('busy/gone.h')")
+        (guest.here / "busy/gone.h").unlink()
+        guest.ask("os.rename('quiet/it.h', 'busy/it.h')")
+        (guest.here / "busy/it.h").rename(guest.here / "busy/kept")
+        guest.ask("open('busy/it.h', 'w').close()")
+        assert {f.name: f.read_text() for f in (guest.here / "busy").iterdir()} == {"it.h": "", "kept": "quiet/it.h"}
+
+
+def test_a_name_that_home_takes_before_the_guests_rename_returns_is_invalidated(tmp_path: Path) -> None:
+    change = _CHANGES_ONCE.format(method="renamed", condition="True", change="os.rename(d + '/new', d + '/kept')")
+    with RelayedGuest.served(tmp_path, change) as guest:
+        _make(guest, "d/it.h", "d/armed")
+        guest.ask("os.rename('d/it.h', 'd/new')")
+        guest.ask("open('d/new', 'w').close()")
+        assert {f.name: f.read_text() for f in (guest.here / "d").iterdir()} == {"new": "", "kept": "d/it.h"}
+
+
+def test_a_name_that_home_replaces_during_its_lookup_is_not_cached(tmp_path: Path) -> None:
+    change = _CHANGES_ONCE.format(method="adopt", condition="True", change="os.rename(d + '/other', d + '/it.h')")
+    with RelayedGuest.served(tmp_path, change) as guest:
+        _make(guest, "d/it.h", "d/other", "d/armed")
+        guest.ask("os.close(os.open('d/it.h', os.O_PATH))")
+        assert guest.ask("read('d/it.h')") == "d/other"
+
+
+@pytest.mark.parametrize("opcode", ["LOOKUP", "GETATTR"])
+def test_attributes_that_home_changes_during_a_request_are_not_cached(tmp_path: Path, opcode: str) -> None:
+    change = _CHANGES_ONCE.format(method="_watch_links", condition="arguments[1].st_size == 6", change="os.truncate(d + '/it.h', 1)")
+    with RelayedGuest.served(tmp_path, change) as guest:
+        _make(guest, "d/it.h")
+        if opcode == "GETATTR":
+            guest.ask("os.stat('d/it.h').st_size")
+            os.utime(guest.here / "d/it.h", (1, 1))
+        _make(guest, "d/armed")
+        guest.ask("os.stat('d/it.h').st_size")
+        assert guest.ask("os.stat('d/it.h').st_size") == 1
+
+
+def test_attributes_that_have_expired_only_at_home_are_invalidated(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _LATE_ATTRIBUTES) as guest:
+        _make(guest, "d/it.h")
+        assert guest.ask("os.stat('d/it.h').st_size") == 6
+        os.truncate(guest.here / "d/it.h", 1)
+        assert guest.ask("os.stat('d/it.h').st_size") == 1
