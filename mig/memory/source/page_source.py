@@ -188,7 +188,8 @@ class PageSource:
     async def save(self, index: int, pages: dict[int, bytes]) -> None:
         """Make the helper serve these contents for these pages, even if the process's memory changes afterwards."""
         self._saved.setdefault(index, {}).update(pages)
-        await self._ask(Saved(pages=[(index, a, p) for a, p in pages.items()]))
+        with contextlib.suppress(ConnectionError, SourceLost):  # the helper has died; its replacement gets them with the layout
+            await self._ask(Saved(pages=[(index, a, p) for a, p in pages.items()]))
 
     async def all(self) -> All:
         """Wait until the destination has everything; raises :class:`SourceLost`."""
