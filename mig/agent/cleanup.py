@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mig import paths
 from mig.agent.move import held_memory
-from mig.kernel import cgroup, pidfd
+from mig.kernel import cgroup, pidfd, procfs
 from mig.kernel.cell_group import CellGroup
 from mig.kernel.cgroup import Cgroup
 from mig.migration import workdir
@@ -35,7 +35,7 @@ def has_leftovers() -> bool:
     with contextlib.suppress(FileNotFoundError):
         if workdir.existing() or os.listdir(paths.JOURNAL):
             return True
-    return any(n.startswith((held_memory.PREFIX, paths.CELL_GROUP)) for n in os.listdir(_root()))
+    return bool(_stale_conversions()) or any(n.startswith((held_memory.PREFIX, paths.CELL_GROUP)) for n in os.listdir(_root()))
 
 
 @functools.cache
@@ -69,7 +69,15 @@ def sweep() -> list[str]:
         if _has_dead_keeper(Journal(f.stem, "source")):
             f.unlink(missing_ok=True)
             removed.append(f.name)
+    for f in _stale_conversions():
+        f.unlink(missing_ok=True)
+        removed.append(f.name)
     return removed
+
+
+def _stale_conversions() -> list[Path]:
+    """Return the conversion journals of processes that have exited. One remains if its agent or keeper is killed during the conversion."""
+    return [f for f in paths.CONVERSIONS.glob("*") if f.stem.isdigit() and procfs.state(int(f.stem)) in (None, "Z")]
 
 
 def _drop(d: Path) -> None:

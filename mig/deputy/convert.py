@@ -298,7 +298,7 @@ class Conversion:
 
     def reap_threads(self) -> None:
         """Reap all threads of a process that died while traced. Its parent cannot wait for it until the tracer has done so."""
-        for tid in self.threads:
+        for tid in reversed(self.threads):  # the kernel reports the leader's exit only after the others are reaped
             if tid == self.pid and procfs.state(tid) is not None and procfs.stat(tid).ppid == os.getpid():
                 continue  # our own child: its status is for whoever started it
             while not reaped(tid):

@@ -9,18 +9,24 @@ The requester removes the journal.
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
+import signal
 import socket
 import sys
 
 from mig import process_names
 from mig.deputy.convert import Deputy, DeputyError, convert
 from mig.deputy.repair import Journal, repair
+from mig.kernel import procfs
 from mig.kernel.cgroup import Cgroup
 from mig.messages.converter import Convert, Converted, Failed, Repair
 from mig.messages.message import read
 
 MAX_REQUEST = 65536
+_CHECK_S = 0.5
+"""Seconds between checks whether the process has been killed."""
 
 
 def main() -> None:
@@ -29,7 +35,24 @@ def main() -> None:
     if not (packet := control.recv(MAX_REQUEST)):
         return
     m = json.loads(packet)
-    answer(control, read(m, Repair) or Convert.from_map(m))
+    request = read(m, Repair) or Convert.from_map(m)
+    _exit_with(request.pid)
+    answer(control, request)
+
+
+def _exit_with(pid: int) -> None:
+    """Exit soon after the process ``pid`` is killed, which releases its threads.
+
+    A wait for the leader's next stop would never return: the kernel withholds its exit until the tracer has reaped the other threads.
+    """
+
+    def check(*_: object) -> None:
+        with contextlib.suppress(OSError):  # no descriptor is free; the next check tries again
+            if procfs.state(pid) == "Z":
+                os._exit(1)
+
+    signal.signal(signal.SIGALRM, check)
+    signal.setitimer(signal.ITIMER_REAL, _CHECK_S, _CHECK_S)
 
 
 def answer(control: socket.socket, request: Convert | Repair) -> None:

@@ -19,12 +19,10 @@ from mig.deputy.convert import MARK, Conversion, Deputy, DeputyError, nothing, r
 from mig.kernel import procfs
 from mig.kernel.ptrace import NR, Tracee, TraceeDied, user_regs_struct
 
-JOURNALS = paths.RUN / "conversions"
-
 
 def journal_path(pid: int) -> Path:
     """Return the path of the journal for the conversion of ``pid``."""
-    return JOURNALS / f"{pid}.json"
+    return paths.CONVERSIONS / f"{pid}.json"
 
 
 class Journal:
@@ -37,7 +35,7 @@ class Journal:
         self.path = journal_path(pid)
         self.start = procfs.stat(pid).start
         self.descriptors = sorted(map(int, os.listdir(f"/proc/{pid}/fd")))
-        JOURNALS.mkdir(mode=0o700, parents=True, exist_ok=True)
+        paths.CONVERSIONS.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def __call__(self, job: Conversion) -> None:
         text = json.dumps(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import signal
+import socket
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from mig.kernel import libc, procfs
+from mig.kernel.ready import readable
 from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job, events, nothing_left
 from tests.guests.build import Guests
@@ -144,6 +147,28 @@ def test_the_converter_dies_before_its_turn(lab: LabUnderTest, job: Job, faults:
 
 
 @pytest.mark.thorough
+def test_its_agent_dies_during_the_conversion(lab: LabUnderTest, job: Job, faults: Faults) -> None:
+    """The conversion's journal is removed, although the agent never reads the converter's reply."""
+    faults.set("n2", "after_go", "hang")
+    move = Background(job, "n2")
+    faults.wait("n2", "after_go")
+    pids = {h.kind: h.pid for h in helpers(lab) if h.guest == job.pid}
+    agent, converter = pids["mig.agent.main"], pids["mig.deputy.convert_main"]
+    with socket.socket(fileno=libc.pidfd_getfd(converter, int(procfs.cmdline(converter)[3]))) as requests:
+        os.kill(converter, signal.SIGSTOP)
+        lab.wait_for(lambda: procfs.state(converter) == "T", "the converter is stopped")
+        faults.clear("n2", "after_go")
+        lab.wait_for(lambda: readable(requests, seconds=0), "the agent has asked for the conversion")
+    os.kill(agent, signal.SIGSTOP)
+    os.kill(converter, signal.SIGCONT)
+    lab.wait_for(lab.path(HOME, f"/run/mig/conversions/{job.pid}.json").exists, "the conversion has begun")
+    os.kill(agent, signal.SIGKILL)
+    assert move.wait().returncode
+    job.until(lambda: job.gone() and events(lab, job, "lost"), "it ends, and home tells of it")
+    nothing_left(lab)
+
+
+@pytest.mark.thorough
 def test_the_cgroup_of_a_cell_that_nobody_has_removed(lab: LabUnderTest, job: Job) -> None:
     """It goes; that of a guest stays, even if somebody has cleared away the directory that belongs to it."""
     job.move("n2")
@@ -241,21 +266,33 @@ def test_a_helper_is_killed_in_each_move(lab: LabUnderTest, programs: Guests, mo
     job = Job(lab, programs.verify)
     for n in range(int(os.environ.get("MOVES", moves))):
         kind, what = killer.move(job, n)
-        job.until(lambda job=job: job.gone() or len(job.running()) == 1, f"it goes on or has ended ({what})")
-        if job.gone():
+        if is_lost := not _survives(job, kind, what):
             assert kind in FATAL, what
             if "CRIU died" not in what:  # in a first move it has crashed at home, and was no guest yet
                 job.until(lambda job=job: events(lab, job, "lost"), f"home tells of the loss ({what})")
             assert not events(lab, job, "end"), what
-        else:
-            job.goes_on()
         assert "ERROR" not in lab.output(HOME, job.pid), what
         job.check_lines()
-        killer.count(kind, "lost" if job.gone() else "goes on")
-        if job.gone():
+        killer.count(kind, "lost" if is_lost else "goes on")
+        if is_lost:
             job = Job(lab, programs.verify)
     job.end()
     nothing_left(lab)
+
+
+def _survives(job: Job, kind: str, what: str) -> bool:
+    """Wait until the job has ended, or has shown that it outlives the killed helper.
+
+    Progress alone does not show that: a guest runs until its keeper notices the death, which takes seconds for the source of its memory.
+    So after the death of a helper that it may depend on, it must also complete an undisturbed move.
+    """
+    job.until(lambda: job.gone() or len(job.running()) == 1, f"it runs once or has ended ({what})")
+    lines = job.lines()
+    job.until(lambda: job.gone() or job.lines() > lines + 3, f"it goes on or has ended ({what})")
+    if kind in FATAL:
+        to = "n3" if where(job.lab, job.pid) == "n2" else "n2"
+        job.until(lambda: job.gone() or job.migrate(to).returncode == 0, f"it moves again or has ended ({what})")
+    return not job.gone()
 
 
 @pytest.mark.timeout(14400)

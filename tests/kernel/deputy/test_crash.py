@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import signal
@@ -183,6 +184,25 @@ def test_a_helper_killed_in_the_middle_is_replaced_by_one_that_repairs(start: St
         error = with_a_helper_killed(t, lambda t=t: journal_path(t.pid).exists() and not t.group.is_frozen())  # type: ignore[misc]
     assert "as it was before" in str(error) and error.rolled_back and t.group.is_frozen() and t.inner() == before
     assert not journal_path(t.pid).exists()
+
+
+def test_a_helper_exits_if_a_threaded_process_is_killed_in_the_middle(start: Start) -> None:
+    """Its parent cannot reap the process before that, and the agent, which would kill the helper after a timeout, may be dead."""
+    many = "import os, resource; resource.setrlimit(7, (4000, 4000)); x = [os.open('/dev/null', 0) for _ in range(3900)]\n"
+    t = start(many + THREADS)  # each descriptor takes an injected call
+    t.group.freeze()
+
+    async def go() -> None:
+        with Helper() as h, contextlib.suppress(DeputyError):
+            asking = asyncio.create_task(h.convert(t.pid, str(t.group.path)))
+            await asyncio.sleep(0)  # it sends the request; the waits below block the loop, so its timeout cannot strike
+            until(lambda: journal_path(t.pid).exists() and not t.group.is_frozen(), "the conversion has begun")
+            os.kill(t.pid, signal.SIGKILL)
+            until(lambda: procfs.state(h.pid) == "Z", "the helper exits")
+            (await asking).sock.close()  # on a busy machine the kill may come after the conversion
+
+    asyncio.run(go())
+    assert ended(t.process) == 128 + signal.SIGKILL and not journal_path(t.pid).exists()
 
 
 async def convert_and_kill(t: Target, after: float) -> Deputy | None:
