@@ -173,6 +173,11 @@ class Mount:
         """Return whether the host has processed the invalidations for all changes at home so far; a fast path for :meth:`in_order`."""
         return self._changes.is_caught_up() and not self.invalidator.waiting
 
+    def has_stale_entries(self) -> bool:
+        """Return whether the host has yet to invalidate an entry that home has changed."""
+        self.process_changes()
+        return self.invalidator.waiting_for_entries
+
     def _lags(self) -> bool:
         self.process_changes()
         return self.invalidator.waiting

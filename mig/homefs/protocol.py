@@ -176,12 +176,17 @@ def made_by(uid: int, entry: bytes) -> bytes:
     would then fail the open with EACCES (``fs.protected_regular``).  The altered attributes are uncacheable, so the kernel fetches the
     real ones next.
     """
-    node, generation, entry_s, _, entry_ns, _ = ENTRY_OUT.unpack_from(entry)
     attr = list(ATTR.unpack_from(entry, ENTRY_OUT.size))
     if attr[_OWNER] == uid:
         return entry
     attr[_OWNER] = uid
-    return ENTRY_OUT.pack(node, generation, entry_s, 0, entry_ns, 0) + ATTR.pack(*attr)
+    return with_expired_attributes(entry[: ENTRY_OUT.size] + ATTR.pack(*attr))
+
+
+def with_expired_attributes(entry: bytes) -> bytes:
+    """Return ``entry`` with an attribute timeout of zero, so that the kernel sends a GETATTR before a program sees them."""
+    node, generation, entry_s, _, entry_ns, _ = ENTRY_OUT.unpack_from(entry)
+    return ENTRY_OUT.pack(node, generation, entry_s, 0, entry_ns, 0) + entry[ENTRY_OUT.size :]
 
 
 def lazy_buffer(size: int) -> memoryview:

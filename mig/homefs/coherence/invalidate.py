@@ -113,6 +113,12 @@ class Invalidator:
         """Whether any invalidation is still unacknowledged."""
         return bool(self._sent)
 
+    @property
+    def waiting_for_entries(self) -> bool:
+        """Whether an invalidation that replies with a directory lock do not wait for is still unacknowledged."""
+        with self._lock:
+            return not all(s.in_order for s in self._sent)
+
     def after(self, answer: Callable[[], None], *, locked: bool = True) -> None:
         """Call ``answer``, now or in another thread, once the host has acknowledged the invalidations sent so far.
 

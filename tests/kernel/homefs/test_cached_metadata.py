@@ -32,6 +32,21 @@ from mig.homefs.node import CacheTimeouts
 CacheTimeouts.of_attributes = lambda self, node: 0.0
 """
 """A change with which attributes expire at home before they do on the host, as they do by the time that the reply takes."""
+_SLOW_ENTRIES = """
+import queue, threading, time
+from mig.homefs.coherence.invalidate import Invalidator
+class Slow(queue.SimpleQueue):
+    sendall = queue.SimpleQueue.put
+    def run(self, sock):
+        while batch := self.get():
+            time.sleep(0.5 * (batch[4] == protocol.NOTIFY_INVAL_ENTRY))
+            sock.sendall(batch)
+def connected(self, sock, inner=Invalidator.connected):
+    threading.Thread(target=(slow := Slow()).run, args=(sock,), daemon=True).start()
+    inner(self, slow)
+Invalidator.connected = connected
+"""
+"""A change with which invalidations of entries reach the host late, as they do if its pump is preempted."""
 
 
 def _make(guest: RelayedGuest, *names: str) -> None:
@@ -89,3 +104,13 @@ def test_attributes_that_have_expired_only_at_home_are_invalidated(tmp_path: Pat
         assert guest.ask("os.stat('d/it.h').st_size") == 6
         os.truncate(guest.here / "d/it.h", 1)
         assert guest.ask("os.stat('d/it.h').st_size") == 1
+
+
+def test_a_flag_file_is_found_only_after_earlier_entries_are_invalidated(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _SLOW_ENTRIES) as guest:
+        _make(guest, "d/it.h")
+        guest.ask("read('d/it.h')")
+        (guest.here / "d").rename(guest.here / "kept")
+        _make(guest, "d/it.h", "flag")
+        guest.ask("os.stat('flag').st_size, os.unlink('d/it.h')", barrier=False)
+        assert (os.listdir(guest.here / "d"), os.listdir(guest.here / "kept")) == ([], ["it.h"])
