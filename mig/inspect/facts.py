@@ -81,7 +81,6 @@ def _inspect(
     scene = dataclasses.replace(scene, semaphores=_semaphores(scene, semaphores))
     outer, status = list(seen), list(seen.values())
     scene, found = _sandbox(scene, seen, arrived, other_mounts, at_home=at_home)
-    is_lasting = bool(scene.root.shut_in) or any(o.kind in _LASTING for o in found.obstacles)
     externals = _pipes(scene, known, {m.pid: p for p, m in zip(outer, scene.members, strict=True)})
     externals += _services(scene, known, len(externals))
     free_id = max([-1, *(i for i in (known.values() if guest else (e.id for e in externals)) if i < FIRST_REMOTE_ID)]) + 1
@@ -91,7 +90,7 @@ def _inspect(
     root = scene.root
     each = [rights.of(p, s) for p, s in seen.items()]
     has = rights.together(each)
-    return ProcessFacts(
+    facts = ProcessFacts(
         pid=root.pid,
         start=st.start,
         boot=pidfd.boot_id(),
@@ -124,15 +123,19 @@ def _inspect(
         loopback6=any(f.socket and is_in_network(f) and " ::1:" in f" {f.socket.where}" for m in scene.members for f in m.files),
         reasons=sentences(found.obstacles) + cannot_move(scene),
         compares=device_users.reasons({p: {f.fd: f.target for f in m.files} for p, m in zip(outer, scene.members, strict=True)}),
-        # A child born meanwhile looks like an outside process, and one that has not called exec yet shares its parent's memory.
-        passing=not is_lasting
-        and (
-            any(m.borrows_memory_of for m in scene.members)
-            or _has_unowned_peer(scene)
-            or procfs.tree(pid, orphans()) != before
-            or _holder_exited(scene)  # asked last: a child that the tree has no more has ended by then
-        ),
     )
+    # A child born meanwhile looks like an outside process, and one that has not called exec yet shares its parent's memory.
+    is_changing = (
+        any(m.borrows_memory_of for m in scene.members)
+        or _has_unowned_peer(scene)
+        or procfs.tree(pid, orphans()) != before
+        or _holder_exited(scene)  # asked last: a child that the tree has no more has ended by then
+    )
+    if not any(o.kind in _LASTING for o in found.obstacles):
+        facts.passing = is_changing and not scene.root.shut_in
+    elif is_changing:  # no further inspection follows, and the other reasons may be false
+        facts.reasons = sentences(found.obstacles)
+    return facts
 
 
 def _sandbox(

@@ -8,6 +8,7 @@ import socket
 import stat
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import field
+from functools import partial
 
 from mig import paths
 from mig.inspect.against.obstacle import Obstacle
@@ -156,9 +157,22 @@ def _mounts(root: Member, pid: int, table: list[mount_table.Mount], sandbox: San
         sandbox.mounts = view.describe(table)
     if what := mount_table.unlike_a_cell(table):
         return [Obstacle("sandbox-proc", root, what)]
-    if alias := mount_table.conflicting_alias(table):
+    if alias := mount_table.conflicting_alias(table, partial(_is_placeholder, pid)):
         return [Obstacle("mount-alias", root, *alias)]
     return []
+
+
+def _is_placeholder(pid: int, path: str) -> bool:
+    """Return whether ``path`` in the view of ``pid`` is empty and only root may use it.
+
+    systemd mounts such directories and files read-only in every service with a mount namespace, as at /run/credentials.
+    """
+    with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
+        stack.callback(os.close, root := os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC))
+        stack.callback(os.close, fd := syscalls.open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+        if not (st := os.fstat(fd)).st_uid and not st.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            return not (os.listdir(f"/proc/self/fd/{fd}") if stat.S_ISDIR(st.st_mode) else st.st_size)
+    return False
 
 
 def _devices(pid: int, table: list[mount_table.Mount]) -> list[str]:

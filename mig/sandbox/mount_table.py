@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import combinations
 from typing import NamedTuple
 
@@ -97,10 +97,10 @@ def unlike_a_cell(mounts: Sequence[Mount]) -> str:
     return ""
 
 
-def conflicting_alias(mounts: Sequence[Mount]) -> tuple[str, str] | None:
+def conflicting_alias(mounts: Sequence[Mount], is_placeholder: Callable[[str], bool] = lambda _: False) -> tuple[str, str] | None:
     """Return two paths that lead to the same file, but differ in being writable or in the mounts below them; or None.
 
-    A host has one inode for both, and so could not tell them apart.
+    A host has one inode for both, and so could not tell them apart. That does not matter if ``is_placeholder`` holds for both paths.
     """
 
     def contents(path: str) -> set[tuple[str, str, str, bool]]:
@@ -110,6 +110,7 @@ def conflicting_alias(mounts: Sequence[Mount]) -> tuple[str, str] | None:
         outer, inner = sorted(pair, key=lambda m: len(m.source))
         if outer.device == inner.device and is_below(inner.source, outer.source):
             alias = _joined(outer.where, relative(inner.source, outer.source))
-            if at(mounts, alias) == outer and contents(alias) != contents(inner.where):
+            differs = at(mounts, alias) == outer and contents(alias) != contents(inner.where)
+            if differs and not (is_placeholder(alias) and is_placeholder(inner.where)):
                 return alias, inner.where
     return None

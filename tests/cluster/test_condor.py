@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.lab.helpers import COUNT, migrate, numbers, where
+from tests.support.lab.private_tmp import JOB, check_route
 from tests.support.lab.shared_directory import SHARED, share
 from tests.support.lab.slurm import PAGE, documented
 
@@ -31,7 +32,6 @@ RUNBENCHMARKS = false
 NEGOTIATOR_INTERVAL = 2
 NEGOTIATOR_CYCLE_DELAY = 1
 BASE_CGROUP =
-MOUNT_UNDER_SCRATCH =
 """
 INSTALL = f"""set -e
 ln -sf {sys.prefix}/bin/mosbatch {sys.prefix}/bin/mosctl /usr/bin/
@@ -126,3 +126,11 @@ def test_removal_reaches_every_process_of_a_moved_job(condor: Condor) -> None:
     condor.run("rm 1", check=True)
     condor.lab.wait_for(lambda: not condor.states(), "nothing is left on the host")
     condor.wait_until_open()
+
+
+def test_a_job_keeps_its_private_tmp(condor: Condor) -> None:
+    condor.lab.path("n2", "/tmp/hidden").touch()
+    condor.submit(JOB)
+    check_route(condor.lab, condor.shared, lambda argv: condor.lab.run("n2", argv, check=True), ("n1", "home", "n1"))
+    assert condor.lab.wait_for(lambda: condor.run("history 1 -af ExitCode").stdout.strip(), "the job's record") == "37"
+    assert condor.text("out") == "done\n"

@@ -156,6 +156,22 @@ def test_a_namespace_that_a_guest_creates_is_found_before_the_move(lab: Any) -> 
         stays_on_its_host(lab, s, "has changed its user namespace since it became a guest")
 
 
+@long
+@pytest.mark.parametrize("launcher", ["bwrap --die-with-parent --ro-bind / /", "unshare --map-root-user --mount"])
+def test_a_job_that_creates_its_sandbox_on_a_host_is_refused_while_it_runs_and_finishes(lab: Any, launcher: str) -> None:
+    job = "echo ready; until [ -e /tmp/late-sandbox ]; do sleep 0.1; done; echo done"
+    pid = lab.spawn("n1", f"exec mosrun -N n2 {launcher} sh -c '{job}'", 1000)
+    lab.wait_for(lambda: "ready" in lab.output("n1", pid), "the job runs")
+    for to in ("n3", "home"):
+        (found,) = refusal(lab, pid, to)
+        assert "has changed its mnt and user namespace since it became a guest" in found
+    assert "since it became a guest" in lab.run("n1", f"migrate --checkpoint {pid}", 1000).stderr
+    (stop := lab.path("n1", "/tmp/late-sandbox")).touch()
+    lab.wait_for(lambda: not lab.alive("n1", pid), "the job's exit")
+    stop.unlink()
+    assert lab.output("n1", pid).split()[-1] == "done"
+
+
 @thorough
 def test_a_sandboxed_guest_that_adds_landlock_rules_does_not_lose_them(lab: Any) -> None:
     with sandboxed(lab, "bwrap") as s:

@@ -7,7 +7,7 @@ import itertools
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -80,14 +80,16 @@ def own_cgroups(lab: Any) -> Iterator[None]:
 class Slurm:
     """A running cluster. ``shared`` is the machine's path of the directory in which jobs start; ``more`` is added to slurm.conf."""
 
-    def __init__(self, lab: Any, directory: Path, more: str = PLAIN) -> None:
+    def __init__(self, lab: Any, directory: Path, more: str = PLAIN, files: Mapping[str, str] = {}) -> None:
+        """``files`` are further files of /etc/slurm, by name."""
         assert UNPACKED.is_dir(), "run: sh tools/omdev/setup/bootstrap.sh test"
         self.lab, self.shared = lab, share(lab, directory)
         key = os.urandom(128)
         for node in NODES:
             lab.run(node, INSTALL, check=True)
             lab.path(node, "/etc/slurm/slurm.conf").write_text(CONFIGURATION + documented("Prolog=") + more)
-            lab.path(node, "/etc/slurm/cgroup.conf").write_text(CGROUPS)
+            for name, text in {"cgroup.conf": CGROUPS, **files}.items():
+                lab.path(node, f"/etc/slurm/{name}").write_text(text)
             lab.run(node, "umask 077; cat >/etc/munge/munge.key", input=key, check=True)
             lab.spawn(node, ["/usr/sbin/munged", "--foreground", "--force"], 0)
         for node in NODES:
