@@ -23,10 +23,24 @@ UNITS = {
 """The settings of each service besides ``PrivateTmp``."""
 
 
-def test_a_job_in_slurms_job_container_moves(own_lab: Any, tmp_path: Path) -> None:
+@pytest.fixture
+def slurm(own_lab: Any, tmp_path: Path) -> Slurm:
     lab = own_lab("--set", "auto=none")
     container = "JobContainerType=job_container/tmpfs\nPrologFlags=Contain\n"
-    slurm = Slurm(lab, tmp_path / "shared", PLAIN + container, {"job_container.conf": "AutoBasePath=true\nBasePath=/var/spool/jobs\n"})
+    return Slurm(lab, tmp_path / "shared", PLAIN + container, {"job_container.conf": "AutoBasePath=true\nBasePath=/var/spool/jobs\n"})
+
+
+def test_mosbatch_does_not_stop_a_job_that_could_not_resume(slurm: Slurm) -> None:
+    job = slurm.submit("exec mosbatch run -A 5s saved sh -c 'until [ -e stop ]; do sleep 0.5; done'", "-w", "n2", "--requeue")
+    slurm.lab.wait_for(lambda: " saved " in slurm.lab.run("n2", "mosctl events").stdout, "its checkpoint")
+    slurm.admin(f"scancel --batch --signal=USR1 {job}")
+    slurm.lab.wait_for(lambda: "runs in a mount namespace of its own" in slurm.text(f"slurm-{job}.out"), "the refusal")
+    (slurm.shared / "stop").touch()
+    slurm.wait_for(job, "COMPLETED")
+
+
+def test_a_job_in_slurms_job_container_moves(slurm: Slurm) -> None:
+    lab = slurm.lab
     lab.path("n2", "/tmp/hidden").touch()
     job = slurm.submit(JOB, "-w", "n2")
     check_route(lab, slurm.shared, lambda argv: lab.run("n2", argv, check=True), ("n1", "home", "n3"))

@@ -96,7 +96,8 @@ class ExportOperations:
         """Stop the job if it runs, keeping its checkpoints, and wait until it can change no more files."""
         root = ProcessId(about.pid, about.start, about.boot)
         if _runs(root) and (reasons := checks.against_stopping(await asyncio.to_thread(kept.facts, number))):
-            raise CannotMove(f"{about.comm} ({about.pid}) is not exported, and runs on", reasons=reasons, hint="use files instead of pipes")
+            hint = "use files instead of pipes, and no sandbox"
+            raise CannotMove(f"{about.comm} ({about.pid}) is not exported, and runs on", reasons=reasons, hint=hint)
         end = time.monotonic() + timeouts.UNDOING()
         while kept.numbers() and ((agent := self._checkpoints.agent_of(about)) is not None or _runs(root)):
             if time.monotonic() > end:

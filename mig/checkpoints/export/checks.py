@@ -15,13 +15,18 @@ from mig.checkpoints.files.entry import APPENDED, WRITTEN, Entry
 from mig.homefs.undo.rollback.rights import User, acting_as
 from mig.homefs.undo.rollback.volatile_dirs import is_volatile
 from mig.inspect import rights
-from mig.model import ProcessFacts, Rights
+from mig.model import ProcessFacts, Rights, Sandbox
 
 
 def against_stopping(facts: ProcessFacts) -> list[str]:
     """Return why a running job cannot be stopped for an export. It runs on for a moment after its checkpoint, which no pipe can undo."""
     pipes = [e for e in facts.externals if e.kind == "pipe" and not e.ended and any(fd != 2 for _, fd in e.holders)]
-    return [f"it {'reads from' if e.dir == 'r' else 'writes to'} {e.key}, whose other end cannot go with it" for e in pipes]
+    reasons = [f"it {'reads from' if e.dir == 'r' else 'writes to'} {e.key}, whose other end cannot go with it" for e in pipes]
+    if facts.sandbox is not None and facts.sandbox.view == Sandbox.NAMESPACE:
+        reasons.append("it runs in a mount namespace of its own, without which it could not resume")
+    elif facts.has_view and facts.shared_files:
+        reasons.append("it has files that were passed into its chroot, without which it could not resume")
+    return reasons
 
 
 def against_caller(about: About, uid: int, gid: int, groups: Collection[int]) -> list[str]:
