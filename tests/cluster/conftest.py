@@ -288,6 +288,15 @@ class LabUnderTest:
         with contextlib.suppress(AssertionError):  # the socket of a killed agent stays while omdiscd is down
             until(are_gone, timeout=30)
 
+    def wait_for_ended_guests(self, node: str) -> None:
+        """Wait until the node lists no guest whose deputy has exited: it shows one as running until its agent has cleaned up."""
+
+        def are_gone() -> bool:
+            return all(self.alive(node, g["pid"]) for g in self.guests(node) if g["home"] == node and g["state"] == "running")
+
+        with contextlib.suppress(AssertionError):  # an agent waits longer for a host that the test has killed
+            until(are_gone, timeout=10)
+
     def make_whole(self) -> None:
         """Undo what a test did: its processes, faults, dead or cut nodes, dead daemons."""
         for session in self.sessions:
@@ -314,6 +323,8 @@ class LabUnderTest:
                 broken = True
             self.kill_survivors(n.name, [pid for node, pid in spawned if node == n.name])
         ready.wait(self.lab, self.lab.nodes)
+        for n in self.lab.nodes:
+            self.wait_for_ended_guests(n.name)
         if broken:
             # what a short failure left may be noticed only now: a probe that was under way makes a living node suspect for a moment
             time.sleep(SETTLED)
