@@ -41,7 +41,7 @@ def pool(request: pytest.FixtureRequest, package: Path, tmp_path_factory: pytest
     machines: list[Machine] = []
     try:
         for number, release, cpu in ((1, kind.home, kind.home_cpu), (2, kind.host, kind.host_cpu)):
-            machines.append(Machine(number, image(release, package), directory, cpu))
+            machines.append(Machine(number, image(release, package, kind.packages), directory, cpu))
         made = Pool(*machines, kind.mosrun)
         made.both(Machine.booted)
         made.install(package)

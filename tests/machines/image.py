@@ -85,30 +85,31 @@ class Image:
         return self.directory / "key"
 
 
-def image(release: str, package: Path) -> Image:
-    """The disk of a Debian release on which ``package`` can be installed; takes a minute when there is none yet."""
+def image(release: str, package: Path, more: tuple[str, ...] = ()) -> Image:
+    """Return the disk of a Debian release with ``more`` packages, on which ``package`` can be installed. Making one takes a minute."""
     depends = subprocess.run(["dpkg-deb", "-f", package, "Depends", "Recommends"], check=True, capture_output=True, text=True).stdout
-    digest = hashlib.sha256((Path(__file__).read_text() + depends).encode()).hexdigest()[:12]
-    found = CACHE / f"{release}-{digest}"
+    digest = hashlib.sha256((Path(__file__).read_text() + depends + " ".join(more)).encode()).hexdigest()[:12]
+    name = "+".join([release, *more[:1]])
+    found = CACHE / f"{name}-{digest}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with open(CACHE / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not found.is_dir():
-            for old in CACHE.glob(f"{release}-*"):
+            for old in CACHE.glob(f"{name}-*"):
                 shutil.rmtree(old)
-            new = CACHE / f"{release}-new"
+            new = CACHE / f"{name}-new"
             new.mkdir()
-            _make(release, package, new)
+            _make(release, package, more, new)
             new.rename(found)
     return Image(found)
 
 
-def _make(release: str, package: Path, new: Path) -> None:
+def _make(release: str, package: Path, more: tuple[str, ...], new: Path) -> None:
     source, root = debian.main_source(), new / "root"
     signed = f"[signed-by={source.signed_by}] " if source.signed_by else ""
     _run(
-        *_GUARD, "mmdebstrap", "--mode=root", "--variant=minbase", f"--include={','.join(_PACKAGES)}", "--skip=cleanup/apt/lists",
-        f"--essential-hook={_BEFORE_THE_KERNEL}",
+        *_GUARD, "mmdebstrap", "--mode=root", "--variant=minbase", f"--include={','.join(_PACKAGES + more)}",
+        "--skip=cleanup/apt/lists", f"--essential-hook={_BEFORE_THE_KERNEL}",
         f"--customize-hook={_FETCH.format(package=package)}", f"--customize-hook={_INSTALL}",
         release, root, f"deb {signed}{source.uri} {release} main",
     )  # fmt: skip

@@ -16,12 +16,15 @@ class Kind:
     host_cpu: str = "max"
     mosrun: str = ""
     """What is typed before a command that is to move."""
+    packages: tuple[str, ...] = ()
+    """Further packages of Debian that both have."""
 
     def __str__(self) -> str:
         return self.name
 
 
 ALIKE = [Kind("alike")]
+SLURM = [Kind("slurm", packages=("slurmd", "slurmctld", "slurm-client", "munge", "nfs-kernel-server"))]
 ALL = [
     *ALIKE,
     Kind("kernels", home="bookworm"),
