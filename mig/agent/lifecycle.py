@@ -385,7 +385,7 @@ class Life(NamedTuple):
                 life = self._replace(state=State.TAKEN_OVER, condition=Condition.RUNNING, keepers=frozenset(), may_restart=False)
                 return life, [*cancel, *self._fail_move("was taken over by its guard"), DropKeepers(kill=True), FollowGuard()]
             case State.ACTIVE | State.RESTARTING | State.TAKEN_OVER, HomeShutsDown():
-                return self._replace(state=State.SHUTTING_DOWN, keepers=frozenset()), [*cancel, DropKeepers(), ShutDown()]
+                return self._replace(state=State.SHUTTING_DOWN, keepers=frozenset()), [*cancel, DropKeepers(kill=True), ShutDown()]
             case state, Finished() if state is not State.DONE:
                 return self._replace(state=State.DONE), [*cancel, Quit()]
         return self._note(event, has_checkpoint), []

@@ -39,6 +39,9 @@ class Job:
     def export(self, node: str = "n1") -> None:
         self.run(node, f"mosctl export {self.pid} saved", check=True)
         assert not self.lab.alive(node, self.pid) and not self.lab.ask(node, "checkpoints")["checkpoints"]
+        for each in ("n1", "n2"):
+            self.lab.wait_for(lambda each=each: not self.lab.guests(each), "its keeper has exited")
+            assert not self.lab.events(each, kind="lost"), "an orderly stop must not raise the alert OpenMosixGuestKilled"
 
     def finish(self, node: str, options: str = "") -> None:
         """Resume it on ``node``, and check that its results are those of one uninterrupted run."""
