@@ -196,7 +196,7 @@ class Operations:
         self.jobs.register(job)
         answer: c.Placed = {"hold": to is not None, "to": to.name if to else self.targets.me().name}
         if job.save_s:
-            answer["uncovered"] = await asyncio.to_thread(preflight.of, s.pid)
+            answer["uncovered"] = await asyncio.to_thread(preflight.of, s.pid, is_replicated=bool(job.replica))
         if flags.children:
             answer["children"] = True
         if flags.anywhere:

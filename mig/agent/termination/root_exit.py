@@ -99,6 +99,8 @@ class RootExit:
         root, comm = g.pid, g.facts.comm
         try:
             successor = await self._deputy.hand_over(reported)
+        except ProcessLookupError:  # it was killed, as by scancel, so its parent has a status already
+            return RootReported(Root.DEFERRED, may_restart)
         except OSError as e:
             g.emit("error", "failed", error=f"{comm} ({root}) has exited, but its parent learns that only when its last process has: {e}")
             return RootReported(Root.DEFERRED, may_restart)
