@@ -77,7 +77,7 @@ class Agent:
         )  # fmt: skip
         self.services = Services(self.deputy, self.externals)
         self.signals = SignalForwarder(g, self.keepers, self.deputy, self.externals)
-        self.network = NetworkLink(g, self.keepers, lambda why: self.exit_report.warn(why, unreliable=True))
+        self.network = NetworkLink(g, self.keepers, lambda why, unreliable: self.exit_report.warn(why, unreliable=unreliable))
         self.conflicts = ConflictResolver(
             g, self.keepers.send, lambda *order: self.moves.move(*order), lambda: self.moves.order, lambda: self.requests.is_checkpointed,
             self._notify,

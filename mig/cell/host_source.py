@@ -417,7 +417,7 @@ class HostSource(SourceBase):
         if outcome is Outcome.ARRIVED:
             await robust_locks.disown(self.group.procs(), self.carrier)
             for loss in reuseport.lost_programs(self.inet):
-                await self.keeper.tell_agent(home.Notice(kind="network", text=loss))
+                await self.keeper.tell_agent(home.Notice(kind="network", text=loss, prints=True))
         if outcome is Outcome.ARRIVED and self.keeper.mode != "remote":
             await release_locks.hand_over_all(self.group.procs(), self._held)
         elif outcome is Outcome.ARRIVED:

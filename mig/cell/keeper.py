@@ -275,7 +275,8 @@ class Keeper(DestinationKeeper):
     def _arrival_notices(self) -> Iterator[home.Notice]:
         if skew := self.agent.wall_skew_s:
             text = f"the clock of {self.node.name} is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} that of {self.home.name}"
-            yield home.Notice(kind="clock", text=f"{text}, and the guest sees this time; run `timedatectl set-ntp true` on both")
+            text += ", and the guest sees this time; run `timedatectl set-ntp true` on both"
+            yield home.Notice(kind="clock", text=text, prints=True)
 
     async def _ping(self) -> None:
         await self.tell_agent(home.Ping(sent=lease.clock(), guest=clocks.now(self._clocks)))

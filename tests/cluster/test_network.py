@@ -296,6 +296,7 @@ def test_where_home_s_network_cannot_reach_only_others_go(lab: Any, guest: Serva
             with pytest.raises(MigError) as e:
                 lab.ask("n1", "migrate", wait=120, pid=plain.pid, to="n3", mode="auto")
             assert "in the network of its host" in str(e.value.reasons)
+            assert plain.end() == 0 and told[0]["reason"] in plain.last_words()
         guest.do("s = socket.socket()")
         with pytest.raises(MigError) as e:
             lab.ask("n1", "migrate", wait=120, pid=guest.pid, to="n2", mode="auto")

@@ -13,7 +13,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job
 from tests.guests.build import Guests
 from tests.support.faults.restarted import runs_again
-from tests.support.lab.helpers import migrate
+from tests.support.lab.helpers import migrate, servant
 from tests.support.waiting import PATIENCE
 
 DAY = 86400
@@ -42,11 +42,12 @@ def ahead(lab: LabUnderTest, **days: int) -> None:
 def test_a_host_with_another_time_is_reported(jumpy: LabUnderTest) -> None:
     lab = jumpy
     ahead(lab, n2=1)
-    pid = lab.spawn("n1", ["sleep", "600"])
-    migrate(lab, pid, "n3")
-    migrate(lab, pid, "n2")
-    (event,) = lab.wait_for(lambda: lab.events(HOME, kind="clock", pid=pid))
-    assert f"the clock of n2 is {DAY} s ahead of that of n1" in event["reason"]
+    with servant(lab) as guest:
+        guest.move("n3")
+        guest.move("n2")
+        (event,) = lab.wait_for(lambda: lab.events(HOME, kind="clock", pid=guest.pid))
+        assert f"the clock of n2 is {DAY} s ahead of that of n1" in event["reason"]
+        assert guest.end() == 0 and event["reason"] in guest.last_words()
 
 
 def test_in_a_move_a_checkpoint_and_a_recovery(jumpy: LabUnderTest, programs: Guests) -> None:

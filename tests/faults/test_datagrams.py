@@ -81,3 +81,4 @@ def test_the_loss_of_a_reuseport_program_is_reported(lab: LabUnderTest) -> None:
         migrate(lab, guest.pid, "n3")
         lab.wait_for(lambda: len(told(lab, guest.pid)) > 1, "both are reported")
         assert [reason.partition(" port ")[2][:4] for reason in told(lab, guest.pid)] == ["7705", "7706"]
+        assert guest.end() == 0 and all(reason in guest.last_words() for reason in told(lab, guest.pid))

@@ -20,11 +20,11 @@ log = logging.getLogger(__name__)
 class NetworkLink:
     """Owns the guest's ``network`` at home, and connects it to each cell.  Implements :class:`mig.network.home.Owner`.
 
-    ``on_loss`` takes a message that puts the guest's result in doubt.
+    ``warn`` takes a warning to print when the guest exits, and whether it puts the guest's result in doubt.
     """
 
-    def __init__(self, guest: HomeGuest, keepers: Keepers, on_loss: Callable[[str], None]) -> None:
-        self._guest, self._keepers, self._on_loss = guest, keepers, on_loss
+    def __init__(self, guest: HomeGuest, keepers: Keepers, warn: Callable[[str, bool], None]) -> None:
+        self._guest, self._keepers, self._warn = guest, keepers, warn
         self.network = HomeNetwork(guest.pid, 0 in procfs.status(guest.pid).uids, self)
 
     def join(self, epoch: int) -> None:
@@ -57,10 +57,11 @@ class NetworkLink:
 
     def network_failed(self, reason: str) -> None:
         self._guest.emit("network", "failed", reason=reason)
+        self._warn(reason, False)
 
     def packets_lost(self, reason: str) -> None:
         self.network_failed(reason)
-        self._on_loss(reason)
+        self._warn(reason, True)
 
     def keeps(self, ports: list[str]) -> None:
         self._guest.update(ports=ports)
