@@ -13,7 +13,7 @@ from tests.cluster.conftest import LabUnderTest
 from tests.faults.conftest import HOME, Background, Faults, Job
 from tests.guests.build import Guests
 from tests.support.faults.restarted import runs_again
-from tests.support.lab.helpers import migrate, servant
+from tests.support.lab.helpers import servant
 from tests.support.waiting import PATIENCE
 
 DAY = 86400
