@@ -15,6 +15,9 @@ _ABOVE = 32
 _NEW = 1 << 60
 """Offset for the inode numbers of files created in a replica of home's tree, which could otherwise collide with home's."""
 
+_VIRTUAL = 1 << 59
+"""Offset for the files below /sys and the synthetic ones.  Their small numbers would otherwise displace those of stored files."""
+
 
 class InodeNumbers:
     """The allocator of unique inode numbers for the files that one host has looked up."""
@@ -24,11 +27,12 @@ class InodeNumbers:
         self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
         """Maps each file in a replica of home's tree to its key at home, which a program that has it open may remember (SQLite does)."""
 
-    def allocate(self, key: tuple[int, int]) -> int:
-        """Allocate the inode number to show for the file ``key``: home's own, unless that is already in use."""
+    def allocate(self, key: tuple[int, int], *, is_virtual: bool = False) -> int:
+        """Allocate the inode number to show for the file ``key``: home's own, unless that is already in use or the file is virtual."""
         device, number = self.origins.get(key, key)
         if self.origins and key not in self.origins:
             number += _NEW
+        number = (number + _VIRTUAL * is_virtual) % (1 << 64)
         while number in self._taken:
             number = (number + (os.minor(device) + 1 << _ABOVE)) % (1 << 64)
         self._taken.add(number)

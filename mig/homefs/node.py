@@ -63,6 +63,7 @@ class Node:
     handles: int = 0  # open files: they pin the descriptor
     regular: bool = False
     socket: bool = False
+    virtual: bool = False  # below /sys, or synthetic
     asked: int = 0  # counts GETATTR replies before reads while the file was shared
     version: Version | None = None  # at the last close: what the host's page cache stands for
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since

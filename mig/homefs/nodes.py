@@ -173,7 +173,9 @@ class NodeTable:
         with self._lock:
             node = self._by_key.get(key)
             if node is None:
-                node = Node(self._next, fd, key, self.numbers.allocate(key), parent, name, lent=lent, passable=passable(st))
+                virtual = self._is_virtual(key, parent, name)
+                number = self.numbers.allocate(key, is_virtual=virtual)
+                node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
                 node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
                 self._next += 1
                 self.by_id[node.id] = self._by_key[key] = node
@@ -201,6 +203,13 @@ class NodeTable:
             keep_name = known and not asked and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
+
+    def _is_virtual(self, key: tuple[int, int], parent: int, name: bytes) -> bool:
+        """Return whether a file lies below /sys or is synthetic.  The path decides, because a guard's replica of /sys is on a disk."""
+        if key in self._synthetic.own or (parent, name) == (ROOT_ID, b"sys"):
+            return True
+        above = self.by_id.get(parent)
+        return above is not None and above.virtual and above.key not in self._synthetic.own
 
     def _is_current(self, parent: int, name: bytes, st: os.stat_result) -> bool:
         """Return whether ``name`` still has the attributes ``st``.  A change before they were recorded as cached causes no invalidation."""

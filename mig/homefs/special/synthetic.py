@@ -17,6 +17,8 @@ class SyntheticFiles:
 
     def __init__(self, root_fd: int) -> None:
         self.fds: dict[tuple[tuple[int, int], bytes], int] = {}
+        self.own: set[tuple[int, int]] = set()
+        """Device and inode of the empty directory and the empty file."""
         self.outside: dict[tuple[int, int], bool] = {}
         """For each given file that is not reached by its name in the view, whether the guest has it open for writing."""
         work = f"/tmp/.mig-homefs-{os.urandom(12).hex()}"  # another user could take a predictable name first
@@ -48,6 +50,7 @@ class SyntheticFiles:
 
     def _add(self, where: os.stat_result, name: bytes, fd: int) -> None:
         self.fds[(where.st_dev, where.st_ino), name] = fd
+        self.own.add(libc.identity(f"/proc/self/fd/{fd}"))
 
     def names(self, directory: tuple[int, int]) -> set[bytes]:
         """Return the synthetic names in ``directory``, which hide any real ones."""

@@ -40,3 +40,18 @@ def test_a_mount_at_home_is_seen_at_once(home: Home, host: Host) -> None:
     """)
     assert guest.line() == "mounted"
     guest.end()
+
+
+@pytest.mark.parametrize("path", ["/sys", "/sys/devices/system/cpu/online"])
+def test_a_file_keeps_its_inode_number_although_one_in_sysfs_has_it_too(home: Home, host: Host, path: str) -> None:
+    """Otherwise the order of the lookups decides, and that differs from host to host."""
+    number = Path(path).stat().st_ino
+    name = home.run(f"""
+        name = "small"
+        while os.stat(name).st_ino < {number}:
+            if name != "small": os.unlink(name)
+            open(name := "small/file", "w").close()
+        print(name)
+    """)
+    in_sysfs, stored = map(int, host.run(f"print(os.stat({host.root + path!r}).st_ino, os.stat({name!r}).st_ino)").split())
+    assert in_sysfs != stored == number
