@@ -25,6 +25,7 @@ PINNED = 1 << 60
 """A lookup count that no FORGET brings down."""
 NAMELESS = 1 << 40
 """Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
+_PATH_MAX = 4096
 
 
 class StaleEntryError(OSError):
@@ -356,7 +357,7 @@ class NodeTable:
         now = time.monotonic()
         with self._lock:
             above = self._by_key.get(directory)
-            if above is None or above.fd < 0:
+            if above is None:
                 return []
             out = self._stale_attributes(above, None, now) if renamed or not name else []
             if not name:
@@ -364,10 +365,7 @@ class NodeTable:
             node = self.by_id.get(self._entries.node((above.id, name)))
             if node is None and renamed:
                 return out
-            try:
-                st = os.stat(name, dir_fd=above.fd, follow_symlinks=False)
-            except OSError:
-                st = None
+            st = self._stat(above, name)
             if node is None and st is not None:
                 node = self._by_key.get((st.st_dev, st.st_ino))
             if node is None:
@@ -375,6 +373,20 @@ class NodeTable:
             if st is not None and (st.st_dev, st.st_ino) == node.key:
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
+
+    def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
+        """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
+        top, path = directory, b""
+        try:
+            while top.fd < 0 and len(path) < _PATH_MAX:  # renames at home can leave a cycle of stale parents
+                top, path = self.by_id[top.parent], top.name + b"/" + path
+            if not path:
+                return os.stat(name, dir_fd=top.fd, follow_symlinks=False) if name else os.stat(top.fd)
+            if ((st := os.stat(path, dir_fd=top.fd)).st_dev, st.st_ino) != directory.key:
+                return None
+            return os.stat(path + name, dir_fd=top.fd, follow_symlinks=False)
+        except (OSError, KeyError):
+            return None
 
     def stale_linked(self, key: tuple[int, int]) -> list[bytes]:
         """Return the invalidations for a file whose own watch has fired, and thereby ended."""
@@ -388,7 +400,7 @@ class NodeTable:
         The host's kernel may leave permission checks to home, and skips them for cached entries
         (:class:`mig.homefs.client.mount.FuseMount`).
         """
-        now = passable(os.stat(directory.fd))
+        now = passable(st) if (st := self._stat(directory)) is not None else (stat.S_IFDIR, -1, -1)
         if now == directory.passable:
             return []
         directory.passable = now

@@ -32,6 +32,11 @@ from mig.homefs.node import CacheTimeouts
 CacheTimeouts.of_attributes = lambda self, node: 0.0
 """
 """A change with which attributes expire at home before they do on the host, as they do by the time that the reply takes."""
+_FEW_DESCRIPTORS = """
+from mig.homefs.nodes import NodeTable
+NodeTable._max_open = property(lambda self: 32, lambda self, value: None)
+"""
+"""A change with which the server closes descriptors early, as it does when a guest knows more files than RLIMIT_NOFILE allows."""
 _SLOW_ENTRIES = """
 import queue, threading, time
 from mig.homefs.coherence.invalidate import Invalidator
@@ -114,3 +119,22 @@ def test_a_flag_file_is_found_only_after_earlier_entries_are_invalidated(tmp_pat
         _make(guest, "d/it.h", "flag")
         guest.ask("os.stat('flag').st_size, os.unlink('d/it.h')", barrier=False)
         assert (os.listdir(guest.here / "d"), os.listdir(guest.here / "kept")) == ([], ["it.h"])
+
+
+@pytest.mark.parametrize("change", ["truncate", "replace", "forbid", "move"])
+def test_a_directory_whose_descriptor_the_server_has_closed_is_invalidated(tmp_path: Path, change: str) -> None:
+    with RelayedGuest.served(tmp_path, _FEW_DESCRIPTORS) as guest:
+        _make(guest, "d/it.h", "d/other", *(f"many/{i}" for i in range(60)))
+        guest.do("def size(): return os.stat('d/it.h').st_size if os.path.exists('d/it.h') else None")
+        assert guest.ask("[size(), *(os.stat(f'many/{i}').st_size for i in range(60))]")[0] == 6
+        it = guest.here / "d/it.h"
+        if change == "truncate":
+            os.truncate(it, 7)
+        elif change == "replace":
+            it.with_name("other").rename(it)
+        elif change == "forbid":
+            it.parent.chmod(0)
+        else:
+            it.parent.rename(guest.here / "moved")
+            os.truncate(guest.here / "moved/it.h", 7)
+        assert guest.ask("size()") == (7 if change in ("truncate", "replace") else None)
