@@ -22,6 +22,13 @@ def test_flock_on_a_directory_is_excluded_by_a_lock_at_home(lab: Any) -> None:
 
 
 @pytest.mark.thorough
+def test_flock_is_excluded_also_in_a_process_that_has_just_synced_the_directory(lab: Any) -> None:
+    job = 'import os; os.fsync(os.open(".", os.O_RDONLY)); os.execlp("flock", "flock", "-n", ".", "echo", "got in")'
+    script = f"cd $(mktemp -d); flock -o . mosrun -q -N n2 python3 -c '{job}'; echo $?; rm -r $PWD"
+    assert lab.run("n1", script, 1000).stdout == "1\n"
+
+
+@pytest.mark.thorough
 def test_a_guest_that_has_locked_a_directory_comes_home(lab: Any) -> None:
     with servant(lab) as s:
         s.do("import tempfile; path = tempfile.mkdtemp()")

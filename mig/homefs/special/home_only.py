@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import stat
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -25,6 +26,8 @@ _TO_WALK = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags of open(2) that show a directory walk: neither flock(1) nor a shell's redirection uses them."""
 _LOCALE = b"LC_MESSAGES"
 """A directory that glibc tries to open as a file in every process."""
+_SYNCER_S = 1.0
+"""Seconds for which a thread that has synced a directory is known to be neither flock(1) nor a shell, unless it executes a program."""
 
 
 class HomeOnlyLayer:
@@ -34,11 +37,12 @@ class HomeOnlyLayer:
         """``on_own_pipe`` gets each pipe that the guest may use without coming home, and paths that lead to it."""
         self._o, self._ask, self._on_own_pipe = operations, ask, on_own_pipe
         self._polls = False
+        self._syncers: dict[int, float] = {}  # by thread ID: until when (monotonic)
         self._lock = threading.Lock()
 
     def wrap(self, table: Table) -> Table:
-        """Return ``table`` with wrapped LOOKUP, MKNOD and OPENDIR handlers."""
-        own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir}
+        """Return ``table`` with the handlers of this layer."""
+        own = {p.LOOKUP: self._lookup, p.MKNOD: self._mknod, p.OPENDIR: self._opendir, p.FSYNCDIR: self._fsyncdir, p.OPEN: self._open}
         return table | {op: partial(do, inner=table[op]) for op, do in own.items()}
 
     def _pipe(self, reply: bytes | int | Deferred) -> Node | None:
@@ -75,7 +79,21 @@ class HomeOnlyLayer:
         node, flags = self._o.nodes.get(r.node), p.OPEN_IN.unpack_from(r.body)[0]
         if r.uid == 0 or flags & _TO_WALK or node.name == _LOCALE or not isinstance(reply, bytes):
             return reply
+        if time.monotonic() < self._syncers.get(r.pid, 0.0):  # databases open their directory at each commit
+            return reply
         return Deferred(partial(self._after, WILL_LOCK, r.pid, node), reply)
+
+    def _fsyncdir(self, r: Request, inner: Do) -> bytes | int | Deferred:
+        now = time.monotonic()
+        with self._lock:
+            self._syncers = {tid: until for tid, until in self._syncers.items() if until > now} | {r.pid: now + _SYNCER_S}
+        return inner(r)
+
+    def _open(self, r: Request, inner: Do) -> bytes | int | Deferred:
+        if self._syncers and p.OPEN_IN.unpack_from(r.body)[0] & p.FMODE_EXEC:
+            with self._lock:
+                self._syncers = {}  # another thread than the one that syncs may take over its ID in the exec
+        return inner(r)
 
     def _after(self, what: str, tid: int, node: Node, answer: Callable[[], None]) -> None:
         """Send the query ``what`` before calling ``answer``, so that a guest that must come home is frozen before it sees the reply."""
