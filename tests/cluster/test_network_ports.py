@@ -138,7 +138,9 @@ def test_a_server_whose_port_was_taken_at_home_gets_an_error(lab: Any, guest: Se
     guest.do(f"s = socket.create_server(('', {port}))")
     assert guest.ask("trying(s.accept)") == "OSError"
     lab.wait_for(lambda: lab.events("n1", kind="network", pid=guest.pid), what="the user is told")
-    assert f"TCP port {port}" in lab.events("n1", kind="network", pid=guest.pid)[0]["reason"]
+    reason = lab.events("n1", kind="network", pid=guest.pid)[0]["reason"]
+    assert f"TCP port {port}" in reason
+    assert guest.end() == 0 and reason in guest.last_words()
 
 
 @pytest.mark.parametrize(("address", "largest"), [("127.0.0.1", 65507), pytest.param("::1", 65527, marks=pytest.mark.thorough)])
