@@ -50,6 +50,7 @@ def test_one_quick_round(tmp_path: Path) -> None:
     (saved,) = result["checkpoints"].values()
     assert saved.keys() == {*saving.COMPARED, *saving.COMPARED.values()} and "checkpoints" in said
     assert result["away"].keys() == away_work.kinds(away_work.SIZES["quick"]).keys() and "guest ÷ ssh" in said
+    assert result["away_delayed"].keys() == {*result["away"], away_work.ROUND_TRIP} and "with a round trip of" in said
     assert result["crowd"].keys() == result["away"].keys() and "jobs at once" in said
     (builds,) = result["farm"].values()
     assert tuple(builds) == away_work.FARMS and all(way in said for way in builds)

@@ -216,7 +216,10 @@ def measure_saving(quick: bool, failures: list[str]) -> Saved:
 def measure_away(quick: bool, failures: list[str]) -> list[away_work.Times]:
     """Measure ordinary work and the compile farm against ssh; a part that fails is empty."""
     found = []
-    parts = {"ordinary work at home, as a guest and by ssh": away.kinds, "the compile farm": away.farm, "several jobs at once": away.crowd}
+    parts = {
+        "ordinary work at home, as a guest and by ssh": away.kinds, "the same over a delayed link": away.delayed,
+        "the compile farm": away.farm, "several jobs at once": away.crowd,
+    }  # fmt: skip
     for what, measure in parts.items():
         _say(what)
         try:
@@ -325,7 +328,7 @@ def run(quick: bool, out: Path) -> int:
     connections = measure_network(quick, failures)
     saved = measure_saving(quick, failures)
     spreads = measure_spread(quick, failures)
-    work, builds, crowds = measure_away(quick, failures)
+    work, delayed_work, builds, crowds = measure_away(quick, failures)
     speedups = _attempt("parallel programs", parallel.measure, quick, failures)
     served = _attempt("a service address", service.measure, quick, failures)
     costs = _attempt("idle guests", footprint.measure, quick, failures)
@@ -340,6 +343,7 @@ def run(quick: bool, out: Path) -> int:
         "connections": connections,
         "checkpoints": saved,
         "away": work,
+        "away_delayed": delayed_work,
         "farm": builds,
         "service": served,
         "crowd": crowds,
@@ -350,7 +354,7 @@ def run(quick: bool, out: Path) -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps(result, indent=1) + "\n")
     print(_report(result, samples, times, links, tracked, spreads, home, connections, saved, shaped))
-    print(f"\n{away.report(work, builds, crowds)}")
+    print(f"\n{away.report(work, delayed_work, builds, crowds)}")
     if speedups:
         print(f"\n{parallel.report(speedups)}")
     if served:

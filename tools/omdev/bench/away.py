@@ -5,6 +5,7 @@ The workloads are in :mod:`omdev.bench.away_work`. The account, its keys and ssh
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import statistics
@@ -13,10 +14,12 @@ from pathlib import Path
 
 from omtools.moslab import lab as labs
 
-from omdev.bench import lab, table
-from omdev.bench.away_work import CROWD, CROWDS, DATA, GUEST, HOME, ONE_NODE, PLACES, SSH, Times
+from omdev.bench import delay, lab, table
+from omdev.bench.away_work import CROWD, CROWDS, DATA, GUEST, HOME, ONE_NODE, PLACES, ROUND_TRIP, SSH, Times
 
 UID = 1500
+_DELAY_US = 400
+"""Added to each round trip of the delayed link. The switch and the wake-ups bring it to about 0.5 ms."""
 _OPENSSH = Path(sys.prefix) / "logins"  # see omdev.setup.unpacked; empty if the machine has OpenSSH installed
 
 _ACCOUNT = f"""
@@ -62,8 +65,8 @@ def _set_up_ssh(nodes: labs.Lab) -> None:
         lab.run(nodes, home, "sh", "-c", f"ssh -fNM {host.addr} {_DETACHED}", uid=UID)
 
 
-def _measure(part: str, quick: bool, *options: str) -> Times:
-    with lab.up(*options) as nodes:
+def _measure(part: str, quick: bool, *options: str, delay_us: int = 0) -> Times:
+    with lab.up(*options) as nodes, delay.link(nodes, nodes.nodes[0], delay_us) if delay_us else contextlib.nullcontext():
         _set_up_ssh(nodes)
         home, *hosts = nodes.nodes
         argv = [sys.executable, "-m", "omdev.bench.away_work", part, "quick" if quick else "full", *(host.addr for host in hosts)]
@@ -76,6 +79,11 @@ def kinds(quick: bool) -> Times:
     return _measure("kinds", quick, "--cpus", str(len(os.sched_getaffinity(0))))
 
 
+def delayed(quick: bool) -> Times:
+    """Time the same as :func:`kinds` with home behind a delayed link, and that link's round trip. Raises :class:`MigError`."""
+    return _measure("delayed", quick, "--cpus", str(len(os.sched_getaffinity(0))), delay_us=_DELAY_US)
+
+
 def farm(quick: bool) -> Times:
     """Time the build in each way, on three nodes with equal CPU quotas. Raises :class:`MigError`."""
     return _measure("farm", quick, "--set", "auto=mosrun")
@@ -86,14 +94,20 @@ def crowd(quick: bool) -> Times:
     return _measure("crowd", quick, "--set", "auto=mosrun")
 
 
-def report(work: Times, builds: Times, crowds: Times) -> str:
-    """Return the results of :func:`kinds`, :func:`farm` and :func:`crowd` as Markdown tables of medians."""
-    tables, body = [], []
+def _work_table(work: Times) -> str:
+    heading, body = "work", []
     for title, times in work.items():
-        ms = {place: statistics.median(times[place]) * 1e3 for place in PLACES}
-        body.append([title, *map(table.ms, ms.values()), f"{ms[GUEST] / ms[HOME]:.2f}", f"{ms[GUEST] / ms[SSH]:.2f}"])
-    if body:
-        tables.append(table.table(["work", *(f"{place}, ms" for place in PLACES), "guest ÷ home", "guest ÷ ssh"], body))
+        ms = {place: statistics.median(t) * 1e3 for place, t in times.items()}
+        if title == ROUND_TRIP:
+            heading = f"work, with a round trip of {ms[ROUND_TRIP]:.2f} ms"
+        else:
+            body.append([title, *map(table.ms, ms.values()), f"{ms[GUEST] / ms[HOME]:.2f}", f"{ms[GUEST] / ms[SSH]:.2f}"])
+    return table.table([heading, *(f"{place}, ms" for place in PLACES), "guest ÷ home", "guest ÷ ssh"], body)
+
+
+def report(work: Times, delayed_work: Times, builds: Times, crowds: Times) -> str:
+    """Return the results of :func:`kinds`, :func:`delayed`, :func:`farm` and :func:`crowd` as Markdown tables of medians."""
+    tables = [_work_table(times) for times in (work, delayed_work) if times]
     for title, times in builds.items():
         seconds = {way: statistics.median(t) for way, t in times.items()}
         body = [[way, f"{s:.1f}", f"{seconds[ONE_NODE] / s:.2f}"] for way, s in seconds.items()]

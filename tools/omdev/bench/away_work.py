@@ -1,6 +1,6 @@
 """The workloads of :mod:`omdev.bench.away`, and the program that times them inside node n1 as an ordinary user.
 
-``python -m omdev.bench.away_work kinds|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses
+``python -m omdev.bench.away_work kinds|delayed|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses
 are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
 """
 
@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import shlex
+import socket
 import subprocess
 import sys
 import time
@@ -24,6 +25,8 @@ CROWD = 6
 """The number of jobs of one kind that run at once."""
 Times = dict[str, dict[str, list[float]]]
 """Seconds by workload and place."""
+ROUND_TRIP = "round trip"
+"""The workload and place under which the part ``delayed`` reports the link's own delay."""
 JOBS_PER_NODE = 2
 _SETTLE_S = 0.2  # a guest's helpers exit after it, and would compete with the next run
 
@@ -120,6 +123,17 @@ def measure_kinds(size: Size, host: str) -> Times:
     return found
 
 
+def measure_round_trip(host: str) -> Times:
+    """Time connections to a closed port of ``host``, which its kernel refuses in one round trip."""
+    found = []
+    for _ in range(100):
+        with socket.socket() as s:
+            began = time.perf_counter()
+            s.connect_ex((host, 1))
+            found.append(time.perf_counter() - began)
+    return {ROUND_TRIP: {ROUND_TRIP: found}}
+
+
 def measure_crowd(size: Size) -> Times:
     """Time :data:`CROWD` simultaneous jobs of each workload, each in its own directory, without and with the balancer."""
     Path("inputs").mkdir()
@@ -175,7 +189,7 @@ def main() -> None:
     elif part == "crowd":
         found = measure_crowd(SIZES[size])
     else:
-        found = measure_kinds(SIZES[size], hosts[0])
+        found = measure_kinds(SIZES[size], hosts[0]) | (measure_round_trip(hosts[0]) if part == "delayed" else {})
         _check_started_away()
     print(json.dumps(found))
 

@@ -10,22 +10,21 @@ from pathlib import Path
 from mig import installation
 from mig.errors import MigError
 
-_SOURCE = Path(__file__).with_name("target.c")
 _POLL = 0.01
 START = 60.0
 """Timeout in seconds for a target to fill its memory, and for any step of a peer; generous even on a busy machine."""
 
 
-def build(directory: Path) -> Path:
-    """Compile the target statically, so that it runs in an empty root directory; raise :class:`MigError` with the compiler's output."""
-    program = directory / "target"
+def build(directory: Path, name: str = "target") -> Path:
+    """Compile ``name``.c statically, so that it runs in an empty root directory; raise :class:`MigError` with the compiler's output."""
+    program, source = directory / name, Path(__file__).with_name(f"{name}.c")
     try:
-        done = subprocess.run(["gcc", "-O2", "-static", "-o", program, _SOURCE], capture_output=True, text=True)
+        done = subprocess.run(["gcc", "-O2", "-static", "-o", program, source], capture_output=True, text=True)
     except FileNotFoundError:
         hint = "run `make env`" if installation.kind() == "clone" else "install gcc and libc6-dev"
         raise MigError("there is no C compiler", hint=hint) from None
     if done.returncode:
-        raise MigError("the benchmark's target does not compile", reasons=done.stderr.splitlines())
+        raise MigError(f"the benchmark's {source.name} does not compile", reasons=done.stderr.splitlines())
     return program
 
 

@@ -20,7 +20,7 @@ _QUEUE_MS = 20
 _TIMER_HZ = 250  # a token bucket must hold what the rate gives in a timer tick, and one offloaded packet of 64 KiB
 
 
-def _commands(namespace: Path, tool: str, lines: list[str], *, force: bool = False) -> None:
+def run_batch(namespace: Path, tool: str, lines: list[str], *, force: bool = False) -> None:
     """Run a batch of ``ip`` or ``tc`` lines in a network namespace; raises :class:`MigError` quoting the tool."""
     argv = ["nsenter", f"--net={namespace}", tool, *(["-force"] if force else []), "-batch", "-"]
     try:
@@ -48,15 +48,19 @@ def make_switch(lab: Lab) -> None:
             os._exit(status)
     if os.waitpid(pid, 0)[1]:
         raise MigError("cannot make a network namespace")
-    # no spanning tree and no IGMP snooping: a port forwards at once, and multicast needs no querier
-    _commands(lab.switch, "ip", [f"link add {BRIDGE} type bridge stp_state 0 forward_delay 0 mcast_snooping 0", f"link set {BRIDGE} up"])
+    run_batch(lab.switch, "ip", new_bridge(BRIDGE))
+
+
+def new_bridge(name: str) -> list[str]:
+    """Return the ``ip`` lines that create a bridge whose ports forward at once, and on which multicast needs no querier."""
+    return [f"link add {name} type bridge stp_state 0 forward_delay 0 mcast_snooping 0", f"link set {name} up"]
 
 
 def plug(lab: Lab, node: Node, pid: int) -> None:
     """Connect the node whose pid 1 is ``pid``: make the pair, set addresses, bring both ends up, shape them."""
     inside = Path(f"/proc/{pid}/ns/net")
     unplug(lab, node)
-    _commands(
+    run_batch(
         lab.switch,
         "ip",
         [
@@ -64,7 +68,7 @@ def plug(lab: Lab, node: Node, pid: int) -> None:
             f"link set {node.name} master {BRIDGE} up",
         ],
     )
-    _commands(
+    run_batch(
         inside,
         "ip",
         ["link set lo up", f"addr add {node.addr}/24 brd + dev eth0", "link set eth0 up", "route add 224.0.0.0/4 dev eth0"],
@@ -73,8 +77,8 @@ def plug(lab: Lab, node: Node, pid: int) -> None:
         burst = max(1 << 17, lab.link // 8 // _TIMER_HZ * 2)
         shape = f"root tbf rate {lab.link}bit burst {burst}b latency {_QUEUE_MS}ms"
         try:
-            _commands(lab.switch, "tc", [f"qdisc add dev {node.name} {shape}"])
-            _commands(inside, "tc", [f"qdisc add dev eth0 {shape}"])
+            run_batch(lab.switch, "tc", [f"qdisc add dev {node.name} {shape}"])
+            run_batch(inside, "tc", [f"qdisc add dev eth0 {shape}"])
         except MigError as e:
             e.hint = "--link needs tc and the kernel's token bucket filter (sch_tbf)"
             raise
@@ -82,14 +86,14 @@ def plug(lab: Lab, node: Node, pid: int) -> None:
 
 def unplug(lab: Lab, node: Node) -> None:
     """Remove the node's port, if there is one: nothing of the node, not even a FIN, gets out any more."""
-    _commands(lab.switch, "ip", [f"link del {node.name}"], force=True)
+    run_batch(lab.switch, "ip", [f"link del {node.name}"], force=True)
 
 
 def cut(lab: Lab, node: Node) -> None:
     """Take the node's port off the bridge: packets vanish, and the node sees its carrier all the time."""
-    _commands(lab.switch, "ip", [f"link set {node.name} nomaster"])
+    run_batch(lab.switch, "ip", [f"link set {node.name} nomaster"])
 
 
 def heal(lab: Lab, node: Node) -> None:
     """Put the node's port back on the bridge after :func:`cut`. Harmless if the link is not cut."""
-    _commands(lab.switch, "ip", [f"link set {node.name} master {BRIDGE}"])
+    run_batch(lab.switch, "ip", [f"link set {node.name} master {BRIDGE}"])
