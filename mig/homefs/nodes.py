@@ -201,7 +201,8 @@ class NodeTable:
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
             asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
-            keep_name = known and not asked and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
+            keep_name = known and not asked and self._is_watched(parent)
+            keep_name = keep_name and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
 
@@ -218,6 +219,10 @@ class NodeTable:
             return is_unchanged(st, os.stat(name, dir_fd=self.get(parent).fd, follow_symlinks=False))
         except OSError:
             return False
+
+    def _is_watched(self, directory: int) -> bool:
+        """Return whether inotify watches the node ``directory``.  If not, the host may cache nothing of it."""
+        return (node := self.by_id.get(directory)) is not None and self._changes.is_watched(node.key)
 
     def _is_stable(self, node: Node, st: os.stat_result) -> bool:
         above = self.by_id.get(node.parent)
@@ -293,6 +298,7 @@ class NodeTable:
 
     def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float, *, is_watched: bool) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
+        is_watched = is_watched and self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
         node.sent_version, node.is_modified = version(st), False

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from mig.homefs.guest import Key
-from mig.kernel import inotify, openers
+from mig.kernel import inotify, openers, syscalls
 
 log = logging.getLogger(__name__)
 
@@ -55,12 +55,16 @@ class DirectoryWatcher:
         try:
             self._watcher = inotify.Watcher()
         except OSError as e:
-            log.warning("without inotify, the guest sees changes to home's directories up to a second late: %s", e)
+            log.warning("without inotify, the guest's host caches no names and attributes, which is slow: %s", e)
 
     @property
     def fd(self) -> int:
         """A descriptor that is readable when :meth:`catch_up` has events to process; -1 without inotify."""
         return self._watcher.fd if self._watcher else -1
+
+    def is_watched(self, directory: Key) -> bool:
+        """Return whether the changes that this machine makes in ``directory`` are reported."""
+        return self._directories.get(directory, -1) >= 0
 
     def reports_all(self, directory: Key) -> bool:
         """Return whether every change in ``directory`` is reported, which is true only on local file systems."""
@@ -72,7 +76,7 @@ class DirectoryWatcher:
             return False
         with self._lock:
             try:
-                watch = self._watcher.add(f"/proc/self/fd/{fd}")
+                watch = _add_directory(self._watcher, f"/proc/self/fd/{fd}")
                 if openers.filesystem(fd) in openers.OWN:
                     self._reliable.add(directory)
             except OSError as e:
@@ -156,3 +160,12 @@ class DirectoryWatcher:
                 os.close(self._mount_table)
                 os.close(self.dirty)
                 self._mount_table = -1
+
+
+def _add_directory(watcher: inotify.Watcher, path: str) -> int:
+    """Add a watch.  That needs read permission, which the guest may lack; root may lack it on NFS.  The guest never sees the events."""
+    try:
+        return watcher.add(path)
+    except PermissionError:
+        with syscalls.as_root():
+            return watcher.add(path)

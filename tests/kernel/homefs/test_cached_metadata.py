@@ -37,6 +37,11 @@ from mig.homefs.nodes import NodeTable
 NodeTable._max_open = property(lambda self: 32, lambda self, value: None)
 """
 """A change with which the server closes descriptors early, as it does when a guest knows more files than RLIMIT_NOFILE allows."""
+_NO_INOTIFY = """
+from mig.kernel import inotify
+def exhausted(*arguments): raise OSError(28, "a limit in /proc/sys/fs/inotify is reached")
+inotify.Watcher.{method} = exhausted
+"""
 _SLOW_ENTRIES = """
 import queue, threading, time
 from mig.homefs.coherence.invalidate import Invalidator
@@ -138,3 +143,17 @@ def test_a_directory_whose_descriptor_the_server_has_closed_is_invalidated(tmp_p
             it.parent.rename(guest.here / "moved")
             os.truncate(guest.here / "moved/it.h", 7)
         assert guest.ask("size()") == (7 if change in ("truncate", "replace") else None)
+
+
+@pytest.mark.parametrize("cause", ["unreadable", "add", "__init__"])
+def test_nothing_is_stale_in_a_directory_that_inotify_refuses(tmp_path: Path, cause: str) -> None:
+    with RelayedGuest.served(tmp_path, "" if cause == "unreadable" else _NO_INOTIFY.format(method=cause)) as guest:
+        _make(guest, "d/it.h", "d/other")
+        (guest.here / "d").chmod(0o311)
+        assert guest.ask("os.stat('d/it.h').st_size") == 6
+        os.truncate(guest.here / "d/it.h", 1)
+        assert guest.ask("os.stat('d/it.h').st_size") == 1
+        (guest.here / "d/other").rename(guest.here / "d/it.h")
+        assert guest.ask("read('d/it.h')") == "d/other"
+        os.utime(guest.here / "d", (1, 1))
+        assert guest.ask("os.stat('d').st_mtime") == 1
