@@ -12,10 +12,10 @@ import dataclasses
 import logging
 import os
 import random
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Any, Protocol, TypeVar
 
-from mig import logs, timeouts
+from mig import logs, losses, timeouts
 from mig.cell.criu_crash import CriuCrash
 from mig.cell.guest import Guest
 from mig.cell.prepared_cell import PreparedCell
@@ -31,7 +31,7 @@ from mig.criu.credentials import Withheld
 from mig.criu.process_attrs import Settings
 from mig.criu.semaphores import NOT_SAVED
 from mig.deputy import release_locks, restart_syscalls
-from mig.errors import CannotMove, MoveFailed
+from mig.errors import CannotMove, MigError, MoveFailed
 from mig.homefs.client import prefetch
 from mig.inspect import sockets
 from mig.inspect.facts import gather
@@ -45,6 +45,7 @@ from mig.migration import home_locks, robust_locks
 from mig.migration.journal import BEGIN
 from mig.migration.machine import Outcome, Step
 from mig.migration.peer import Destination
+from mig.migration.runner import describe
 from mig.migration.source import Changed, SourceBase
 from mig.model import GuestState, HeldLock, NodeInfo, ProcessFacts
 from mig.network import internal, reuseport, transient_states
@@ -157,6 +158,7 @@ class HostSource(SourceBase):
         saved.
         """
         self._knows = False
+        self._overdue: asyncio.Future[home.Replaced] | None = None  # the answer to AskReplaced, if the move went on without it
 
     def orphans(self) -> list[int]:
         """Return the guest's processes that the cell's init has adopted."""
@@ -230,11 +232,20 @@ class HostSource(SourceBase):
 
     async def _replaced(self) -> set[str]:
         """Return the paths that the restored copy resolved to other files than the guest had open. Empty if home does not reply in time."""
-        try:
-            return set((await asyncio.wait_for(self.keeper.ask_agent(home.AskReplaced(), home.Replaced), timeouts.NAMES())).names)
-        except TimeoutError:
-            log.warning("home does not reply: if an open file was just replaced there, the guest now has the new file")
+        self._overdue = answer = asyncio.ensure_future(self.keeper.ask_agent(home.AskReplaced(), home.Replaced))
+        if not (await asyncio.wait([answer], timeout=timeouts.NAMES()))[0]:
             return set()
+        self._overdue = None
+        return set(answer.result().names)
+
+    async def _check_overdue(self, answer: Awaitable[home.Replaced]) -> None:
+        """After the commit, report what :meth:`_replaced` could not wait for."""
+        try:
+            if names := set((await answer).names) - self.misnamed:
+                losses.report(f"{min(names)} was replaced at home in the middle of a move, and it may have the new file open")
+        except (MigError, OSError, EOFError) as e:
+            why = f"home did not confirm that none of its open files was replaced during a move ({describe(e)})"
+            await self.keeper.tell_agent(home.Notice(kind="error", text=why, prints=True))
 
     async def undo(self, step: Step) -> None:
         """Undo one step."""
@@ -424,3 +435,7 @@ class HostSource(SourceBase):
             for s in self.inet.values():
                 s.silence()  # peers must not see the frozen original close its sockets
         await super().settled(outcome)
+        if self._overdue is not None and outcome is Outcome.ARRIVED:
+            await self._check_overdue(self._overdue)
+        elif self._overdue is not None:
+            self._overdue.cancel()

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from mig import faults, logs, paths, process_names, spawn, timeouts, wire
+from mig import faults, logs, losses, paths, process_names, spawn, timeouts, wire
 from mig.agent.cgroups import FROZEN
 from mig.cell import agent_link, checkpoint, lease, survivors
 from mig.cell.children.direct_signals import DirectSignals
@@ -246,7 +246,7 @@ class Keeper(DestinationKeeper):
     async def _send_warnings(self) -> None:
         """Tell home of the system calls that may have had another effect than without a move."""
         notices = []
-        self.doubts += short_writes.take_losses()
+        self.doubts += losses.take()
         while self.doubts:
             notices.append(home.Notice(kind="error", text=self.doubts.pop(0), unreliable=True))
         while self.positions is not None and self.positions.warnings:
@@ -513,6 +513,7 @@ class Keeper(DestinationKeeper):
         await self._send_warnings()
         await self.relatives.flush()
         await source.settled(result.outcome)
+        await self._send_warnings()
         if result.outcome is not Outcome.ARRIVED:
             await source.close()
             self.row.state = "running"

@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Callable
 
+from mig import losses
 from mig.cell.agent_link import AgentLink
 from mig.checkpoints.lease import may_run
 from mig.deputy import short_writes
@@ -96,7 +97,7 @@ class Lease:
             self._thaw_by = self._thaw_by or time.monotonic() + short_writes.COPY_S
             if time.monotonic() < self._thaw_by:
                 return
-            short_writes.report(["a copy was still waiting for its file when the job was resumed, and may have returned a short count"])
+            losses.report("a copy was still waiting for its file when the job was resumed, and may have returned a short count")
         log.info("the lease is renewed: resuming the guest")
         short_writes.thaw(self._group)
         self.is_frozen, self._thaw_by = False, None

@@ -14,6 +14,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
+from mig import losses
 from mig.criu import hide_memory, images, io_uring, layout
 from mig.kernel import libc, procfs
 from mig.kernel.ptrace import InjectedError, Tracee
@@ -182,7 +183,7 @@ class Settings:
                 if s.rings and t.tid in leaders:
                     io_uring.make(t, io_uring.unpacked(s.rings))  # before a thread runs that may use them
             except OSError as e:
-                log.error("process %d has lost its io_uring: %s", t.tid, e)
+                losses.report(f"process {s.tid} lost its io_uring in a move ({e.strerror or e})")
         for s, t in caught:
             try:
                 _inject(t, s)

@@ -5,7 +5,7 @@ returns the partial count, as after Ctrl-Z and ``fg``. A program that ignores th
 before it sees the result: by enlarging the buffer if possible, and otherwise as fast as the reader allows. A receive with MSG_WAITALL
 is completed likewise, and a short read of /dev/zero or of random bytes is repeated. :mod:`.short_copies` has the other calls.
 
-A process that calls these functions serves one guest, and tells its user what :func:`take_losses` returns.
+Transfers that stay short are reported to :mod:`mig.losses`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import time
 from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from mig import losses
 from mig.deputy import short_copies
 from mig.deputy.restart_syscalls import Call, calls
 from mig.deputy.short_copies import MOST, Rest
@@ -40,7 +41,6 @@ _FLAGS = {NR_SENDTO: 3, NR_RECVFROM: 3, NR_SENDMSG: 2, NR_RECVMSG: 2}
 _GENERATORS = ("/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 COPY_S = 120.0
 """Seconds for the rest of a copy to a regular file, which is at most 2 GiB and waits for no reader."""
-_losses: list[str] = []
 _completing: set[asyncio.Task[None]] = set()
 
 
@@ -299,7 +299,7 @@ async def freeze(group: Cgroup, timeout: float | None = None) -> list[Call]:
             while held.advance():
                 await asyncio.sleep(POLL)
         has_seized |= bool(held)
-        report(short := held.release())
+        losses.report(*(short := held.release()))
     finally:
         _complete_in_background(held)
     if has_seized:
@@ -352,7 +352,7 @@ def _complete_in_background(held: _Held) -> None:
             while held.advance():
                 await asyncio.sleep(POLL)
         finally:
-            report(held.release())
+            losses.report(*held.release())
         while not all([reaped(tid) for tid in held.killed]):
             await asyncio.sleep(POLL)
 
@@ -383,14 +383,3 @@ def detach_all(threads: Iterable[Tracee], timeout: float | None = None) -> list[
     while held.advance():
         time.sleep(POLL)
     return held.release()
-
-
-def report(losses: Iterable[str]) -> None:
-    """Keep messages about transfers that have stayed short for :func:`take_losses`."""
-    _losses.extend(losses)
-
-
-def take_losses() -> list[str]:
-    """Return and forget the messages about the transfers that have stayed short."""
-    taken, _losses[:] = list(_losses), []
-    return taken

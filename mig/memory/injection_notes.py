@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from mig import paths, process_names
+from mig import losses, paths, process_names
 from mig.deputy import short_writes
 from mig.errors import MoveFailed
 from mig.kernel import procfs
@@ -99,7 +99,7 @@ class Reader:
     def killed(self) -> str:
         """Return the note about a process that was killed with the injector, or ""."""
         self._notes += (new := _take(self._pids))
-        short_writes.report(note for note in new if not note.endswith(_KILLED))
+        losses.report(*(note for note in new if not note.endswith(_KILLED)))
         return next((note for note in self._notes if note.endswith(_KILLED)), "")
 
     @contextlib.contextmanager

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from mig import losses
 from mig.errors import MigError
 from mig.kernel import libc, procfs
 from mig.model import Mapped
@@ -15,8 +15,6 @@ from mig.network import datagrams, options, resets
 from mig.network.datagrams import Datagram
 from mig.network.options import Option
 from mig.network.sockets import ESTABLISHED, REPAIR, Inet, Memory
-
-log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -59,7 +57,7 @@ def give_back(rests: Iterable[tuple[Inet, Rest]]) -> None:
         try:
             datagrams.put(s.sock, r.unread, s.pid)
         except OSError as e:  # the rollback has to continue
-            log.error("process %d has lost unread datagrams of descriptor %d: %s", r.pid, r.fd, e)
+            losses.report(f"process {r.pid} lost the unread datagrams of descriptor {r.fd} in a move that failed ({e.strerror or e})")
 
 
 def apply(came: Iterable[Rest], pids: Mapping[int, int]) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.deputy import short_copies, short_writes
 from mig.kernel import procfs
 from mig.kernel import ptrace as pt
@@ -290,7 +290,7 @@ class Tracer:
         t.copy = None
         copy.stop()
         if copy.left and not is_signalled:
-            short_writes.report([f"{copy}, because of a signal that it ignores; a program that ignores this count has lost data"])
+            losses.report(f"{copy}, because of a signal that it ignores; a program that ignores this count has lost data")
         self._resume(t)
 
     def _resume(self, t: _Thread, sig: int = 0) -> None:

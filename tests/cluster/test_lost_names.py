@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
+from tests.faults.conftest import Faults
+from tests.support.faults.helpers import helpers
 from tests.support.lab.helpers import USERS, servant
 from tests.support.waiting import first, some
 
@@ -90,6 +94,32 @@ def test_a_log_that_home_rotates_in_the_middle_of_a_move(lab: Any) -> None:
         s.move("n3")
         s.do("f.write('kept'); f.flush()")
         assert s.ask("open(rotated).read(), open(log).read()") == ("kept", "")
+
+
+@pytest.mark.thorough
+def test_a_rotation_that_home_reports_only_after_the_commit_is_an_error(lab: Any) -> None:
+    with servant(lab, 1000) as s, ThreadPoolExecutor() as pool:
+        s.do(LOG)
+        log = s.ask("log")
+        s.move("n2")
+        (server,) = (h.pid for h in helpers(lab) if (h.kind, h.guest) == ("mig.agent.fileserver", s.pid))
+        faults = Faults(lab)
+        for node, point in ("n3", "before_restore"), ("n3", "at_barrier"), ("n2", "after_commit"):
+            faults.set(node, point, "hang")
+        move = pool.submit(lab.run, "n1", ["migrate", str(s.pid), "n3"])
+        faults.wait("n3", "before_restore")
+        lab.run("n1", f"mv {log} {log}.1 && touch {log}", 1000, check=True)
+        faults.clear("n3", "before_restore")
+        faults.wait("n3", "at_barrier")
+        os.kill(server, signal.SIGSTOP)
+        try:
+            faults.clear("n3", "at_barrier")
+            faults.wait("n2", "after_commit")
+        finally:
+            os.kill(server, signal.SIGCONT)
+        faults.clear("n2", "after_commit")
+        assert move.result().returncode == 0
+        assert s.end() == 74 and f"{log} was replaced at home in the middle of a move" in s.last_words()
 
 
 MEANWHILE = {

@@ -8,7 +8,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 
-from mig import timeouts
+from mig import losses, timeouts
 from mig.cell.resources.placeholders import Placeholders
 from mig.cell.resources.ports import CellPorts, Tell
 from mig.messages.migration import HomesNetwork
@@ -141,7 +141,7 @@ class CellNetwork:
         try:
             oversized.deliver(self._device, packet)
         except OSError as e:
-            log.warning("a datagram for the guest is lost: %s", e)
+            losses.report(f"a large datagram could not be delivered to it ({e.strerror or e})")
 
     def deafen(self, on: bool) -> None:
         """Start or stop blocking the traffic of the guest's sockets. See :meth:`mig.network.cell_rules.CellRules.deafen`."""

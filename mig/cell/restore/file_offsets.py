@@ -19,6 +19,7 @@ import threading
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from mig import losses
 from mig.cell.resources import local_calls
 from mig.criu import file_offsets as criu_offsets
 from mig.criu.file_offsets import Mark, Shared
@@ -197,7 +198,7 @@ class SharedOffsets:
                 try:
                     self._settle(i)
                 except OSError as e:
-                    log.error("the guest's final offset in a shared file was not reported to home: %s", e)
+                    losses.report(f"programs at home did not get its last offset in a file that they share with it ({e.strerror or e})")
             return {i: os.lseek(fd, 0, os.SEEK_CUR) for i, fd in self._fds.items() if i not in self._real}
 
     def _take_out(self) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from mig import paths
+from mig import losses, paths
 from mig.cell.lease import Lease
 from mig.criu.hide_memory import read_areas
 from mig.deputy import short_writes
@@ -58,7 +58,7 @@ def data(n: int) -> bytes:
 
 @pytest.fixture(autouse=True)
 def no_earlier_losses() -> None:
-    short_writes.take_losses()
+    losses.take()
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def test_a_write_that_nobody_reads_tells_what_it_has_written(start: Start, pipe:
     assert t.group.is_frozen() and procfs.status(t.pid).tracer == 0
     t.group.thaw()
     assert t.line() == str(MAX_PIPE_SIZE)
-    assert len(short_writes.take_losses()) == 1
+    assert len(losses.take()) == 1
     assert read(pipe[0]) == data(MAX_PIPE_SIZE)
 
 
@@ -254,7 +254,7 @@ def test_a_write_is_completed_although_the_move_is_cancelled(start: Start, pipe:
         return await asyncio.to_thread(read, pipe[0])
 
     assert len(asyncio.run(cancel())) == 3_000_000
-    assert t.line() == "3000000" and not short_writes.take_losses()
+    assert t.line() == "3000000" and not losses.take()
 
 
 @pytest.mark.parametrize(("size", "checked"), [(500_000, True), (3_000_000, False)])
@@ -473,7 +473,7 @@ def test_a_sendfile_that_still_waits_for_its_file_is_completed_when_a_lease_is_r
 
     with open(os.memfd_create("sink"), "rb") as sink:
         assert asyncio.run(pause(sink.fileno())).line() == f"{4 << 20} True"
-    assert short_writes.take_losses() == []
+    assert losses.take() == []
 
 
 @pytest.mark.thorough
@@ -492,10 +492,10 @@ def test_a_write_that_the_injector_cuts_short_after_the_move_was_cancelled_is_re
                 until(lambda: procfs.state(t.pid) in ("t", "Z"), "the injector has stopped it")
                 raise asyncio.CancelledError
             await short_writes.wait_for_background()
-            losses, begun = short_writes.take_losses(), tracked.result()[t.pid]
+            reported, begun = losses.take(), tracked.result()[t.pid]
         if not isinstance(begun, str):
             os.close(begun[0])
-        return losses
+        return reported
 
-    losses = asyncio.run(cancelled())
-    assert len(losses) == 1 and f"returned {t.line()} of 3000000 bytes" in losses[0]
+    (loss,) = asyncio.run(cancelled())
+    assert f"returned {t.line()} of 3000000 bytes" in loss

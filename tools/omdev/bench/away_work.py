@@ -1,7 +1,7 @@
 """The workloads of :mod:`omdev.bench.away`, and the program that times them inside node n1 as an ordinary user.
 
-``python -m omdev.bench.away_work kinds|delayed|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The addresses
-are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
+``python -m omdev.bench.away_work kinds|delayed|farm|crowd full|quick ADDRESS...`` prints, as JSON, seconds by workload and place. The
+addresses are those of the other nodes, which run sshd and have :data:`DATA` mounted by sshfs.
 """
 
 from __future__ import annotations
