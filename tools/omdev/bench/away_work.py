@@ -142,10 +142,12 @@ def measure_crowd(size: Size) -> Times:
     for n in range(CROWD):
         subprocess.run(["cp", "-al", "inputs", f"job{n}"], check=True)
     each = f'set -o pipefail; seq 0 {CROWD - 1} | xargs -P{CROWD} -I%% env -C job%% "$@"'
-    return {
-        title: {way: [_time(["bash", "-c", each, way, *(["mosrun"] if way == POOLED else []), "bash", "-ec", script])] for way in CROWDS}
-        for title, script in kinds(size).items()
-    }
+    found: Times = {}
+    for title, script in kinds(size).items():
+        found[title] = {way: [] for way in CROWDS}
+        for way in CROWDS * size.rounds:
+            found[title][way].append(_time(["bash", "-c", each, way, *(["mosrun"] if way == POOLED else []), "bash", "-ec", script]))
+    return found
 
 
 def _check_started_away() -> None:
