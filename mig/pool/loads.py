@@ -59,7 +59,8 @@ class Loads:
                     if old is s:  # handed on without being packed, as in the simulator
                         continue
                     if old is not None:
-                        if not 0 < (s[1] - old[1]) & 0xFFFF < 0x8000 and when - made[i] < _WRAPS:
+                        # an older version may begin with an empty sample that has the number 0
+                        if not 0 < (s[1] - old[1]) & 0xFFFF < 0x8000 and when - made[i] < _WRAPS and (old[1] or not s[1]):
                             continue
                     elif records[i] is None:
                         if i != self.me:

@@ -43,6 +43,7 @@ class Pool:
         self.members = Members(me, timing)
         self.table = self.members.table
         self.loads = Loads(self.table, me.id, me.incarnation // 100 - int(now * 10))
+        self.loads.publish(load_of(me), int(now * 10))  # a datagram may be answered before the first tick
         self.probes = Probes(self.table, timing, rng)
         self.news = Urgent(timing.gather_s)
         self.me = me
