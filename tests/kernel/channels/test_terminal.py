@@ -148,9 +148,9 @@ async def test_a_talkative_guest_moves_often_and_loses_nothing() -> None:
 async def test_window_size_travels_and_makes_sigwinch() -> None:
     program = """
 import os, signal
-signal.signal(signal.SIGWINCH, lambda *_: print(*os.get_terminal_size(), flush=True))
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
 print('ready', flush=True)
-while True: signal.pause()
+while signal.sigwait([signal.SIGWINCH]): print(*os.get_terminal_size(), flush=True)
 """
     async with Stage(sys.executable, "-S", "-c", program) as stage:
         await stage.see(b"ready\r\n")
@@ -203,11 +203,10 @@ async def test_sync_waits_for_output_and_modes() -> None:
     program = """
 import os, signal, termios, tty
 old = termios.tcgetattr(0); tty.setraw(0)
-def stop(*_):
-    os.write(1, b'x' * 5000 + b'[suspended]'); termios.tcsetattr(0, termios.TCSADRAIN, old); os.kill(os.getpid(), signal.SIGSTOP)
-signal.signal(signal.SIGTSTP, stop)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTSTP])
 os.write(1, b'ready')
-while True: signal.pause()
+while signal.sigwait([signal.SIGTSTP]):
+    os.write(1, b'x' * 5000 + b'[suspended]'); termios.tcsetattr(0, termios.TCSADRAIN, old); os.kill(os.getpid(), signal.SIGSTOP)
 """
     async with Stage(sys.executable, "-S", "-c", program) as stage:
         await stage.see(b"ready")

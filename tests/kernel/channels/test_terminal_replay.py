@@ -96,9 +96,10 @@ os.write(1, b'back\\n')
 async def test_the_window_has_its_old_size_until_the_guest_is_where_it_was() -> None:
     program = """
 import os, signal
-signal.signal(signal.SIGWINCH, lambda *_: print(*os.get_terminal_size(), flush=True))
-print(*os.get_terminal_size(), flush=True)
-while True: signal.pause()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
+while True:
+    print(*os.get_terminal_size(), flush=True)
+    signal.sigwait([signal.SIGWINCH])
 """
 
     def resize(stage: Stage, lines: int, columns: int) -> None:

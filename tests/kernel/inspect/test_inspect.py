@@ -279,6 +279,7 @@ def test_a_child_that_lives_for_less_time_than_a_look_takes_is_no_stranger(monke
 
         def while_it_lives(*about: Any, **options: Any) -> outside_holders.OutsideHolders:
             monkeypatch.undo()  # the next look finds nobody
+            eventually(lambda: procfs.state(p.pid) == "S", "it does not sleep")  # Python misses a signal just before a call
             p.send_signal(signal.SIGUSR1)
             eventually(lambda: bool(procfs.children(p.pid)), "no child was born")
             found = outside_holders.OutsideHolders(*about, **options)
