@@ -180,7 +180,7 @@ class GuestLocks:
             for m in self._mounts:
                 if old := m.old_locks():
                     m.leaving = True
-                    self._old += old
+                    self._old += _merge(old, self._old)
             if self._old:
                 _close(before + left)
                 return
@@ -274,6 +274,22 @@ class GuestLocks:
                 o.promised.append(lock)
                 return True
         return False
+
+
+def _merge(new: Iterable[OldLocks], known: Sequence[OldLocks]) -> list[OldLocks]:
+    """Add to ``known`` the locks of ``new`` that are on the same descriptions, and return the other entries of ``new``.
+
+    If a guest restarts in the middle of a move, two mounts hold each description.  An entry without an heir would unlock it at the commit.
+    """
+    me, others = os.getpid(), []
+    for o in new:
+        alike = (k for k in known if (k.key, k.flock) == (o.key, o.flock))
+        if (same := next((k for k in alike if libc.kcmp(me, me, libc.KCMP_FILE, k.fd, o.fd) == 0), None)) is None:
+            others.append(o)
+        else:
+            same.held += [lock for lock in o.held if lock not in same.held]
+            os.close(o.fd)
+    return others
 
 
 def _close(old: Iterable[OldLocks]) -> None:

@@ -146,6 +146,23 @@ def test_locks_are_handed_from_one_mount_to_another_and_back(home: Home, host: H
     assert home.run(TRY_POSIX) == "free free free free free free"
 
 
+def test_a_guest_that_restarts_in_the_middle_of_a_move_keeps_its_locks(home: Home, host: Host) -> None:
+    """At the restart both the source and the destination of that move hold them."""
+    home.run('open("file", "wb").write(b"x" * 1000)')
+    holders = []
+    for place, record_locks in (host, HOLD_POSIX), (home.host(), AS_RESTORED), (home.host(), AS_RESTORED):
+        if holders:
+            home.ask("hand over")
+        holders += [place.start(HOLD_FLOCK), place.start(record_locks)]
+        assert [h.line() for h in holders[-2:]] == ["held", "held"]
+    home.ask("arrived")
+    seen = home.run(TRY_FLOCK), home.run(TRY_POSIX)
+    for holder in holders:
+        holder.end()
+    assert seen == ("taken", "free taken free taken taken free")
+    eventually(lambda: home.run(TRY_FLOCK), "free")
+
+
 def test_fcntl_locks_of_the_frozen_original_are_inherited(home: Home, host: Host) -> None:
     home.run('open("file", "wb").write(b"x" * 1000)')
     original = home.start('f = open("file", "r+b"); fcntl.lockf(f, fcntl.LOCK_EX, 10, 100); say("held"); sys.stdin.readline()')
