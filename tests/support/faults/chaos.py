@@ -35,7 +35,7 @@ from tests.support.faults.helpers import FATAL, Helper, helpers, kill_one
 from tests.support.waiting import PATIENCE
 
 WORK = "/run/mig/work"
-ROOT_EXIT, SUCCESSOR = "the root has exited", r"continuing as guest (\d+)"
+ROOT_EXIT, SUCCESSOR, SAVED = "the root has exited", r"continuing as guest (\d+)", r"checkpoint \d+ is complete"
 """Lines of an agent's log."""
 
 
@@ -140,8 +140,8 @@ class Chaos:
             fcntl.flock(f, fcntl.LOCK_UN)
         if self._rounds(job.directory) in (0, ROUNDS):  # it had not taken it yet, perhaps once more, or had ended
             return False
-        end = time.monotonic() + PATIENCE
-        while not job.over and self.jobs[job][0] == "plain" and time.monotonic() < end:  # it may just be lost
+        end, is_saved = time.monotonic() + PATIENCE, re.search(SAVED, self._agent_log(job.first_pid))
+        while not job.over and not is_saved and time.monotonic() < end:  # it may just be lost
             time.sleep(0.1)
         return not job.over
 
@@ -192,7 +192,7 @@ class Chaos:
         assert pids & self._hit, self.tell(f"{what}, and nothing on which it depends was killed")
         for log in lost.values():
             usable = re.split(SUCCESSOR, log)[-1].partition(ROOT_EXIT)  # the root's checkpoints end with it
-            assert usable[1] or not re.search(r"checkpoint \d+ is whole", usable[0]), self.tell(f"{what}, though it had a checkpoint")
+            assert usable[1] or not re.search(SAVED, usable[0]), self.tell(f"{what}, though it had a checkpoint")
 
     def _keep(self, job: Surviving, said: str) -> None:
         """What it leaves, for a failing test."""
