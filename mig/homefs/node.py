@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections import Counter
@@ -69,7 +70,7 @@ class Node:
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
     sent_version: Version | None = None  # of the attributes sent last
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
-    is_modified: bool = False  # the guest has changed it since its attributes were sent
+    host_size: float = math.inf  # an upper bound of its size in the host's kernel: as sent last, or as the guest has extended it since
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none

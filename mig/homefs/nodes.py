@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import stat
 import threading
@@ -301,7 +302,7 @@ class NodeTable:
         is_watched = is_watched and self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
-        node.sent_version, node.is_modified = version(st), False
+        node.sent_version, node.host_size = version(st), st.st_size
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep
 
@@ -350,11 +351,14 @@ class NodeTable:
         if (node := self.by_id.get(node_id)) is not None:
             node.read = True
 
-    def changed(self, node_id: int) -> None:
-        """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes."""
+    def changed(self, node_id: int, end: float = math.inf) -> None:
+        """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes.
+
+        ``end`` is the size to which the change extends a shorter file, if that is known.
+        """
         node = self.by_id.get(node_id)
         if node is not None:
-            node.attrs_until, node.changed, node.opened, node.is_modified = 0.0, time.monotonic(), None, True
+            node.attrs_until, node.changed, node.opened, node.host_size = 0.0, time.monotonic(), None, max(node.host_size, end)
 
     def stale(self, directory: tuple[int, int], name: bytes, *, renamed: bool) -> list[bytes]:
         """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or

@@ -35,6 +35,7 @@ _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIREC
 
 
 RENAME_EXCHANGE = 1 << 1
+_FALLOC_KEEP_SIZE = 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 InOrder = Callable[[Callable[[], None]], None]
 """A function that runs a callback once the host has processed the invalidations for all earlier changes at home."""
@@ -399,7 +400,7 @@ class Operations:
             n = os.write(r.through, data)
         else:
             n = self.handles.write(fh, data, offset)
-        self.nodes.changed(r.node)
+        self.nodes.changed(r.node, offset + n)
         return p.WRITE_OUT.pack(n, 0)
 
     def lseek(self, r: Request) -> bytes:
@@ -409,7 +410,7 @@ class Operations:
     def fallocate(self, r: Request) -> bytes:
         fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(r.body)
         syscalls.fallocate(self.handles.file(fh).fd, mode, offset, length)
-        self.nodes.changed(r.node)
+        self.nodes.changed(r.node, 0 if mode & _FALLOC_KEEP_SIZE else offset + length)
         return b""
 
     def fsync(self, r: Request) -> bytes:

@@ -32,11 +32,11 @@ class GrowthLayer:
 
     def _getattr(self, inner: Do, r: Request) -> bytes | int | Deferred:
         node = self._o.nodes.by_id.get(r.node)
-        if node is None or not node.handles or node.sent_version is None or node.is_modified:
+        if node is None or not node.handles:
             return inner(r)
-        known, reply = node.sent_version[2], inner(r)
-        size = node.sent_version[2]
-        if size > known and not node.is_modified and self._sharing.was_shared(node.key):
+        known, changed, reply = node.host_size, node.changed, inner(r)
+        size = node.sent_version[2] if node.sent_version else 0
+        if size > known and node.changed == changed and self._sharing.was_shared(node.key):
             self._extend(node, size)
         return reply
 

@@ -144,7 +144,8 @@ def test_home_opens_for_writing_with_o_nonblock_what_the_guest_reads(home: Home,
 
 
 @pytest.mark.thorough
-def test_a_file_can_be_mapped_up_to_the_size_that_fstat_reports(home: Home, host: Host) -> None:
+@pytest.mark.parametrize("own_change", ["pass", "os.pwrite(fd, b'a', 0)", "os.posix_fallocate(fd, 0, 3)"])
+def test_a_file_can_be_mapped_up_to_the_size_that_fstat_reports(home: Home, host: Host, own_change: str) -> None:
     """Home's opens cause invalidations, which overlap the guest's GETATTR.  SQLite's WAL index is extended and mapped like this."""
     extender = home.start("""
         while name := sys.stdin.readline().strip():
@@ -160,10 +161,35 @@ def test_a_file_can_be_mapped_up_to_the_size_that_fstat_reports(home: Home, host
             if not (pid := os.fork()):
                 fd = os.open(str(i), os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 3)
                 os.write(out, b"%d\\n" % i)
-                while os.fstat(fd).st_size < 32768: pass
+                while os.fstat(fd).st_size < 32768: {own_change}
                 os._exit(ctypes.string_at(c.mmap(None, 32768, 1, mmap.MAP_SHARED, fd, 0) + 32766, 2) != b"\\0x")
             statuses.add(os.waitpid(pid, 0)[1])
         say(statuses)
     """)
     extender.end()
     assert statuses == "{0}"
+
+
+@pytest.mark.thorough
+def test_a_writer_reads_all_that_another_has_appended_under_their_lock(home: Home, host: Host) -> None:
+    """A third process's opens cause invalidations, which overlap the GETATTR before the read."""
+    home.run('open("file", "w").close()')
+    opener = home.start("""
+        import select
+        while not select.select([0], [], [], 0.0005)[0]: os.close(os.open("file", os.O_RDWR))
+    """)
+    append = """
+        fd = os.open("file", os.O_RDWR); say("open"); sys.stdin.readline()
+        for i in range(200):
+            fcntl.lockf(fd, fcntl.LOCK_EX)
+            os.pwrite(fd, b"x", len(os.pread(fd, 4096, 0)))
+            fcntl.lockf(fd, fcntl.LOCK_UN)
+            time.sleep(0.001)
+    """
+    writers = [place.start(append) for place in (host, home)]
+    assert [w.line() for w in writers] == ["open", "open"]
+    for w in writers:
+        w.go_on()
+    for s in (*writers, opener):
+        s.end()
+    assert home.run('print(os.path.getsize("file"))') == "400"
