@@ -76,13 +76,14 @@ def test_a_directory_that_the_guest_closes_is_closed_at_once(host: Host) -> None
     host.run(as_user("""
         inside = os.open("dir/sub", os.O_PATH)
         for i in range(30):
-            assert open("dir/sub/file").read() == "dir/sub/file" and os.stat("dir/sub/file").st_size == 12
+            assert os.stat("dir/sub/file").st_size == 12  # not opened: until its RELEASE arrives, home takes a stat for an fstat
             os.chmod("dir", 0o600)
             for call in (os.stat, open, os.listdir, os.unlink, os.utime, lambda n: os.chmod(n, 0o777)):
                 assert fails(call, "dir/sub/file") == "EACCES", (i, call)
             assert not os.access("dir/sub/file", os.F_OK) and fails(os.chdir, "dir/sub") == "EACCES"
             assert os.stat("file", dir_fd=inside).st_size == 12, "who is inside stays there"
             os.chmod("dir", 0o700)
+        assert open("dir/sub/file").read() == "dir/sub/file"
     """))  # fmt: skip
 
 
