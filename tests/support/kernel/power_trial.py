@@ -79,6 +79,14 @@ def until_power_fails(chance: random.Random, files: str, log: str, fail: Iterato
     return pictures
 
 
+def lose_power(disks: list[WeakDisk], places: list[str], chance: random.Random) -> None:
+    """A flush that one disk confirmed after its failure could be recorded on the other."""
+    for disk, where in zip(disks, places, strict=True):
+        disk.lose_power(chance.randrange(1 << 30), f"{os.path.basename(where)}-left")
+    for disk in disks:
+        disk.release_flushes()
+
+
 def fail_again(chance: random.Random, places: list[str], log: str) -> None:
     """While files are put back."""
     disks = [WeakDisk(f"{where}-left", where, f"{where}-disk") for where in places]
@@ -92,8 +100,7 @@ def fail_again(chance: random.Random, places: list[str], log: str) -> None:
         finally:
             os._exit(0)
     time.sleep(chance.random() ** 2 * 0.1)
-    for disk, where in zip(disks, places, strict=True):
-        disk.lose_power(chance.randrange(1 << 30), f"{os.path.basename(where)}-left")
+    lose_power(disks, places, chance)
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     for disk in disks:
@@ -110,8 +117,7 @@ def trial(seed: int, room: str) -> str:
     os.mkdir(log)
 
     def fail() -> Iterator[None]:
-        for disk, where in zip(disks, places, strict=True):
-            disk.lose_power(chance.randrange(1 << 30), f"{os.path.basename(where)}-left")
+        lose_power(disks, places, chance)
         yield
 
     pictures = until_power_fails(chance, top, log, fail())

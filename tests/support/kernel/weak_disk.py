@@ -34,15 +34,20 @@ class _Server:
     def serve(self, control: socket.socket) -> None:
         buffer = bytearray(_MOST + 4096)
         control.setblocking(False)
+        held: list[int] | None = None  # the flushes since the power failure
         while True:
             try:
                 size = os.readv(self._fd, [buffer])
             except OSError:
                 return  # it is unmounted
             try:
-                seed, file = control.recv(1000).decode().split(" ", 1)
-                with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600, dir_fd=self._room), "wb") as f:
-                    f.write(self._left(random.Random(int(seed))))
+                seed, _, file = control.recv(1000).decode().partition(" ")
+                for flush in held or ():
+                    os.write(self._fd, _OUT.pack(_OUT.size, 0, flush))
+                held = [] if file else None
+                if file:
+                    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600, dir_fd=self._room), "wb") as f:
+                        f.write(self._left(random.Random(int(seed))))
                 control.setblocking(True)
                 control.send(b"!")
                 control.setblocking(False)
@@ -50,6 +55,9 @@ class _Server:
                 pass
             _, op, unique, node, *_ = _IN.unpack_from(buffer)
             if op == _FORGET:
+                continue
+            if op == _FSYNC and held is not None:
+                held.append(unique)
                 continue
             answer = self._answer(op, node, memoryview(buffer)[_IN.size : size])
             error, data = (answer, b"") if isinstance(answer, int) else (0, answer)
@@ -121,9 +129,16 @@ class WeakDisk:
 
     def lose_power(self, seed: int, left: str) -> None:
         """The file ``left``, beside ``own``, becomes an image of what is there when power is back; what is written from now on is for
-        nothing."""
-        self._control.send(f"{seed} {left}".encode())
-        os.stat(f"{self._own}/wake")
+        nothing, and no flush returns before :meth:`release_flushes`."""
+        self._order(f"{seed} {left}", "wake")
+
+    def release_flushes(self) -> None:
+        self._order("release", "wake-again")
+
+    def _order(self, text: str, name: str) -> None:
+        """``name``: one that was not looked up yet, so that the server gets a request."""
+        self._control.send(text.encode())
+        os.stat(f"{self._own}/{name}")
         assert self._control.recv(1)
 
     def close(self) -> None:

@@ -31,6 +31,7 @@ def test_it_survives_a_power_failure(tmp_path: Path) -> None:
             log.add("read", Entry.of(b"/input", os.stat(image)).to_map())
             until(lambda: all(t.name != "read log" for t in threading.enumerate()), "the writer is idle")
             disk.lose_power(1, "left")
+            disk.release_flushes()
         mount(str(tmp_path / "left"), place)
         stack.callback(subprocess.run, ["umount", place], check=True)
         assert [e.path for e in accesses.since(Path(place, "accesses"), 1).read] == [b"/input"]
