@@ -82,14 +82,14 @@ def test_a_copy_is_what_was_there_at_the_mark(home: Home, host: Host, kept: str)
         before = picture(f"{home.here}/tree")
         assert home.ask("mark", number=mark, directory=f"{kept}/undo") == {"op": "marked"}
         job.go_on()
-        sent.append(copied(Replica(f"{kept}/guard"), kept, mark, "/"))
+        sent.append(copied(Replica(f"{kept}/guard"), kept, mark, home.here))  # from /, others' files in /tmp could count
         job.go_on()
     assert job.line() == "stands"
     job.stdin.write("e")
     job.end()
     tree = Path(kept, "guard/tree")
     Replica(f"{kept}/guard").lay_out(tree)
-    assert differences(before, Path(f"{tree}{home.here}/tree")) == []
+    assert differences(before, tree / "tree") == []
     assert sent[0].bytes > sent[2].bytes > 0, "what has not changed does not travel again"
 
 
