@@ -208,7 +208,7 @@ def test_an_empty_chroot_in_its_own_namespaces(start: Start, tmp_path: Path, use
     source.write_text(ASSEMBLY)
     subprocess.run(["gcc", "-nostdlib", "-static", "-o", jail / "t", source], check=True)
     for directory in (tmp_path, *tmp_path.parents[:-2]):
-        os.chmod(directory, 0o755)
+        directory.chmod(directory.stat().st_mode | 0o055)
     who = ["--userspec=65534:65534"] if user == "nobody" else []
     t = start(command=["unshare", "-m", "-n", "-i", "-u", "chroot", *who, str(jail), "/t"])
     t.group.freeze()

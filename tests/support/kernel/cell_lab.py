@@ -104,7 +104,7 @@ class Home:
         self.group.create()
         self.program = Path(shutil.copy(HERE / "cell_guest.py", work))
         for d in (work, *work.parents[:2]):
-            d.chmod(0o755)  # pytest's directories are root's alone
+            d.chmod(d.stat().st_mode | 0o055)  # pytest's directories are root's alone
         self.pid = 0
         self.orders = self.answers = -1
         self.top: subprocess.Popen[bytes] | None = None

@@ -82,7 +82,7 @@ def guests(work: Path) -> Iterator[Start]:
     program = work / "criu_guest"
     subprocess.run(["gcc", "-O1", "-Wall", "-o", program, Path(__file__).with_name("criu_guest.c")], check=True)
     for d in (work, *work.parents[:2]):
-        d.chmod(0o755)  # pytest's directories are root's alone, some guests run as another user
+        d.chmod(d.stat().st_mode | 0o055)  # pytest's directories are root's alone, some guests run as another user
     begun: list[Guest] = []
 
     def start(mode: str, **popen: Any) -> Guest:
