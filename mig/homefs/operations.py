@@ -35,7 +35,7 @@ _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIREC
 
 
 RENAME_EXCHANGE = 1 << 1
-_FALLOC_KEEP_SIZE = 1
+FALLOC_KEEP_SIZE = 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 InOrder = Callable[[Callable[[], None]], None]
 """A function that runs a callback once the host has processed the invalidations for all earlier changes at home."""
@@ -410,7 +410,7 @@ class Operations:
     def fallocate(self, r: Request) -> bytes:
         fh, offset, length, mode = p.FALLOCATE_IN.unpack_from(r.body)
         syscalls.fallocate(self.handles.file(fh).fd, mode, offset, length)
-        self.nodes.changed(r.node, 0 if mode & _FALLOC_KEEP_SIZE else offset + length)
+        self.nodes.changed(r.node, 0 if mode & FALLOC_KEEP_SIZE else offset + length)
         return b""
 
     def fsync(self, r: Request) -> bytes:

@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 from mig.homefs import directories
 from mig.homefs import protocol as p
 from mig.homefs.handles import OpenFile
-from mig.homefs.operations import RENAME_EXCHANGE, Deferred, Operations, Request
+from mig.homefs.operations import FALLOC_KEEP_SIZE, RENAME_EXCHANGE, Deferred, Operations, Request
 from mig.homefs.undo import files
 from mig.homefs.undo import records as r
 from mig.homefs.undo.records import Key
@@ -29,7 +29,7 @@ from mig.kernel import syscalls
 _EVER = 1 << 62
 """An offset beyond the end of any file."""
 _RENAME_NOREPLACE, _RENAME_WHITEOUT = 1 << 0, 1 << 2
-_KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 0x1, 0x2, 0x10
+_PUNCH_HOLE, _ZERO_RANGE = 0x2, 0x10
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 T = TypeVar("T")
@@ -112,7 +112,7 @@ class UndoLayer:
             return self._o.fallocate(q)
         end = offset + length if mode & (_PUNCH_HOLE | _ZERO_RANGE) else offset
         with file.contents.lock:
-            size = file.contents.size if mode & _KEEP_SIZE else max(file.contents.size, offset + length)
+            size = file.contents.size if mode & FALLOC_KEEP_SIZE else max(file.contents.size, offset + length)
             return self._clear(file, f.fd, offset, end, size, lambda: self._o.fallocate(q))
 
     def open(self, q: Request) -> bytes | Deferred:
