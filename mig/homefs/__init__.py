@@ -20,7 +20,7 @@ Threads of the file server:
 
 * The main thread answers the home agent (:mod:`mig.agent.fileserver`); another one accepts connections.
 * Each connection has a thread ("homefs").  A request thread switches its own file system ids and umask.  It defers a reply
-  (:class:`.operations.Deferred`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
+  (:class:`.request.Deferred`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
 * "sharing" receives lease breaks, fanotify and inotify events.  "looker" and "held" scan /proc with root's privileges.
 * Short-lived threads wait for a file lock ("lock-wait") or for the keeper's answer about a file offset ("position"), or copy a large
   range ("copy").

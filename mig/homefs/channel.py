@@ -15,7 +15,8 @@ from mig.homefs import protocol as p
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
 from mig.homefs.nodes import StaleEntryError
-from mig.homefs.operations import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, Operations, Request
+from mig.homefs.operations import Operations
+from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, Request
 from mig.kernel import libc
 
 log = logging.getLogger(__name__)

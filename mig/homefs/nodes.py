@@ -1,4 +1,4 @@
-"""The node table of one mount: FUSE node ids, each with an ``O_PATH`` descriptor at home and the host's lookup count."""
+"""The node table of one mount: it answers lookups, records which entries and attributes the host may cache, and invalidates them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import errno
 import math
 import os
 import stat
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 
@@ -16,17 +15,10 @@ from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
-from mig.homefs.inode_numbers import InodeNumbers
 from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
+from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
-
-ROOT_ID = 1
-PINNED = 1 << 60
-"""A lookup count that no FORGET brings down."""
-NAMELESS = 1 << 40
-"""Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
-_PATH_MAX = 4096
 
 
 class StaleEntryError(OSError):
@@ -36,11 +28,8 @@ class StaleEntryError(OSError):
         super().__init__(errno.ESTALE, "the name leads elsewhere now")
 
 
-class NodeTable:
-    """The nodes of one mount by id, and a record of what the host has cached of them.  Thread-safe.
-
-    Methods raise ``OSError`` (``ESTALE``) for a node that the host has forgotten, or whose file is no longer where it was.
-    """
+class NodeTable(NodeIndex):
+    """The nodes of one mount, and a record of what the host has cached of them.  Thread-safe."""
 
     def __init__(
         self,
@@ -52,20 +41,11 @@ class NodeTable:
         changes: DirectoryWatcher,
     ) -> None:
         """``standing`` returns the cache mode of a file that the guest has open."""
-        st = os.fstat(root_fd)
-        key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers()
-        root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
-        self.by_id: dict[int, Node] = {ROOT_ID: root}
-        self._by_key: dict[tuple[int, int], Node] = {root.key: root}
+        super().__init__(root_fd, max_open)
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._validity = validity
-        self._max_open = max_open
         self._cache_mode = standing
-        self._open = 1
-        self._next = ROOT_ID + 1
-        self._tick = 0
-        self._lock = threading.RLock()
         self._entries = CachedEntries()
         self._stale = StaleEntries()
         self._dentries: dict[Name, int] = {}
@@ -81,25 +61,6 @@ class NodeTable:
     @property
     def _longest_entry_s(self) -> float:
         return self._validity.stable_s if self.has_stable_nodes else self._validity.entry_s
-
-    def get(self, node_id: int) -> Node:
-        """Return the node, reopening its descriptor if necessary."""
-        node = self.by_id.get(node_id)
-        if node is None:
-            raise OSError(errno.ESTALE, "the host asks for a node that it has forgotten")
-        self._tick += 1
-        node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
-        if node.fd < 0:
-            with self._lock:
-                self._reopen(node)
-        return node
-
-    def own(self, node_id: int) -> Node:
-        """Return the node like :meth:`get`, but raise ``OSError`` (``EACCES``) if it is only lent (:meth:`lend`)."""
-        node = self.get(node_id)
-        if node.lent:
-            raise PermissionError(errno.EACCES, "the guest cannot get there by itself")
-        return node
 
     def directory(self, node_id: int) -> Node:
         """Return the directory in which a name is about to be looked up or created, and watch it for changes.  Raises like :meth:`own`
@@ -120,11 +81,6 @@ class NodeTable:
         if not node.handles:  # otherwise the call may be on a descriptor, for which the kernel repeats no lookup
             self.check_not_stale(node)
         return f"/proc/self/fd/{node.fd}"
-
-    def knows(self, key: tuple[int, int]) -> bool:
-        """Return whether the guest has looked up the file ``key`` with its own permissions."""
-        node = self._by_key.get(key)
-        return node is not None and not node.lent
 
     def lookup(self, parent: int, name: bytes, *, automount: bool = False) -> bytes:
         """Return the packed entry of ``name`` and count one lookup.  ``automount`` opens with O_DIRECTORY, which triggers autofs."""
@@ -175,13 +131,7 @@ class NodeTable:
         with self._lock:
             node = self._by_key.get(key)
             if node is None:
-                virtual = self._is_virtual(key, parent, name)
-                number = self.numbers.allocate(key, is_virtual=virtual)
-                node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
-                node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
-                self._next += 1
-                self.by_id[node.id] = self._by_key[key] = node
-                self._opened_one()
+                node = self._add(fd, st, parent, name, virtual=self._is_virtual(key, parent, name), lent=lent)
             else:
                 node.lookups += 1
                 node.lent = node.lent and lent
@@ -306,20 +256,10 @@ class NodeTable:
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep
 
-    def number(self, key: tuple[int, int]) -> int | None:
-        """Return the node id of the file ``key``, if it has one."""
-        node = self._by_key.get(key)
-        return None if node is None else node.id
-
     def cached_id(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key`` if the host may have cached its pages or attributes."""
         node = self._by_key.get(key)
         return node.id if node is not None and (node.read or node.attrs_until) else None
-
-    def shown(self, key: tuple[int, int]) -> int:
-        """Return the inode number that the host shows for the file ``key``."""
-        node = self._by_key.get(key)
-        return key[1] if node is None else node.number
 
     @contextlib.contextmanager
     def renaming(self, *names: Name, moves: Iterable[tuple[Name, Name]] = ()) -> Iterator[None]:
@@ -383,20 +323,6 @@ class NodeTable:
             if st is not None and (st.st_dev, st.st_ino) == node.key:
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
-
-    def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
-        """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
-        top, path = directory, b""
-        try:
-            while top.fd < 0 and len(path) < _PATH_MAX:  # renames at home can leave a cycle of stale parents
-                top, path = self.by_id[top.parent], top.name + b"/" + path
-            if not path:
-                return os.stat(name, dir_fd=top.fd, follow_symlinks=False) if name else os.stat(top.fd)
-            if ((st := os.stat(path, dir_fd=top.fd)).st_dev, st.st_ino) != directory.key:
-                return None
-            return os.stat(path + name, dir_fd=top.fd, follow_symlinks=False)
-        except (OSError, KeyError):
-            return None
 
     def stale_linked(self, key: tuple[int, int]) -> list[bytes]:
         """Return the invalidations for a file whose own watch has fired, and thereby ended."""
@@ -463,14 +389,9 @@ class NodeTable:
                 return
             node.lookups -= count
             if node.lookups <= 0:
-                del self.by_id[node_id]
-                del self._by_key[node.key]
+                self._remove(node)
                 if self._dentries.get((node.parent, node.name)) == node.id:
                     del self._dentries[node.parent, node.name]
-                self.numbers.free(node.number)
-                if node.fd >= 0:
-                    self._open -= 1
-                    os.close(node.fd)
 
     def misnamed(self, *, ever: bool, lost: bool = True) -> dict[Name, str]:
         """Return the entries of open files that no longer lead to those files, each with its path.
@@ -498,14 +419,6 @@ class NodeTable:
                     continue  # its directory is gone or forgotten: the host will ask
                 out[parent, name] = self._path(parent, name)
         return out
-
-    def _path(self, parent: int, name: bytes) -> str:
-        parts, seen = [name], {ROOT_ID}
-        while parent not in seen and (above := self.by_id.get(parent)) is not None:  # renames at home can leave a cycle of stale parents
-            seen.add(parent)
-            parts.append(above.name)
-            parent = above.parent
-        return os.fsdecode(b"/" + b"/".join(reversed(parts)))
 
     def cached_metadata(self, *, heard: bool = True) -> tuple[list[Name], dict[int, float], float]:
         """Return the entries that the host may have cached, the expiry time of each node's cached attributes, and the latest expiry
@@ -535,45 +448,3 @@ class NodeTable:
                     node.attrs_until = 0.0
                     if node.regular:
                         node.bare_until = now + self._validity.attr_s
-
-    def close(self) -> None:
-        """Close every descriptor; the table is of no use afterwards."""
-        with self._lock:
-            for node in self.by_id.values():
-                if node.fd >= 0:
-                    os.close(node.fd)
-            self.by_id.clear()
-            self._by_key.clear()
-
-    def _opened_one(self) -> None:
-        self._open += 1
-        if self._open > self._max_open:
-            self._close_some()
-
-    def _close_some(self) -> None:
-        """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
-        idle = sorted((n for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID), key=lambda n: (n.used, n.id))
-        # the youngest quarter stays: a request that is being answered in another thread uses its node right now
-        for node in idle[: len(idle) * 3 // 4]:
-            fd, node.fd = node.fd, -1
-            os.close(fd)
-            self._open -= 1
-
-    def _reopen(self, node: Node) -> None:
-        if node.fd >= 0:
-            return
-        above = self.by_id.get(node.parent)
-        if above is None:
-            raise OSError(errno.ESTALE, "the file's directory is forgotten")
-        if above.fd < 0:
-            self._reopen(above)
-        try:
-            fd = os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd)
-        except FileNotFoundError as e:
-            raise OSError(errno.ESTALE, "the file is no longer where it was") from e
-        st = os.stat(fd)
-        if (st.st_dev, st.st_ino) != node.key:
-            os.close(fd)
-            raise OSError(errno.ESTALE, "another file has taken the name")
-        node.fd = fd
-        self._opened_one()

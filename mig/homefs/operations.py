@@ -1,8 +1,8 @@
 """The handlers of the FUSE requests of one mount.
 
 A handler takes a :class:`Request` and returns the reply's body; an ``OSError`` becomes the guest's errno.  READ returns the number of
-bytes that it left in the request's buffer.  Requests that open, create or change something run as the guest (see :data:`AS_GUEST`), so
-that home's kernel checks permissions and assigns owners; the others work on files that are already open.
+bytes that it left in the request's buffer.  Requests that open, create or change something run as the guest
+(:data:`mig.homefs.request.AS_GUEST`), so that home's kernel checks permissions and assigns owners; the others work on open files.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import errno
 import os
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 
 from mig.homefs import directories, ioctls
@@ -22,55 +21,26 @@ from mig.homefs.coherence.mappings import SharedMappings
 from mig.homefs.guest import READS, WRITES, Key
 from mig.homefs.handles import HandleTable, OpenDirectory, OpenFile, close
 from mig.homefs.locks.table import LockTable
+from mig.homefs.name_operations import RENAME_EXCHANGE, NameOperations, component
 from mig.homefs.node import Node, Version, settled, version
 from mig.homefs.nodes import NodeTable
+from mig.homefs.request import Deferred, InOrder, Request
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.databases import Databases, Origins
 from mig.homefs.special.service_sockets import SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
 from mig.kernel import openers, syscalls
 
+__all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operations", "Request"]
+
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
 """Flags of open(2) that the host's kernel has dealt with, or that would change how the server itself reads and writes."""
 
-
-RENAME_EXCHANGE = 1 << 1
 FALLOC_KEEP_SIZE = 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
-InOrder = Callable[[Callable[[], None]], None]
-"""A function that runs a callback once the host has processed the invalidations for all earlier changes at home."""
 
 
-@dataclass(frozen=True)
-class Deferred:
-    """A deferred reply.  ``begin`` starts the work and calls its argument when done; ``reply`` is the body, or a function that then
-    builds it.
-    """
-
-    begin: Callable[[Callable[[], None]], None]
-    reply: bytes | Callable[[], bytes]
-
-
-@dataclass(slots=True)
-class Request:
-    """One FUSE request and the reply buffer of the thread that serves it.  The object is reused for the next request."""
-
-    node: int = 0
-    unique: int = 0
-    uid: int = 0  # in whose name the host's kernel asks
-    pid: int = 0
-    cache: int = 0  # HAS_CACHE and WOULD_CACHE
-    body: memoryview = field(default_factory=lambda: memoryview(b""))  # what follows the header
-    buffer: memoryview = field(default_factory=lambda: p.lazy_buffer(p.OUT_HEADER.size + p.MAX_WRITE))
-    through: int = -1  # WRITE: a descriptor at whose position it is done, see mig.homefs.special.file_offsets
-
-    @property
-    def data(self) -> memoryview:
-        """The part of the buffer after the reply's header, MAX_WRITE bytes long."""
-        return self.buffer[p.OUT_HEADER.size :]
-
-
-class Operations:
+class Operations(NameOperations):
     """The FUSE request handlers of one mount, and their dispatch table."""
 
     def __init__(
@@ -88,10 +58,10 @@ class Operations:
         origins: Origins,
         warn: Callable[[str], None],
     ) -> None:
-        self.nodes, self.handles, self.locks, self._mapped, self._synthetic = nodes, handles, locks, mapped, synthetic
-        self._sharing, self._invalidate, self._is_cached, self.in_order = sharing, drop, kept, in_order
+        super().__init__(nodes, synthetic, in_order, offered)
+        self.handles, self.locks, self._mapped = handles, locks, mapped
+        self._sharing, self._invalidate, self._is_cached = sharing, drop, kept
         self._ahead: dict[int, Version | None] = {}
-        self._proxies = offered
         self.databases = Databases(origins, warn)
         self.warn = warn  # tells the guest's user
         self.keeper_answers = False  # about callers: mig.homefs.callers
@@ -107,8 +77,6 @@ class Operations:
             p.IOCTL: self.ioctl, p.DESTROY: self.destroy, p.ACCESS: self.access,
         }  # fmt: skip
 
-    # -- names -----------------------------------------------------------------------------------------------------------------------
-
     def init(self, r: Request) -> bytes:
         minor, offered = p.offered_flags(r.body)
         self.expires_only = bool(offered & p.HAS_EXPIRE_ONLY)
@@ -116,91 +84,6 @@ class Operations:
 
     def destroy(self, r: Request) -> bytes:
         return b""
-
-    def lookup(self, r: Request) -> bytes | Deferred:
-        self.nodes.check_revalidation(r.node, name := _name(r.body))
-        entry = self.nodes.lookup(r.node, name, automount=True)
-        node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
-        if node is None or not node.socket:
-            return entry
-
-        def begin(answer: Callable[[], None]) -> None:
-            self._proxies.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
-
-        return Deferred(begin, entry)
-
-    def readlink(self, r: Request) -> bytes:
-        node = self.nodes.get(r.node)
-        self.nodes.check_not_stale(node)
-        return os.readlink(b"", dir_fd=node.fd)
-
-    def symlink(self, r: Request) -> bytes:
-        name = _name(r.body)
-        os.symlink(p.name_at(r.body, len(name) + 1), name, dir_fd=self.nodes.directory(r.node).fd)
-        return self._made(r, name)
-
-    def mknod(self, r: Request) -> bytes:
-        mode, rdev, umask, _ = p.MKNOD_IN.unpack_from(r.body)
-        name = _name(r.body, p.MKNOD_IN.size)
-        if self.is_toolbox(r.node):
-            return self.nodes.alias_entry(self._proxies.node(name))
-        # the thread has an umask of its own: home applies it, or the directory's default ACL instead
-        os.umask(umask)
-        os.mknod(name, mode, os.makedev(rdev >> 8 & 0xFFF, rdev & 0xFF | rdev >> 12 & 0xFFF00), dir_fd=self.nodes.directory(r.node).fd)
-        return self._made(r, name)
-
-    def is_toolbox(self, node: int) -> bool:
-        """Return whether ``node`` is the synthetic directory ``/.cell``, which holds no file of home."""
-        return self.nodes.get(node).key == self._synthetic.toolbox
-
-    def mkdir(self, r: Request) -> bytes:
-        mode, umask = p.MKDIR_IN.unpack_from(r.body)
-        name = _name(r.body, p.MKDIR_IN.size)
-        os.umask(umask)
-        os.mkdir(name, mode, dir_fd=self.nodes.directory(r.node).fd)
-        return self._made(r, name)
-
-    def _made(self, r: Request, name: bytes) -> bytes:
-        self.nodes.changed(r.node)
-        return self.nodes.lookup(r.node, name)
-
-    def unlink(self, r: Request) -> bytes:
-        name = _name(r.body)
-        with self.nodes.renaming((r.node, name)):
-            os.unlink(name, dir_fd=self.nodes.own(r.node).fd)
-        return b""
-
-    def rmdir(self, r: Request) -> bytes:
-        name = _name(r.body)
-        with self.nodes.renaming((r.node, name)):
-            os.rmdir(name, dir_fd=self.nodes.own(r.node).fd)
-        return b""
-
-    def rename(self, r: Request) -> bytes:
-        return self._rename(r, p.U64.size, 0)
-
-    def rename2(self, r: Request) -> bytes:
-        return self._rename(r, p.U64.size + 8, p.U32.unpack_from(r.body, p.U64.size)[0])
-
-    def _rename(self, r: Request, offset: int, flags: int) -> bytes:
-        (new_parent,) = p.U64.unpack_from(r.body)
-        old = _name(r.body, offset)
-        new = _name(r.body, offset + len(old) + 1)
-        source, target = (r.node, old), (new_parent, new)
-        moves = [(source, target), (target, source)] if flags & RENAME_EXCHANGE else [(source, target)]
-        with self.nodes.renaming(source, target, moves=moves):
-            syscalls.renameat2(self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
-        self.nodes.renamed(new_parent, new)
-        if flags & RENAME_EXCHANGE:
-            self.nodes.renamed(r.node, old)
-        return b""
-
-    def link(self, r: Request) -> bytes:
-        (old,) = p.U64.unpack_from(r.body)
-        name = _name(r.body, p.U64.size)
-        os.link(self.nodes.path(old), name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True)
-        self.nodes.changed(old)
-        return self._made(r, name)
 
     # -- attributes --------------------------------------------------------------------------------------------------------------------
 
@@ -305,7 +188,7 @@ class Operations:
 
     def create(self, r: Request) -> bytes:
         flags, mode, umask, _ = p.CREATE_IN.unpack_from(r.body)
-        name = _name(r.body, p.CREATE_IN.size)
+        name = component(r.body, p.CREATE_IN.size)
         directory = self.nodes.directory(r.node).fd
         self.nodes.changed(r.node)
         os.umask(umask)
@@ -478,26 +361,6 @@ class Operations:
         return self.locks.test(r.node, r.body)
 
 
-AS_GUEST = frozenset((
-    p.LOOKUP, p.SETATTR, p.SYMLINK, p.MKNOD, p.MKDIR, p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.LINK, p.OPEN, p.CREATE, p.WRITE, p.ACCESS,
-    p.OPENDIR, p.READDIRPLUS, p.SETXATTR, p.GETXATTR, p.LISTXATTR, p.REMOVEXATTR, p.FALLOCATE, p.COPY_FILE_RANGE,
-))  # fmt: skip
-"""Opcodes served with the guest's credentials.  WRITE is among them so that home's kernel clears set-id bits and counts quotas."""
-IN_ORDER = frozenset((
-    p.LOOKUP, p.GETATTR, p.ACCESS, p.OPEN, p.CREATE, p.OPENDIR, p.READDIR, p.READDIRPLUS, p.GETLK, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK,
-    p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.READLINK, p.GETXATTR, p.LISTXATTR,
-))  # fmt: skip
-"""Opcodes whose reply reveals home's state and must therefore follow the invalidations for earlier changes.
-
-The host's kernel locks no page during these requests.  It does for READ, WRITE, SETATTR and others, where waiting for an invalidation
-would deadlock.
-"""
-UNLOCKED = frozenset((p.OPEN, p.OPENDIR, p.GETATTR, p.READLINK, p.ACCESS, p.GETXATTR, p.LISTXATTR))
-"""Opcodes during which the host's kernel holds no inode lock, so that their reply can also wait for entry invalidations."""
-AS_ROOT = frozenset((p.GETLK, p.READDIR))
-"""Opcodes that open something of the server's own, which the guest's permissions must not hinder; the others do not care."""
-
-
 def _is_generated(node: Node, fd: int, flags: int) -> bool:
     """Whether a regular file lies in sysfs, a cgroup file system or another one that stores nothing."""
     if os.major(node.key[0]) or (st := os.fstat(fd)).st_blocks or (kind := openers.filesystem(fd)) in openers.OWN:
@@ -513,14 +376,6 @@ def _to_be_bound(r: Request, flags: int) -> bool:
 
 def _only_flushes(r: Request, flags: int) -> bool:
     return r.uid == 0 and flags & (os.O_ACCMODE | p.ONLY_FLUSHED) == p.ONLY_FLUSHED
-
-
-def _name(body: memoryview, offset: int = 0) -> bytes:
-    """Return the name at ``offset`` in a request.  Raises ``OSError`` (``EINVAL``) unless it is a single, ordinary path component."""
-    name = p.name_at(body, offset)
-    if b"/" in name or name in (b".", b"..", b""):
-        raise OSError(errno.EINVAL, "not a name in a directory")
-    return name
 
 
 def _sized(value: bytes, size: int) -> bytes:

@@ -1,0 +1,117 @@
+"""The handlers of the FUSE requests that look up, make, rename and remove names (:mod:`mig.homefs.operations`)."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from functools import partial
+
+from mig.homefs import protocol as p
+from mig.homefs.nodes import NodeTable
+from mig.homefs.request import Deferred, InOrder, Request
+from mig.homefs.special.service_sockets import SocketProxies
+from mig.homefs.special.synthetic import SyntheticFiles
+from mig.kernel import syscalls
+
+RENAME_EXCHANGE = 1 << 1
+
+
+class NameOperations:
+    """The handlers of one mount for requests that concern names."""
+
+    def __init__(self, nodes: NodeTable, synthetic: SyntheticFiles, in_order: InOrder, proxies: SocketProxies) -> None:
+        self.nodes, self._synthetic, self.in_order, self._proxies = nodes, synthetic, in_order, proxies
+
+    def lookup(self, r: Request) -> bytes | Deferred:
+        self.nodes.check_revalidation(r.node, name := component(r.body))
+        entry = self.nodes.lookup(r.node, name, automount=True)
+        node = self.nodes.by_id.get(p.U64.unpack_from(entry)[0])
+        if node is None or not node.socket:
+            return entry
+
+        def begin(answer: Callable[[], None]) -> None:
+            self._proxies.found(node.id, self.nodes.get(node.id).fd, partial(self.in_order, answer))
+
+        return Deferred(begin, entry)
+
+    def readlink(self, r: Request) -> bytes:
+        node = self.nodes.get(r.node)
+        self.nodes.check_not_stale(node)
+        return os.readlink(b"", dir_fd=node.fd)
+
+    def symlink(self, r: Request) -> bytes:
+        name = component(r.body)
+        os.symlink(p.name_at(r.body, len(name) + 1), name, dir_fd=self.nodes.directory(r.node).fd)
+        return self._made(r, name)
+
+    def mknod(self, r: Request) -> bytes:
+        mode, rdev, umask, _ = p.MKNOD_IN.unpack_from(r.body)
+        name = component(r.body, p.MKNOD_IN.size)
+        if self.is_toolbox(r.node):
+            return self.nodes.alias_entry(self._proxies.node(name))
+        # the thread has an umask of its own: home applies it, or the directory's default ACL instead
+        os.umask(umask)
+        os.mknod(name, mode, os.makedev(rdev >> 8 & 0xFFF, rdev & 0xFF | rdev >> 12 & 0xFFF00), dir_fd=self.nodes.directory(r.node).fd)
+        return self._made(r, name)
+
+    def is_toolbox(self, node: int) -> bool:
+        """Return whether ``node`` is the synthetic directory ``/.cell``, which holds no file of home."""
+        return self.nodes.get(node).key == self._synthetic.toolbox
+
+    def mkdir(self, r: Request) -> bytes:
+        mode, umask = p.MKDIR_IN.unpack_from(r.body)
+        name = component(r.body, p.MKDIR_IN.size)
+        os.umask(umask)
+        os.mkdir(name, mode, dir_fd=self.nodes.directory(r.node).fd)
+        return self._made(r, name)
+
+    def _made(self, r: Request, name: bytes) -> bytes:
+        self.nodes.changed(r.node)
+        return self.nodes.lookup(r.node, name)
+
+    def unlink(self, r: Request) -> bytes:
+        name = component(r.body)
+        with self.nodes.renaming((r.node, name)):
+            os.unlink(name, dir_fd=self.nodes.own(r.node).fd)
+        return b""
+
+    def rmdir(self, r: Request) -> bytes:
+        name = component(r.body)
+        with self.nodes.renaming((r.node, name)):
+            os.rmdir(name, dir_fd=self.nodes.own(r.node).fd)
+        return b""
+
+    def rename(self, r: Request) -> bytes:
+        return self._rename(r, p.U64.size, 0)
+
+    def rename2(self, r: Request) -> bytes:
+        return self._rename(r, p.U64.size + 8, p.U32.unpack_from(r.body, p.U64.size)[0])
+
+    def _rename(self, r: Request, offset: int, flags: int) -> bytes:
+        (new_parent,) = p.U64.unpack_from(r.body)
+        old = component(r.body, offset)
+        new = component(r.body, offset + len(old) + 1)
+        source, target = (r.node, old), (new_parent, new)
+        moves = [(source, target), (target, source)] if flags & RENAME_EXCHANGE else [(source, target)]
+        with self.nodes.renaming(source, target, moves=moves):
+            syscalls.renameat2(self.nodes.own(r.node).fd, old, self.nodes.watched(new_parent).fd, new, flags)
+        self.nodes.renamed(new_parent, new)
+        if flags & RENAME_EXCHANGE:
+            self.nodes.renamed(r.node, old)
+        return b""
+
+    def link(self, r: Request) -> bytes:
+        (old,) = p.U64.unpack_from(r.body)
+        name = component(r.body, p.U64.size)
+        os.link(self.nodes.path(old), name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True)
+        self.nodes.changed(old)
+        return self._made(r, name)
+
+
+def component(body: memoryview, offset: int = 0) -> bytes:
+    """Return the name at ``offset`` in a request.  Raises ``OSError`` (``EINVAL``) unless it is a single, ordinary path component."""
+    name = p.name_at(body, offset)
+    if b"/" in name or name in (b".", b"..", b""):
+        raise OSError(errno.EINVAL, "not a name in a directory")
+    return name

@@ -1,0 +1,155 @@
+"""The nodes of one mount by id and by file, and their ``O_PATH`` descriptors at home, of which only a limited number stay open."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import threading
+
+from mig.homefs.inode_numbers import InodeNumbers
+from mig.homefs.node import Node, passable
+
+ROOT_ID = 1
+PINNED = 1 << 60
+"""A lookup count that no FORGET brings down."""
+NAMELESS = 1 << 40
+"""Flag in a node's handle count: the file has no name at home, so its descriptor must never be closed."""
+_PATH_MAX = 4096
+
+
+class NodeIndex:
+    """The nodes of one mount, with at most ``max_open`` descriptors.  Thread-safe.
+
+    Methods raise ``OSError`` (``ESTALE``) for a node that the host has forgotten, or whose file is no longer where it was.
+    """
+
+    def __init__(self, root_fd: int, max_open: int) -> None:
+        st = os.fstat(root_fd)
+        key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers()
+        root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
+        self.by_id: dict[int, Node] = {ROOT_ID: root}
+        self._by_key: dict[tuple[int, int], Node] = {root.key: root}
+        self._max_open = max_open
+        self._open = 1
+        self._next = ROOT_ID + 1
+        self._tick = 0
+        self._lock = threading.RLock()
+
+    def get(self, node_id: int) -> Node:
+        """Return the node, reopening its descriptor if necessary."""
+        node = self.by_id.get(node_id)
+        if node is None:
+            raise OSError(errno.ESTALE, "the host asks for a node that it has forgotten")
+        self._tick += 1
+        node.used = self._tick  # set before the descriptor is read: recently used ones are never closed
+        if node.fd < 0:
+            with self._lock:
+                self._reopen(node)
+        return node
+
+    def own(self, node_id: int) -> Node:
+        """Return the node like :meth:`get`, but raise ``OSError`` (``EACCES``) if it is only lent (:meth:`lend`)."""
+        node = self.get(node_id)
+        if node.lent:
+            raise PermissionError(errno.EACCES, "the guest cannot get there by itself")
+        return node
+
+    def knows(self, key: tuple[int, int]) -> bool:
+        """Return whether the guest has looked up the file ``key`` with its own permissions."""
+        node = self._by_key.get(key)
+        return node is not None and not node.lent
+
+    def number(self, key: tuple[int, int]) -> int | None:
+        """Return the node id of the file ``key``, if it has one."""
+        node = self._by_key.get(key)
+        return None if node is None else node.id
+
+    def shown(self, key: tuple[int, int]) -> int:
+        """Return the inode number that the host shows for the file ``key``."""
+        node = self._by_key.get(key)
+        return key[1] if node is None else node.number
+
+    def _add(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, virtual: bool, lent: bool) -> Node:
+        """Make a node that owns the ``O_PATH`` descriptor ``fd``.  Needs the lock."""
+        key = st.st_dev, st.st_ino
+        number = self.numbers.allocate(key, is_virtual=virtual)
+        node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
+        node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
+        self._next += 1
+        self.by_id[node.id] = self._by_key[key] = node
+        self._opened_one()
+        return node
+
+    def _remove(self, node: Node) -> None:
+        """Remove a node that the host has forgotten.  Needs the lock."""
+        del self.by_id[node.id]
+        del self._by_key[node.key]
+        self.numbers.free(node.number)
+        if node.fd >= 0:
+            self._open -= 1
+            os.close(node.fd)
+
+    def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
+        """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
+        top, path = directory, b""
+        try:
+            while top.fd < 0 and len(path) < _PATH_MAX:  # renames at home can leave a cycle of stale parents
+                top, path = self.by_id[top.parent], top.name + b"/" + path
+            if not path:
+                return os.stat(name, dir_fd=top.fd, follow_symlinks=False) if name else os.stat(top.fd)
+            if ((st := os.stat(path, dir_fd=top.fd)).st_dev, st.st_ino) != directory.key:
+                return None
+            return os.stat(path + name, dir_fd=top.fd, follow_symlinks=False)
+        except (OSError, KeyError):
+            return None
+
+    def _path(self, parent: int, name: bytes) -> str:
+        parts, seen = [name], {ROOT_ID}
+        while parent not in seen and (above := self.by_id.get(parent)) is not None:  # renames at home can leave a cycle of stale parents
+            seen.add(parent)
+            parts.append(above.name)
+            parent = above.parent
+        return os.fsdecode(b"/" + b"/".join(reversed(parts)))
+
+    def close(self) -> None:
+        """Close every descriptor; the table is of no use afterwards."""
+        with self._lock:
+            for node in self.by_id.values():
+                if node.fd >= 0:
+                    os.close(node.fd)
+            self.by_id.clear()
+            self._by_key.clear()
+
+    def _opened_one(self) -> None:
+        self._open += 1
+        if self._open > self._max_open:
+            self._close_some()
+
+    def _close_some(self) -> None:
+        """Close the least recently used descriptors, because RLIMIT_NOFILE applies to the whole server."""
+        idle = sorted((n for n in self.by_id.values() if n.fd >= 0 and not n.handles and n.id != ROOT_ID), key=lambda n: (n.used, n.id))
+        # the youngest quarter stays: a request that is being answered in another thread uses its node right now
+        for node in idle[: len(idle) * 3 // 4]:
+            fd, node.fd = node.fd, -1
+            os.close(fd)
+            self._open -= 1
+
+    def _reopen(self, node: Node) -> None:
+        if node.fd >= 0:
+            return
+        above = self.by_id.get(node.parent)
+        if above is None:
+            raise OSError(errno.ESTALE, "the file's directory is forgotten")
+        if above.fd < 0:
+            self._reopen(above)
+        try:
+            fd = os.open(node.name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=above.fd)
+        except FileNotFoundError as e:
+            raise OSError(errno.ESTALE, "the file is no longer where it was") from e
+        st = os.stat(fd)
+        if (st.st_dev, st.st_ino) != node.key:
+            os.close(fd)
+            raise OSError(errno.ESTALE, "another file has taken the name")
+        node.fd = fd
+        self._opened_one()
