@@ -22,13 +22,13 @@ Threads of the file server:
 * Each connection has a thread ("homefs").  A request thread switches its own file system ids and umask.  It defers a reply
   (:class:`.request.Deferred`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
 * "sharing" receives lease breaks, fanotify and inotify events.  "looker" and "held" scan /proc with root's privileges.
-* Short-lived threads wait for a file lock ("lock-wait") or for the keeper's answer about a file offset ("position"), or copy a large
-  range ("copy").
+* Short-lived threads wait for a file lock ("lock-wait") or for the keeper's answer about a file offset ("position") or a stale name
+  ("named"), or copy a large range ("copy").
 * With an undo log, "settling", "safety" and "early" write to disk in the background; "writers" and "mappers" detect other writers.
 
 Lock order.  A thread that holds a lock may only take locks that are indented further below it::
 
-    CopyLayer._lock, SharedPositions._lock (never both)
+    CopyLayer._lock, SharedPositions._lock, OpenNameLayer._executing (never two of these)
       Description.lock
         UndoLog.names, Checksum.lock, UndoLog._settling (never two of these)
           File.lock

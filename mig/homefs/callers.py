@@ -29,6 +29,8 @@ process of the guest locked a directory?
 """
 BY_DESCRIPTOR = "fstat"
 """The query whether a thread asks for the status of a descriptor, not of a name."""
+BY_NAME = "named"
+"""The query whether a thread is in a call that reads or changes the attributes of a file that it has given by name."""
 MODIFIES = "modifies"
 """The query whether a thread is in a call that would modify the file whose name it looks up."""
 STALE_OFFSET = "stale"

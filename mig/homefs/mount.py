@@ -38,6 +38,7 @@ from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.o_path import OPathLayer
+from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -110,6 +111,7 @@ class Mount:
         self._read_only = ReadOnlyNameLayer(self.operations, server.synthetic, server.ask_caller, is_guest)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
+        self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._growth = GrowthLayer(self.operations, server.sharing, self.send_invalidations)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
@@ -134,7 +136,7 @@ class Mount:
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
         self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._growth.wrap(self.operations.table))))
-        self.operations.table = self._write_behind.wrap(self._read_only.wrap(self.operations.table))
+        self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
@@ -289,6 +291,7 @@ class Mount:
     def close(self) -> None:
         """Release locks, open files and nodes."""
         self._copies.close()
+        self._open_names.close()
         self._positions.close()
         self.locks.close()
         self.proxies.close()

@@ -78,7 +78,7 @@ class NodeTable(NodeIndex):
     def path(self, node_id: int) -> str:
         """Return a /proc path to the node's file, which bypasses the permissions of its ancestors.  Raises like :meth:`check_not_stale`."""
         node = self.own(node_id)
-        if not node.handles:  # otherwise the call may be on a descriptor, for which the kernel repeats no lookup
+        if not node.handles:  # otherwise the call may be on a descriptor, for which the kernel repeats no lookup (special/open_names.py)
             self.check_not_stale(node)
         return f"/proc/self/fd/{node.fd}"
 
@@ -196,6 +196,7 @@ class NodeTable(NodeIndex):
         st, is_watched = self._watch_links(node.fd, os.stat(node.fd))
         keep = self._grant_attributes(node, st, standing, now, is_watched=is_watched)
         keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
+        keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
@@ -206,6 +207,10 @@ class NodeTable(NodeIndex):
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
         if self._stale.leads_to(node.id):
             raise StaleEntryError
+
+    def is_open_under_stale_name(self, node_id: int) -> bool:
+        """Return whether the guest has the file open, and the host may also reach it through a stale directory entry."""
+        return self._stale.may_be_cached(node_id) and (node := self.by_id.get(node_id)) is not None and node.handles > 0
 
     def check_revalidation(self, parent: int, name: bytes) -> None:
         """Raise ``OSError`` (``ESTALE``) if this LOOKUP revalidates a cached entry in a directory that may itself be stale.

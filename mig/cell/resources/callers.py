@@ -13,6 +13,7 @@ from mig.homefs.callers import (
     AT_OFFSET,
     AT_POSITION,
     BY_DESCRIPTOR,
+    BY_NAME,
     LOCKED_DIRECTORY,
     MODIFIES,
     MUST_NOT_ENTER,
@@ -31,6 +32,9 @@ _FSTAT, _STAT_AT = 5, (262, 332)  # newfstatat and statx, whose second argument 
 _MODE_AT = {21: 1, 269: 2, 439: 2}  # access, faccessat and faccessat2: which argument has the mode
 _MODIFYING = {_CREAT, 76, 90, 268, 452, 92, 94, 260, 132, 235, 261, 280, 188, 189, 463, 197, 198, 466}
 """creat, truncate, and the variants of chmod, chown, utime, setxattr and removexattr that take a path."""
+_PATH_AT = dict.fromkeys((4, 6, 21, 76, 86, 90, 92, 94, 132, 188, 189, 191, 192, 194, 195, 197, 198, 235), 0)
+_PATH_AT |= dict.fromkeys((260, 261, 262, 265, 268, 269, 280, 332, 439, 452, 463, 464, 465, 466), 1)
+"""The variants of stat, access, link, truncate, chmod, chown, utime and the xattr calls that take a path: which argument has it."""
 _LOCKERS = {"flock", "bash", "dash", "zsh", "ksh", "ksh93", "mksh"}
 _MAX_POLLS = 2500
 _NO_OFFSET = (1 << 64) - 1
@@ -56,6 +60,8 @@ async def answer(guest: Guest, m: Caller, tell: Callable[[Message], Awaitable[No
                 on = await asyncio.to_thread(_modifies, await _call(m.tid), m.tid)
             elif m.what == BY_DESCRIPTOR:
                 on = await asyncio.to_thread(_stats_descriptor, await _call(m.tid), m.tid)
+            elif m.what == BY_NAME:
+                on = await asyncio.to_thread(_uses_name, await _call(m.tid), m.tid)
             else:
                 on = m.what == (AT_POSITION if _uses_position(await _call(m.tid), m.tid, m.ino) else AT_OFFSET)
     await tell(Answer(id=m.id, on=on))
@@ -98,6 +104,13 @@ def _stats_descriptor(call: procfs.Syscall, tid: int) -> bool:
         return not call.args[1] or libc.process_vm_readv(tid, call.args[1], 1) == b"\0"
     except OSError:
         return False  # another thread has unmapped the path
+
+
+def _uses_name(call: procfs.Syscall, tid: int) -> bool:
+    try:
+        return call.nr in _PATH_AT and libc.process_vm_readv(tid, call.args[_PATH_AT[call.nr]], 1) != b"\0"
+    except OSError:
+        return False  # the path is NULL, or another thread has unmapped it
 
 
 def _has_locked_directory(pids: list[int]) -> bool:

@@ -32,6 +32,7 @@ class StaleEntries:
     def __init__(self) -> None:
         self._gone: dict[StaleSet, None] = {}
         self._nodes = Counter[int]()
+        self._until: dict[int, float] = {}  # of each node's latest set
         self._prune_at = _MANY
         self._new: list[StaleSet] = []
 
@@ -41,6 +42,7 @@ class StaleEntries:
         self._gone[gone] = None
         self._new.append(gone)
         self._nodes.update(gone.nodes)
+        self._until.update(dict.fromkeys(gone.nodes, until))
         if len(self._gone) > self._prune_at:
             now = time.monotonic()
             self.remove([g for g in self._gone if g.until < now])
@@ -49,6 +51,10 @@ class StaleEntries:
     def leads_to(self, node: int) -> bool:
         """Return whether the host may reach ``node`` through a stale entry."""
         return node in self._nodes
+
+    def may_be_cached(self, node: int) -> bool:
+        """Return whether a stale entry that leads to ``node`` has yet to time out on the host."""
+        return node in self._until and time.monotonic() < self._until.get(node, 0.0)
 
     def all(self) -> list[StaleSet]:
         """Return all stale entries that the host may still have cached."""
@@ -67,4 +73,4 @@ class StaleEntries:
                 for node in g.nodes:
                     self._nodes[node] -= 1
                     if not self._nodes[node]:
-                        del self._nodes[node]
+                        del self._nodes[node], self._until[node]

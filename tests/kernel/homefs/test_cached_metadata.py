@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("relay_build")]
@@ -42,21 +43,6 @@ from mig.kernel import inotify
 def exhausted(*arguments): raise OSError(28, "a limit in /proc/sys/fs/inotify is reached")
 inotify.Watcher.{method} = exhausted
 """
-_SLOW_ENTRIES = """
-import queue, threading, time
-from mig.homefs.coherence.invalidate import Invalidator
-class Slow(queue.SimpleQueue):
-    sendall = queue.SimpleQueue.put
-    def run(self, sock):
-        while batch := self.get():
-            time.sleep(0.5 * (batch[4] == protocol.NOTIFY_INVAL_ENTRY))
-            sock.sendall(batch)
-def connected(self, sock, inner=Invalidator.connected):
-    threading.Thread(target=(slow := Slow()).run, args=(sock,), daemon=True).start()
-    inner(self, slow)
-Invalidator.connected = connected
-"""
-"""A change with which invalidations of entries reach the host late, as they do if its pump is preempted."""
 
 
 def _make(guest: RelayedGuest, *names: str) -> None:
@@ -117,7 +103,7 @@ def test_attributes_that_have_expired_only_at_home_are_invalidated(tmp_path: Pat
 
 
 def test_a_flag_file_is_found_only_after_earlier_entries_are_invalidated(tmp_path: Path) -> None:
-    with RelayedGuest.served(tmp_path, _SLOW_ENTRIES) as guest:
+    with RelayedGuest.served(tmp_path, SLOW_ENTRIES.format(seconds=0.5)) as guest:
         _make(guest, "d/it.h")
         guest.ask("read('d/it.h')")
         (guest.here / "d").rename(guest.here / "kept")

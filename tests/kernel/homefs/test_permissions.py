@@ -9,9 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from mig.homefs.guest import Guest
-from tests.support.kernel.homefs_host import Home, Host, home
-
-__all__ = ["home"]
+from tests.support.kernel.homefs_host import SLOW_ENTRIES, Home, Host
+from tests.support.kernel.keeper_answers import HELLO, answered
 
 USER, CDROM = 1000, 24
 FILES = f"""
@@ -55,12 +54,19 @@ def as_user(code: str, *groups: int) -> str:
 
 
 @pytest.fixture
-def host(home: Home) -> Iterator[Host]:
+def home() -> Iterator[Home]:
+    with answered(SLOW_ENTRIES.format(seconds=0.02)) as h:
+        yield h
+
+
+@pytest.fixture
+def host(home: Home) -> Host:
     """It has given the guest its user, but not his groups."""
     home.ask("guest", guest=Guest(USER, USER, frozenset({USER}), frozenset({USER, CDROM})).to_map())
     home.ask("groups", groups={USER: [CDROM, USER]})
     home.run(FILES)
-    return home.host(checked=False)
+    (made := home.host(checked=False)).run(HELLO)
+    return made
 
 
 def test_all_is_allowed_and_refused_as_at_home(home: Home, host: Host) -> None:
@@ -76,14 +82,37 @@ def test_a_directory_that_the_guest_closes_is_closed_at_once(host: Host) -> None
     host.run(as_user("""
         inside = os.open("dir/sub", os.O_PATH)
         for i in range(30):
-            assert os.stat("dir/sub/file").st_size == 12  # not opened: until its RELEASE arrives, home takes a stat for an fstat
+            assert open("dir/sub/file").read() == "dir/sub/file" and os.stat("dir/sub/file").st_size == 12
             os.chmod("dir", 0o600)
             for call in (os.stat, open, os.listdir, os.unlink, os.utime, lambda n: os.chmod(n, 0o777)):
                 assert fails(call, "dir/sub/file") == "EACCES", (i, call)
             assert not os.access("dir/sub/file", os.F_OK) and fails(os.chdir, "dir/sub") == "EACCES"
             assert os.stat("file", dir_fd=inside).st_size == 12, "who is inside stays there"
             os.chmod("dir", 0o700)
-        assert open("dir/sub/file").read() == "dir/sub/file"
+    """))  # fmt: skip
+
+
+def test_a_file_that_stays_open_in_a_closed_directory_is_reached_only_by_its_descriptor(home: Home, host: Host) -> None:
+    home.run(f'os.chown("dir/sub/file", {USER}, {USER})')
+    host.run(as_user("""
+        fd = os.open("dir/sub/file", os.O_RDONLY)
+        calls = (
+            os.stat, os.utime, lambda f: os.chmod(f, 0o644), lambda f: os.setxattr(f, "user.a", b"b"), lambda f: os.getxattr(f, "user.a"),
+            os.listxattr,
+        )
+        def close_directory():
+            os.chmod("dir", 0o700)
+            os.listdir("dir/sub"); os.stat("dir/sub/file")
+            os.chmod("dir", 0o600)
+        for call in calls:
+            close_directory()
+            call(fd)
+            assert fails(call, "dir/sub/file") == "EACCES", call
+        for call in (*calls, lambda f: os.link(f, "link")):
+            close_directory()
+            assert fails(call, "dir/sub/file") == "EACCES", call
+        close_directory()
+        assert not os.access("dir/sub/file", os.R_OK) and os.fstat(fd).st_size == 12
     """))  # fmt: skip
 
 

@@ -56,6 +56,21 @@ fileserver.main()
 """
 BEFORE_LINUX_6_2 = "protocol.HAS_EXPIRE_ONLY = 0"
 """A change with which the server takes its hosts' kernels for older."""
+SLOW_ENTRIES = """
+import queue, threading, time
+from mig.homefs.coherence.invalidate import Invalidator
+class Slow(queue.SimpleQueue):
+    sendall = queue.SimpleQueue.put
+    def run(self, sock):
+        while batch := self.get():
+            time.sleep({seconds} * (batch[4] == protocol.NOTIFY_INVAL_ENTRY))
+            sock.sendall(batch)
+def connected(self, sock, inner=Invalidator.connected):
+    threading.Thread(target=(slow := Slow()).run, args=(sock,), daemon=True).start()
+    inner(self, slow)
+Invalidator.connected = connected
+"""
+"""A change with which invalidations of entries reach the host late, as they do if its pump is preempted."""
 HOST = """
 import os, sys
 from mig.homefs.client import mount

@@ -1,0 +1,101 @@
+"""Calls by name on a file that the guest has open, while the host may still reach it through a stale directory entry.
+
+The request is the same for stat(2) and fstat(2), or chmod(2) and fchmod(2).  A call by name needs ESTALE, upon which the host repeats its
+lookup (:mod:`mig.homefs.coherence.stale_entries`); a call on a descriptor would fail with it.  So the keeper is asked which one it is.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from mig.homefs import protocol as p
+from mig.homefs.access_log import Do, Table
+from mig.homefs.callers import BY_NAME, AskCaller
+from mig.homefs.nodes import StaleEntryError
+from mig.homefs.operations import Operations
+from mig.homefs.request import IN_ORDER, UNLOCKED, Deferred, Request
+
+log = logging.getLogger(__name__)
+
+_AMBIGUOUS = (p.GETATTR, p.SETATTR, p.ACCESS, p.LINK, p.GETXATTR, p.LISTXATTR, p.SETXATTR, p.REMOVEXATTR)
+_HAS_HANDLE = {p.GETATTR: p.GETATTR_FH, p.SETATTR: p.FATTR_FH}
+"""The flag, in the first word of a request, that shows a call on a descriptor."""
+
+
+class OpenNameLayer:
+    """The layer of a mount's dispatch table that tells calls by name from calls on a descriptor.
+
+    ``in_order`` and ``restart_lookup`` are those of :class:`mig.homefs.mount.Mount`.
+    """
+
+    def __init__(self, operations: Operations, ask: AskCaller, in_order: Callable[..., None], restart_lookup: Callable[..., None]) -> None:
+        self._o, self._ask, self._in_order, self._restart_lookup = operations, ask, in_order, restart_lookup
+        self._executing = threading.Lock()
+        self._is_closed = False
+
+    def wrap(self, table: Table) -> Table:
+        """Return ``table`` with the handlers of this layer."""
+        return table | {op: partial(self._handle, op, table[op]) for op in _AMBIGUOUS}
+
+    def close(self) -> None:
+        """Wait for a request that is being executed, and execute no further one."""
+        with self._executing:
+            self._is_closed = True
+
+    def _handle(self, op: int, inner: Do, r: Request) -> bytes | int | Deferred:
+        if not self._o.nodes.is_open_under_stale_name(p.U64.unpack_from(r.body)[0] if op == p.LINK else r.node):
+            return inner(r)
+        if r.uid == 0 or not self._o.keeper_answers:  # the keeper cannot answer while it waits for a request of its own
+            return inner(r)
+        if op in _HAS_HANDLE and p.U32.unpack_from(r.body)[0] & _HAS_HANDLE[op]:
+            return inner(r)
+        return self._after_query(op, inner, replace(r, body=memoryview(bytes(r.body))))
+
+    def _after_query(self, op: int, inner: Do, r: Request) -> Deferred:
+        result: bytes | Callable[[], bytes] | OSError = b""
+
+        def work(answer: Callable[[], None]) -> None:
+            nonlocal result
+            try:
+                done = self._execute(inner, r)
+            except StaleEntryError as e:
+                result = e
+                return self._restart_lookup(answer, locked=op not in UNLOCKED)
+            except OSError as e:
+                result = e
+            except Exception:  # a malformed message or a bug: only this request fails
+                log.exception("request %d failed", op)
+                result = OSError(errno.EIO, "the request failed")
+            else:
+                if isinstance(done, Deferred):
+                    result = done.reply
+                    return done.begin(answer)
+                result = done
+            self._in_order(answer, locked=op not in UNLOCKED) if op in IN_ORDER else answer()
+
+        def reply() -> bytes:
+            if isinstance(result, OSError):
+                raise result
+            return result if isinstance(result, bytes) else result()
+
+        # A new thread inherits this one's credentials, the guest's.  This one must keep serving, or the keeper's answer may be held.
+        return Deferred(lambda answer: threading.Thread(target=work, args=(answer,), name="named", daemon=True).start(), reply)
+
+    def _execute(self, inner: Do, r: Request) -> bytes | Deferred:
+        """Ask the keeper, and execute the request unless it is by name.  Raises ``OSError``."""
+        by_name: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._ask(BY_NAME, r.pid, 0, by_name.put)
+        if by_name.get():
+            raise StaleEntryError
+        with self._executing:
+            if self._is_closed:
+                raise OSError(errno.EIO, "the mount has ended")
+            done = inner(r)
+        assert not isinstance(done, int)
+        return done
