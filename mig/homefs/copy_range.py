@@ -118,7 +118,7 @@ class CopyLayer:
                 raise
             c.in_kernel = False
             return None
-        self._o.nodes.changed(c.write.node)
+        self._o.nodes.changed(c.write.node, (c.target_offset + c.done + n) * bool(n))
         return n
 
     def _through_write(self, c: _Copy, size: int) -> int:

@@ -19,7 +19,7 @@ from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
-from mig.homefs.coherence.growth import GrowthLayer
+from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
@@ -90,10 +90,11 @@ class Mount:
 
     def __init__(self, name: str, server: SharedState) -> None:
         self.name = name
-        self.nodes = NodeTable(
-            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes
-        )
         self.handles = HandleTable()
+        growth = Growth(self.handles, server.sharing, self.send_invalidations)
+        self.nodes = NodeTable(
+            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth
+        )
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
@@ -112,7 +113,6 @@ class Mount:
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
         self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
-        self._growth = GrowthLayer(self.operations, server.sharing, self.send_invalidations)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -135,7 +135,7 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._growth.wrap(self.operations.table))))
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self.operations.table)))
         self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)

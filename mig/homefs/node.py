@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from collections import Counter
@@ -70,7 +69,7 @@ class Node:
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
     sent_version: Version | None = None  # of the attributes sent last
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
-    host_size: float = math.inf  # an upper bound of its size in the host's kernel: as sent last, or as the guest has extended it since
+    host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     read: bool = False  # the host has had some of its contents
     bare_until: float = 0.0  # monotonic: until then, or until the file is opened, the host may not cache its attributes
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none

@@ -75,7 +75,7 @@ class NodeIndex:
         key = st.st_dev, st.st_ino
         number = self.numbers.allocate(key, is_virtual=virtual)
         node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
-        node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
+        node.regular, node.socket, node.host_size = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode), st.st_size
         self._next += 1
         self.by_id[node.id] = self._by_key[key] = node
         self._opened_one()

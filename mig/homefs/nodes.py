@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import math
 import os
 import stat
 import time
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
+from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
@@ -39,6 +39,7 @@ class NodeTable(NodeIndex):
         max_open: int,
         standing: Callable[[tuple[int, int]], CacheMode | None],
         changes: DirectoryWatcher,
+        growth: Growth,
     ) -> None:
         """``standing`` returns the cache mode of a file that the guest has open."""
         super().__init__(root_fd, max_open)
@@ -51,7 +52,7 @@ class NodeTable(NodeIndex):
         self._dentries: dict[Name, int] = {}
         """The node of each entry in the host's dentry cache, expired or not."""
         self._prune_kept_at = 4096
-        self._changes = changes
+        self._changes, self.growth = changes, growth
         self.has_stable_nodes = False
         """Whether the longer timeout is used, which needs the input barrier and a host that can expire entries."""
         self.own_pipes: set[tuple[int, int]] = set()
@@ -122,12 +123,11 @@ class NodeTable(NodeIndex):
 
         ``known``: the guest may look this name up itself, so the host may cache the entry for all its processes.
         """
-        st = os.stat(fd)
+        until, st = time.monotonic(), os.stat(fd)
         key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
             st = os.stat(fd)
         st, is_watched = self._watch_links(fd, st)
-        until = time.monotonic()
         with self._lock:
             node = self._by_key.get(key)
             if node is None:
@@ -154,6 +154,7 @@ class NodeTable(NodeIndex):
             asked = asked or (not pinned and self._synthetic.outside.get(key, False))  # mig.homefs.special.read_only_names
             keep_name = known and not asked and self._is_watched(parent)
             keep_name = keep_name and self._entries.grant((parent, name), node.id, until, self._validity.of_entry(node))
+        self._raise_size(node, st, until)
         is_current = pinned or not known or self._is_current(parent, name, st)
         return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
 
@@ -183,11 +184,13 @@ class NodeTable(NodeIndex):
             return self._changes.reports_all(node.key)
         return st.st_nlink == 1 and node.key[0] == above.key[0] and (stat.S_ISLNK(st.st_mode) or (node.regular and is_code(node.name)))
 
-    def attributes(self, node_id: int, *, to_read: bool = False) -> bytes:
+    def attributes(self, node_id: int, *, to_read: bool = False, is_applied: bool = False) -> bytes:
         """Return the reply to GETATTR.  ``to_read``: the host's kernel is revalidating before a read, and no program sees the reply.
 
         That kernel invalidates a file's pages when mtime or size change.  A write at home may change neither (within a clock tick, or
         through a mapping), so for a file that is or was shared each such reply varies the mtime by some nanoseconds.
+
+        ``is_applied``: the reply is to SETATTR, which the host's kernel never discards.
         """
         node, now = self.get(node_id), time.monotonic()
         if not to_read and not node.handles:
@@ -197,11 +200,18 @@ class NodeTable(NodeIndex):
         keep = self._grant_attributes(node, st, standing, now, is_watched=is_watched)
         keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
         keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
+        if is_applied:
+            node.host_size = st.st_size
+        self._raise_size(node, st, now)
         back = 0
         if to_read and standing in (CacheMode.SHARED, CacheMode.LATELY_SHARED):
             node.asked = node.asked % 997 + 1
             back = node.asked
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
+
+    def _raise_size(self, node: Node, st: os.stat_result, read_after: float) -> None:
+        if node.handles and node.regular and st.st_size > node.host_size:
+            self.growth.reported(node, st.st_size, is_own=node.changed >= read_after)
 
     def check_not_stale(self, node: Node) -> None:
         """Raise :class:`StaleEntryError` if the host may have reached ``node`` through a stale directory entry."""
@@ -257,7 +267,7 @@ class NodeTable(NodeIndex):
         is_watched = is_watched and self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
-        node.sent_version, node.host_size = version(st), st.st_size
+        node.sent_version, node.host_size = version(st), min(node.host_size, st.st_size)
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep
 
@@ -296,10 +306,10 @@ class NodeTable(NodeIndex):
         if (node := self.by_id.get(node_id)) is not None:
             node.read = True
 
-    def changed(self, node_id: int, end: float = math.inf) -> None:
+    def changed(self, node_id: int, end: int = 0) -> None:
         """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes.
 
-        ``end`` is the size to which the change extends a shorter file, if that is known.
+        ``end`` is the size to which the change extends a shorter file.
         """
         node = self.by_id.get(node_id)
         if node is not None:

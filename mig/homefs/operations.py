@@ -111,7 +111,7 @@ class Operations(NameOperations):
             a = (at, syscalls.UTIME_NOW if valid & p.FATTR_ATIME_NOW else an) if valid & p.FATTR_ATIME else (0, syscalls.UTIME_OMIT)
             m = (mt, syscalls.UTIME_NOW if valid & p.FATTR_MTIME_NOW else mn) if valid & p.FATTR_MTIME else (0, syscalls.UTIME_OMIT)
             syscalls.utimensat(path.encode(), a, m)
-        reply = self.nodes.attributes(r.node)
+        reply = self.nodes.attributes(r.node, is_applied=True)
         # the host must know a directory's new permissions before the guest continues
         return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
 
@@ -204,7 +204,8 @@ class Operations(NameOperations):
         node = self.nodes.get(r.node)
         if node.regular:
             self._sharing.created(node.key, fd, wanted)
-        return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0)
+        size = p.ATTR.unpack_from(entry, p.ENTRY_OUT.size)[1]
+        return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0, size=size)
 
     def _open(self, r: Request, node: Node, mode: int, flags: int) -> bytes | Deferred:
         """Open the node's file as ``mode`` says; ``flags`` are the guest's."""
@@ -215,6 +216,8 @@ class Operations(NameOperations):
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
         fd = self._sharing.open(node.key, path, mode)
+        if mode & os.O_TRUNC:
+            node.host_size = 0
         now, standing = version(os.fstat(fd)), self._sharing.cache_mode(node.key)
         kept = node.version == now or (standing is CacheMode.ALONE and node.handles and node.opened == now)
         node.opened = now if standing is CacheMode.ALONE and not mode & os.O_ACCMODE else None
@@ -223,12 +226,12 @@ class Operations(NameOperations):
             node.sent_version if node.attrs_until > time.monotonic() else now,
             now if standing is CacheMode.UNKNOWN else None,
         )
-        reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0)
+        reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
         if known == now and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
 
-    def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int) -> bytes:
+    def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int, size: int = 0) -> bytes:
         node.handles += 1
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # bypass the host's page cache, whose idea of the end of the file is wrong when others append too
@@ -245,7 +248,10 @@ class Operations(NameOperations):
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
         opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
-        return p.OPEN_OUT.pack(self.handles.add(opened), reply | p.FOPEN_NOFLUSH * no_flush, 0)
+        handle = self.handles.add(opened)
+        if size > node.host_size:
+            self.nodes.growth.opened(node, opened, size)
+        return p.OPEN_OUT.pack(handle, reply | p.FOPEN_NOFLUSH * no_flush, 0)
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """Classify the files that the next host opened before the guest was frozen.  Returns the unchanged nodes and those to
@@ -283,7 +289,7 @@ class Operations(NameOperations):
             n = os.write(r.through, data)
         else:
             n = self.handles.write(fh, data, offset)
-        self.nodes.changed(r.node, offset + n)
+        self.nodes.changed(r.node, 0 if flags & p.WRITE_CACHE else offset + n)
         return p.WRITE_OUT.pack(n, 0)
 
     def lseek(self, r: Request) -> bytes:

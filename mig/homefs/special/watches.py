@@ -182,7 +182,7 @@ class WatchLayer:
         if self._may_replay(r):
             valid, _, _, _, _, atime, mtime, _, atime_ns, mtime_ns, *_ = p.SETATTR_IN.unpack_from(r.body)
             if ((atime, atime_ns) if valid & p.FATTR_ATIME else (mtime, mtime_ns)) == REPLAY_TIME:
-                return self._nodes.attributes(r.node)
+                return self._nodes.attributes(r.node, is_applied=True)
         return inner(r)
 
     def _may_replay(self, r: Request) -> bool:

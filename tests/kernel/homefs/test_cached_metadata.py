@@ -43,6 +43,18 @@ from mig.kernel import inotify
 def exhausted(*arguments): raise OSError(28, "a limit in /proc/sys/fs/inotify is reached")
 inotify.Watcher.{method} = exhausted
 """
+_OVERLAPS = """
+import os
+from mig.homefs.coherence.invalidate import stale_file
+def dispatch(self, message, *rest, inner=Channel._dispatch):
+    nodes = self._operations.nodes
+    for node in [n for n in list(nodes.by_id.values()) if n.name == b"file" and message[4] in (protocol.LOOKUP, protocol.GETATTR)]:
+        if os.access("armed", os.F_OK, dir_fd=nodes.get(node.parent).fd):
+            self._home.send_invalidations([stale_file(node.id, attributes_only=True)])
+    inner(self, message, *rest)
+Channel._dispatch = dispatch
+"""
+"""A change with which, if ``armed`` lies beside ``file``, an invalidation of that overlaps each LOOKUP and GETATTR."""
 
 
 def _make(guest: RelayedGuest, *names: str) -> None:
@@ -143,3 +155,16 @@ def test_nothing_is_stale_in_a_directory_that_inotify_refuses(tmp_path: Path, ca
         assert guest.ask("read('d/it.h')") == "d/other"
         os.utime(guest.here / "d", (1, 1))
         assert guest.ask("os.stat('d').st_mtime") == 1
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_size_that_the_host_has_discarded_twice_is_still_raised(tmp_path: Path, is_open: bool) -> None:
+    with RelayedGuest.served(tmp_path, _OVERLAPS) as guest:
+        _make(guest, "d/file")
+        guest.ask("(fd := os.open('d/file', os.O_RDONLY))" if is_open else "os.stat('d/file').st_size")
+        with (guest.here / "d/file").open("a") as f:
+            f.write(" has grown")
+        _make(guest, "d/armed")
+        assert guest.ask("fails(os.mkdir, 'd/file')") == "EEXIST"  # always sends a LOOKUP
+        opened = "fd" if is_open else "os.open('d/file', os.O_RDONLY)"
+        assert guest.ask(f"os.read({opened}, 99).decode()") == "d/file has grown"
