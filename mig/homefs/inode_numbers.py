@@ -2,11 +2,15 @@
 
 A guest's root is one file system, but home's files may lie on several with overlapping inode numbers.  Programs and CRIU identify a file
 by device and inode: given two files with the same pair, CRIU would dump one and restore it in place of both.
+
+The first file system on which the guest uses a number keeps it for the life of the file server.  So a file has one number on all hosts, and
+that number never stands for another file there.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Mapping
 
 _ABOVE = 32
@@ -18,25 +22,52 @@ _NEW = 1 << 60
 _VIRTUAL = 1 << 59
 """Offset for the files below /sys and the synthetic ones.  Their small numbers would otherwise displace those of stored files."""
 
+_CHUNK = 256
+"""The number of consecutive inode numbers that one integer records."""
+
+
+class NumberOwners:
+    """The file system to which each inode number that a guest has seen belongs.  Thread-safe, and shared by all mounts."""
+
+    def __init__(self) -> None:
+        self._bits: dict[int, dict[tuple[int, int], int]] = {}  # by chunk, then by owner
+        self._lock = threading.Lock()
+
+    def claim(self, number: int, owner: tuple[int, int]) -> bool:
+        """Give ``number`` to ``owner``, a device and the offset of its numbers.  Returns False if it is another's."""
+        chunk, bit = number // _CHUNK, 1 << number % _CHUNK
+        with self._lock:
+            owners = self._bits.setdefault(chunk, {})
+            for other, bits in owners.items():
+                if bits & bit:
+                    return other == owner
+            owners[owner] = owners.get(owner, 0) | bit
+        return True
+
 
 class InodeNumbers:
     """The allocator of unique inode numbers for the files that one host has looked up."""
 
-    def __init__(self) -> None:
+    def __init__(self, owners: NumberOwners) -> None:
+        self._owners = owners
         self._taken: set[int] = set()
         self.origins: Mapping[tuple[int, int], tuple[int, int]] = {}
         """Maps each file in a replica of home's tree to its key at home, which a program that has it open may remember (SQLite does)."""
 
     def allocate(self, key: tuple[int, int], *, is_virtual: bool = False) -> int:
-        """Allocate the inode number to show for the file ``key``: home's own, unless that is already in use or the file is virtual."""
+        """Allocate the inode number to show for the file ``key``: home's own, unless that is another file's or the file is virtual."""
         device, number = self.origins.get(key, key)
         if self.origins and key not in self.origins:
             number += _NEW
-        number = (number + _VIRTUAL * is_virtual) % (1 << 64)
-        while number in self._taken:
+        number = first = (number + _VIRTUAL * is_virtual) % (1 << 64)
+        while number in self._taken or not self._owners.claim(number, (device, number - first)):
             number = (number + (os.minor(device) + 1 << _ABOVE)) % (1 << 64)
         self._taken.add(number)
         return number
+
+    def is_displaced(self, key: tuple[int, int], number: int) -> bool:
+        """Return whether the stored file ``key`` has got ``number`` because another file has its own."""
+        return number != self.origins.get(key, key)[1] + _NEW * bool(self.origins and key not in self.origins)
 
     def free(self, number: int) -> None:
         """Release the inode number of a file that the host has forgotten."""

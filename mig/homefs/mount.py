@@ -28,6 +28,7 @@ from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
 from mig.homefs.handles import HandleTable
+from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
 from mig.homefs.locks.table import LockTable
@@ -72,6 +73,7 @@ class SharedState(Protocol):
     services: ServiceFiles
     own_pipes: set[Key]
     database_origins: Origins
+    number_owners: NumberOwners
     listener: Listener
     undo_log: UndoLog
     access_log: AccessLog
@@ -93,8 +95,9 @@ class Mount:
         self.handles = HandleTable()
         growth = Growth(self.handles, server.sharing, self.send_invalidations)
         self.nodes = NodeTable(
-            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth
-        )
+            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth,
+            server.number_owners,
+        )  # fmt: skip
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)

@@ -7,7 +7,7 @@ import os
 import stat
 import threading
 
-from mig.homefs.inode_numbers import InodeNumbers
+from mig.homefs.inode_numbers import InodeNumbers, NumberOwners
 from mig.homefs.node import Node, passable
 
 ROOT_ID = 1
@@ -24,9 +24,9 @@ class NodeIndex:
     Methods raise ``OSError`` (``ESTALE``) for a node that the host has forgotten, or whose file is no longer where it was.
     """
 
-    def __init__(self, root_fd: int, max_open: int) -> None:
+    def __init__(self, root_fd: int, max_open: int, owners: NumberOwners) -> None:
         st = os.fstat(root_fd)
-        key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers()
+        key, self.numbers = (st.st_dev, st.st_ino), InodeNumbers(owners)
         root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}

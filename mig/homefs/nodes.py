@@ -15,6 +15,7 @@ from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
+from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
 from mig.homefs.special.code_files import is_code
@@ -40,9 +41,10 @@ class NodeTable(NodeIndex):
         standing: Callable[[tuple[int, int]], CacheMode | None],
         changes: DirectoryWatcher,
         growth: Growth,
+        owners: NumberOwners,
     ) -> None:
         """``standing`` returns the cache mode of a file that the guest has open."""
-        super().__init__(root_fd, max_open)
+        super().__init__(root_fd, max_open, owners)
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
         self._validity = validity

@@ -36,6 +36,8 @@ __all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operat
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
 """Flags of open(2) that the host's kernel has dealt with, or that would change how the server itself reads and writes."""
 
+_PREFETCH_MASK = os.O_ACCMODE | ioctls.TO_BE_BOUND
+"""Of these flags of open(2), a prefetch (:mod:`mig.homefs.client.prefetch`) has only O_NONBLOCK."""
 FALLOC_KEEP_SIZE = 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 
@@ -64,6 +66,7 @@ class Operations(NameOperations):
         self._ahead: dict[int, Version | None] = {}
         self.databases = Databases(origins, warn)
         self.warn = warn  # tells the guest's user
+        self._has_warned = False
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.table: dict[int, Callable[[Request], bytes | int | Deferred]] = {
@@ -248,10 +251,21 @@ class Operations(NameOperations):
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
         opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
+        if self.databases.is_leaving_home(r.uid):
+            self._check_number(node, fd, flags)
         handle = self.handles.add(opened)
         if size > node.host_size:
             self.nodes.growth.opened(node, opened, size)
         return p.OPEN_OUT.pack(handle, reply | p.FOPEN_NOFLUSH * no_flush, 0)
+
+    def _check_number(self, node: Node, fd: int, flags: int) -> None:
+        """Warn, once, if a file that the guest has brought along from home has another inode number here."""
+        has_no_descriptor = flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED or flags & _PREFETCH_MASK == os.O_NONBLOCK
+        if self._has_warned or has_no_descriptor or node.virtual or not self.nodes.numbers.is_displaced(node.key, node.number):
+            return
+        self._has_warned = True
+        what = f"its open file {os.readlink(f'/proc/self/fd/{fd}')} has another inode number away from home"
+        self.warn(f"{what}, because a file on another file system has the same; it may have taken its file for a new one")
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """Classify the files that the next host opened before the guest was frozen.  Returns the unchanged nodes and those to

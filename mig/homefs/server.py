@@ -33,6 +33,7 @@ from mig.homefs.coherence.mappings import Ask, Listener, NullListener, never_map
 from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.credentials import Groups
 from mig.homefs.guest import Guest, Key, OriginalFiles
+from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, never_dying
 from mig.homefs.mount import Layer, Mount
@@ -104,6 +105,7 @@ class HomeServer:
         self.listener = listener = listener or NullListener()
         self.guest_locks = GuestLocks(listener.warn)
         self.database_origins: databases.Origins = {}
+        self.number_owners = NumberOwners()
         self.validity = validity or CacheTimeouts()
         self.host_cache, self._is_partial = Policy(), parts is not None
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -39,6 +39,10 @@ class Databases:
         """Return whether an open by ``uid`` is CRIU's."""
         return uid == 0 and not self.is_restored
 
+    def is_leaving_home(self, uid: int) -> bool:
+        """Return whether an open by ``uid`` is CRIU's, for a guest that has had the file open at home."""
+        return self._from_home and not self._is_running and self.is_restoring(uid)
+
     def arrive(self, device: int, *, renumbered: bool, from_home: bool) -> None:
         """Note this mount's device number (0 from an older keeper), whether the guest had another, and whether that was home's."""
         self._device, self.renumbered, self._from_home = device or _UNKNOWN, renumbered, from_home

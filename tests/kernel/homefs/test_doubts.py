@@ -121,3 +121,11 @@ def test_a_second_lock_under_another_device_number_is_reported(asking: Home, ren
     again = 'os.seteuid(1000); fcntl.lockf(first, fcntl.LOCK_EX); fcntl.lockf(os.open("db", os.O_RDWR), fcntl.LOCK_EX)'
     asking.host().start(RESTORED.format(flags=3 * renumbered) + again).end()
     assert [("/db twice" in text, unreliable) for text, unreliable in doubts(asking)] == [(True, False)] * renumbered
+
+
+@pytest.mark.parametrize("from_home", [True, False])
+def test_an_open_file_that_gets_another_inode_number_is_reported(asking: Home, from_home: bool) -> None:
+    asking.run('for d in "one", "two": os.mkdir(d); libc.mount("tmpfs", d, "tmpfs"); open(f"{d}/file", "w").close()\nopen("db", "w")')
+    asking.host().start(RESTORED.format(flags=3 * from_home) + 'os.stat("one/file"); open("two/file")').end()
+    said = [(f"{asking.here}/two/file has another inode number" in text, unreliable) for text, unreliable in doubts(asking)]
+    assert said == [(True, False)] * from_home

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from pathlib import Path
 
 import pytest
@@ -55,3 +56,29 @@ def test_a_file_keeps_its_inode_number_although_one_in_sysfs_has_it_too(home: Ho
     """)
     in_sysfs, stored = map(int, host.run(f"print(os.stat({host.root + path!r}).st_ino, os.stat({name!r}).st_ino)").split())
     assert in_sysfs != stored == number
+
+
+_TWINS = """
+    for name in "one", "two":
+        os.mkdir(name); libc.mount("tmpfs", name, "tmpfs")
+        for made in "takes the number of ext4's root", "file": open(f"{name}/{made}", "w").close()
+    assert os.stat("one/file").st_ino == os.stat("two/file").st_ino
+"""
+
+
+def test_files_with_the_same_inode_number_keep_theirs_from_host_to_host(home: Home, host: Host) -> None:
+    home.run(_TWINS)
+    numbers = "print({{name: os.stat(name + '/file').st_ino for name in {}}} == {})"
+    first = host.run("print({name: os.stat(name + '/file').st_ino for name in ('one', 'two')})")
+    assert home.host().run(numbers.format(("two", "one"), first)) == "True"
+    assert len(set(ast.literal_eval(first).values())) == 2
+
+
+def test_an_inode_number_does_not_pass_to_another_file_when_the_host_forgets_one(home: Home, host: Host) -> None:
+    home.run(_TWINS)
+    host.run("""
+        one = os.stat("one/file")
+        os.unlink("one/file")
+        for _ in range(10): os.statvfs(".")  # FORGET has no reply
+        assert not os.path.samestat(one, os.stat("two/file"))
+    """)
