@@ -96,7 +96,7 @@ class Mount:
         growth = Growth(self.handles, server.sharing, self.send_invalidations)
         self.nodes = NodeTable(
             server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth,
-            server.number_owners,
+            server.number_owners, self.send_invalidations,
         )  # fmt: skip
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
         self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
@@ -221,9 +221,9 @@ class Mount:
         missing = self._host_cache.stale_names(directory, name) if renamed or not name else []
         return missing + self.nodes.stale(directory, name, renamed=renamed)
 
-    def used(self, file: Key) -> list[bytes]:
-        """Return the invalidations for an open or change at home of a file whose opens or attributes the host may have cached."""
-        return self._host_cache.stale_open(file) + self.nodes.stale_linked(file)
+    def used(self, file: Key, *, is_watched: bool) -> list[bytes]:
+        """Return the invalidations for an event of a file's own watch, or for the end of that."""
+        return self._host_cache.stale_open(file) + self.nodes.stale_file(file, is_watched=is_watched)
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""

@@ -104,9 +104,9 @@ class NameOperations:
     def link(self, r: Request) -> bytes:
         (old,) = p.U64.unpack_from(r.body)
         name = component(r.body, p.U64.size)
-        os.link(self.nodes.path(old), name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True)
-        self.nodes.changed(old)
-        return self._made(r, name)
+        with self.nodes.replacing_attributes(old):
+            os.link(self.nodes.path(old), name, dst_dir_fd=self.nodes.directory(r.node).fd, follow_symlinks=True)
+            return self._made(r, name)
 
 
 def component(body: memoryview, offset: int = 0) -> bytes:

@@ -25,6 +25,8 @@ def pack_attr(number: int, st: os.stat_result, back_ns: int = 0, hidden: int = 0
 
 SETTLE_NS = 20_000_000
 """Age after which a timestamp is reliable: the file system clock only ticks every 10 ms at worst (CONFIG_HZ)."""
+CTIME, MODSIZE = 1, 2
+"""What a host's kernel drops of a file's cached attributes at a rename or unlink, and at a write.  MODSIZE includes the ctime."""
 Version = tuple[int, int, int]
 """A file's mtime, ctime and size."""
 
@@ -39,9 +41,14 @@ def passable(st: os.stat_result) -> tuple[int, int, int]:
     return st.st_mode, st.st_uid, st.st_gid
 
 
+def ownership(st: os.stat_result) -> tuple[int, int, int, int]:
+    """Return the attributes that a write leaves alone: mode, owner, group and number of links."""
+    return st.st_mode, st.st_uid, st.st_gid, st.st_nlink
+
+
 def is_unchanged(before: os.stat_result, now: os.stat_result) -> bool:
     """Return whether two results of stat(2) show the same file in the same state."""
-    return os.path.samestat(before, now) and version(before) == version(now) and passable(before) == passable(now)
+    return os.path.samestat(before, now) and version(before) == version(now) and ownership(before) == ownership(now)
 
 
 def settled(v: Version) -> Version | None:
@@ -68,6 +75,8 @@ class Node:
     version: Version | None = None  # at the last close: what the host's page cache stands for
     opened: Version | None = None  # when it was opened last, unless the guest has changed it since
     sent_version: Version | None = None  # of the attributes sent last
+    sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since
+    dropped: int = 0  # CTIME or MODSIZE: which of those the host's kernel has dropped, because the guest has changed them
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     read: bool = False  # the host has had some of its contents
@@ -77,6 +86,11 @@ class Node:
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
+
+    def has_version(self, now: Version) -> bool:
+        """Return whether ``now`` agrees with what the host still has of the version that it was sent."""
+        sent = self.sent_version
+        return self.dropped == MODSIZE or sent == now or (self.dropped == CTIME and sent is not None and sent[::2] == now[::2])
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from mig.homefs.coherence.cached_entries import ARRIVED_S, CachedEntries, Name
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
@@ -16,7 +16,7 @@ from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.invalidate import stale_file
 from mig.homefs.coherence.stale_entries import StaleEntries, StaleSet
 from mig.homefs.inode_numbers import NumberOwners
-from mig.homefs.node import SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
+from mig.homefs.node import CTIME, MODSIZE, SETTLE_NS, CacheTimeouts, Node, S, is_unchanged, passable, settled, version
 from mig.homefs.node_index import NAMELESS, ROOT_ID, NodeIndex
 from mig.homefs.special.code_files import is_code
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -42,8 +42,9 @@ class NodeTable(NodeIndex):
         changes: DirectoryWatcher,
         growth: Growth,
         owners: NumberOwners,
+        notify: Callable[[list[bytes]], None],
     ) -> None:
-        """``standing`` returns the cache mode of a file that the guest has open."""
+        """``standing`` returns the cache mode of a file that the guest has open, and ``notify`` sends invalidations."""
         super().__init__(root_fd, max_open, owners)
         self._synthetic = synthetic
         self._names = {n for _, n in synthetic.fds}
@@ -54,7 +55,7 @@ class NodeTable(NodeIndex):
         self._dentries: dict[Name, int] = {}
         """The node of each entry in the host's dentry cache, expired or not."""
         self._prune_kept_at = 4096
-        self._changes, self.growth = changes, growth
+        self._changes, self.growth, self._notify = changes, growth, notify
         self.has_stable_nodes = False
         """Whether the longer timeout is used, which needs the input barrier and a host that can expire entries."""
         self.own_pipes: set[tuple[int, int]] = set()
@@ -129,7 +130,7 @@ class NodeTable(NodeIndex):
         key = (st.st_dev, st.st_ino)
         if stat.S_ISDIR(st.st_mode) and self._changes.watch(key, fd):  # only its own watch reports a change of its times
             st = os.stat(fd)
-        st, is_watched = self._watch_links(fd, st)
+        self._watch_links(fd, st)
         with self._lock:
             node = self._by_key.get(key)
             if node is None:
@@ -149,7 +150,7 @@ class NodeTable(NodeIndex):
                 node.handles |= NAMELESS
             node.used = self._tick
             node.stable = self._is_stable(node, st)
-            keep = self._grant_attributes(node, st, self._mode_of(node), until, is_watched=is_watched)
+            keep = self._grant_attributes(node, st, self._mode_of(node), until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
             asked = node.socket or (stat.S_ISFIFO(st.st_mode) and key not in self.own_pipes)
@@ -198,8 +199,8 @@ class NodeTable(NodeIndex):
         if not to_read and not node.handles:
             self.check_not_stale(node)
         standing = self._mode_of(node)
-        st, is_watched = self._watch_links(node.fd, os.stat(node.fd))
-        keep = self._grant_attributes(node, st, standing, now, is_watched=is_watched)
+        self._watch_links(node.fd, st := os.stat(node.fd))
+        keep = self._grant_attributes(node, st, standing, now)
         keep = keep and is_unchanged(st, os.stat(node.fd))  # a change before the grant causes no invalidation
         keep = keep and (to_read or not self._stale.may_be_cached(node_id))  # else the stale name would find them
         if is_applied:
@@ -254,24 +255,23 @@ class NodeTable(NodeIndex):
     def _mode_of(self, node: Node) -> CacheMode | None:
         return self._cache_mode(node.key) if node.regular and node.handles else None
 
-    def _watch_links(self, fd: int, st: os.stat_result) -> tuple[os.stat_result, bool]:
-        """Watch a file that has several links, because a directory reports only changes through its own.  Needs the lock released.
+    def _watch_links(self, fd: int, st: os.stat_result) -> None:
+        """Watch a regular file, because a directory reports only changes through its own link.  Needs the lock released."""
+        if stat.S_ISREG(st.st_mode):
+            self._changes.files.watch((st.st_dev, st.st_ino), fd, st.st_nlink)
 
-        Returns the file's attributes from after that, and whether changes through any link will be reported.
-        """
-        if st.st_nlink < 2 or not stat.S_ISREG(st.st_mode):
-            return st, True
-        is_watched = self._changes.watch_file((st.st_dev, st.st_ino), fd, opens=False)
-        return os.stat(fd), is_watched
-
-    def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float, *, is_watched: bool) -> bool:
+    def _grant_attributes(self, node: Node, st: os.stat_result, standing: CacheMode | None, now: float) -> bool:
         """Record the attributes that are being sent to the host, and return whether it may cache them."""
-        is_watched = is_watched and self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
+        is_watched = self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
         node.sent_version, node.host_size = version(st), min(node.host_size, st.st_size)
+        node.sent_ownership, node.dropped = self._ownership(node, st), 0
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
-        return keep
+        return keep and (not node.regular or node.handles > 0 or self._changes.files.is_watched(node.key))
+
+    def _ownership(self, node: Node, st: os.stat_result) -> tuple[int, int, int, int]:
+        return st.st_mode, st.st_uid, st.st_gid, st.st_nlink - self._validity.hidden.get(node.key, 0)
 
     def cached_id(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key`` if the host may have cached its pages or attributes."""
@@ -279,7 +279,7 @@ class NodeTable(NodeIndex):
         return node.id if node is not None and (node.read or node.attrs_until) else None
 
     @contextlib.contextmanager
-    def renaming(self, *names: Name, moves: Iterable[tuple[Name, Name]] = ()) -> Iterator[None]:
+    def renaming(self, *names: Name, moves: Sequence[tuple[Name, Name]] = ()) -> Iterator[None]:
         """Bracket an unlink or rename of ``names`` by the guest itself, for which its host needs no invalidation.
 
         ``moves`` has the old and new name of each entry that the host's kernel moves, with its timeout.  The new name is recorded first,
@@ -287,6 +287,7 @@ class NodeTable(NodeIndex):
         """
         with self._lock:
             were = {name: self._entries.withdraw(name) for name in names}
+            files = [self._loses_name(name, is_moved=any(name == old for old, _ in moves)) for name in names]
             for old, new in moves:
                 if (was := were[old]) is not None:
                     self._entries.restore(new, (time.monotonic() + self._longest_entry_s, was[1]))
@@ -296,6 +297,9 @@ class NodeTable(NodeIndex):
             with self._lock:
                 for name, was in were.items():
                     self._entries.restore(name, was)
+            for node in filter(None, files):
+                node.sent_ownership = 0, 0, 0, 0  # the host has dropped nothing
+                self._recheck(node)
             raise
         with self._lock:
             for name in names:
@@ -303,19 +307,46 @@ class NodeTable(NodeIndex):
         for directory, _ in names:
             self.changed(directory)
 
+    def _loses_name(self, name: Name, *, is_moved: bool) -> Node | None:
+        """Record what the host's kernel does to the attributes of a regular file whose ``name`` it moves or removes, and return that."""
+        if (node := self.by_id.get(self._dentries.get(name, 0))) is None or not node.regular:
+            return None
+        mode, uid, gid, links = node.sent_ownership
+        node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()
+        return node
+
     def mark_cached(self, node_id: int) -> None:
         """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:
             node.read = True
 
     def changed(self, node_id: int, end: int = 0) -> None:
-        """Record that the guest itself changed the file or directory, so that its host has dropped the cached attributes.
+        """Record that the guest has changed a directory or written a file.  Its host drops all attributes of the former, but only size
+        and times of the latter.
 
         ``end`` is the size to which the change extends a shorter file.
         """
-        node = self.by_id.get(node_id)
-        if node is not None:
-            node.attrs_until, node.changed, node.opened, node.host_size = 0.0, time.monotonic(), None, max(node.host_size, end)
+        if (node := self.by_id.get(node_id)) is not None:
+            node.dropped, node.changed, node.opened, node.host_size = MODSIZE, time.monotonic(), None, max(node.host_size, end)
+            if not node.regular:
+                node.attrs_until = 0.0
+
+    @contextlib.contextmanager
+    def replacing_attributes(self, node_id: int) -> Iterator[None]:
+        """Bracket a request whose reply carries the node's new attributes.  If it fails, the host keeps the old ones."""
+        node = self.get(node_id)
+        until, node.attrs_until, node.changed, node.opened = node.attrs_until, 0.0, time.monotonic(), None
+        try:
+            yield
+        except OSError:
+            node.attrs_until = node.attrs_until or until
+            self._recheck(node)
+            raise
+
+    def _recheck(self, node: Node) -> None:
+        """Invalidate the attributes of ``node`` if they have changed while its events were taken for the guest's own."""
+        if stale := self.stale_file(node.key, is_watched=True):
+            self._notify(stale)
 
     def stale(self, directory: tuple[int, int], name: bytes, *, renamed: bool) -> list[bytes]:
         """Return the invalidations for a change at home to the entry ``name`` (``renamed``), or else to its file's attributes or
@@ -341,11 +372,14 @@ class NodeTable(NodeIndex):
                 return out if renamed else out + self._stale_attributes(node, st, now)
             return out + self._misname([(above.id, name)], self._entries.mark_stale((above.id, name)), now)
 
-    def stale_linked(self, key: tuple[int, int]) -> list[bytes]:
-        """Return the invalidations for a file whose own watch has fired, and thereby ended."""
+    def stale_file(self, key: tuple[int, int], *, is_watched: bool) -> list[bytes]:
+        """Return the invalidations for an event of a file's own watch, or for the end of that."""
         with self._lock:
             node = self._by_key.get(key)
-            return [] if node is None else self._stale_attributes(node, None, time.monotonic())
+            if node is None or not node.attrs_until:
+                return []
+            st = self._stat(node) if is_watched else None
+            return self._stale_attributes(node, st, time.monotonic())
 
     def _stale_way(self, directory: Node) -> list[bytes]:
         """Return the invalidations for all paths through ``directory`` if its permissions have changed.
@@ -368,11 +402,11 @@ class NodeTable(NodeIndex):
                 out.append(stale_file(number, attributes_only=node.regular))
         return out
 
-    @staticmethod
-    def _stale_attributes(node: Node, st: os.stat_result | None, now: float) -> list[bytes]:
+    def _stale_attributes(self, node: Node, st: os.stat_result | None, now: float) -> list[bytes]:
         if not node.attrs_until:  # expiry here proves nothing: the host's timeout starts only when the reply arrives
             return []
-        if st is not None and version(st) == node.sent_version and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
+        is_same = st is not None and node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership
+        if is_same and st is not None and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
             return []  # unchanged since it was sent, or changed by the guest itself
         node.attrs_until = 0.0
         return [stale_file(node.id, attributes_only=True)]

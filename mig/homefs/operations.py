@@ -97,8 +97,15 @@ class Operations(NameOperations):
         return self.nodes.attributes(r.node, to_read=bool(flags & p.GETATTR_FH))
 
     def setattr(self, r: Request) -> bytes | Deferred:
+        with self.nodes.replacing_attributes(r.node):
+            valid = self._set_attributes(r)
+        reply = self.nodes.attributes(r.node, is_applied=True)
+        # the host must know a directory's new permissions before the guest continues
+        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
+
+    def _set_attributes(self, r: Request) -> int:
+        """Execute a SETATTR, and return the mask of what it has set."""
         valid, _, fh, size, _, at, mt, _, an, mn, _, mode, _, uid, gid, _ = p.SETATTR_IN.unpack_from(r.body)
-        self.nodes.changed(r.node)
         path = self.nodes.path(r.node)
         if valid & (p.FATTR_UID | p.FATTR_GID):
             os.chown(path, uid if valid & p.FATTR_UID else -1, gid if valid & p.FATTR_GID else -1)
@@ -114,9 +121,7 @@ class Operations(NameOperations):
             a = (at, syscalls.UTIME_NOW if valid & p.FATTR_ATIME_NOW else an) if valid & p.FATTR_ATIME else (0, syscalls.UTIME_OMIT)
             m = (mt, syscalls.UTIME_NOW if valid & p.FATTR_MTIME_NOW else mn) if valid & p.FATTR_MTIME else (0, syscalls.UTIME_OMIT)
             syscalls.utimensat(path.encode(), a, m)
-        reply = self.nodes.attributes(r.node, is_applied=True)
-        # the host must know a directory's new permissions before the guest continues
-        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
+        return int(valid)
 
     def getxattr(self, r: Request) -> bytes:
         size, _ = p.XATTR_IN.unpack_from(r.body)
@@ -193,11 +198,11 @@ class Operations(NameOperations):
         flags, mode, umask, _ = p.CREATE_IN.unpack_from(r.body)
         name = component(r.body, p.CREATE_IN.size)
         directory = self.nodes.directory(r.node).fd
-        self.nodes.changed(r.node)
         os.umask(umask)
         # NONBLOCK: something that waits (a FIFO) may have taken the name at home just now
         wanted = flags & ~_NOT_AT_HOME | flags & os.O_EXCL | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         fd = os.open(name, wanted, mode & 0o7777, dir_fd=directory)
+        self.nodes.changed(r.node)
         try:
             entry = self.nodes.adopt(os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC), r.node, name)
         except OSError:
@@ -221,16 +226,15 @@ class Operations(NameOperations):
         fd = self._sharing.open(node.key, path, mode)
         if mode & os.O_TRUNC:
             node.host_size = 0
+            self.nodes.changed(node.id)
         now, standing = version(os.fstat(fd)), self._sharing.cache_mode(node.key)
         kept = node.version == now or (standing is CacheMode.ALONE and node.handles and node.opened == now)
         node.opened = now if standing is CacheMode.ALONE and not mode & os.O_ACCMODE else None
         keeps = standing in (CacheMode.ALONE, CacheMode.UNKNOWN) and kept
-        known, node.version = (
-            node.sent_version if node.attrs_until > time.monotonic() else now,
-            now if standing is CacheMode.UNKNOWN else None,
-        )
+        is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
+        node.version = now if standing is CacheMode.UNKNOWN else None
         reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
-        if known == now and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
+        if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
 
@@ -297,6 +301,8 @@ class Operations(NameOperations):
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         data = r.body[p.READ_IN.size : p.READ_IN.size + size]
         self.nodes.mark_cached(r.node)
+        if not flags & p.WRITE_CACHE:  # first, or its event could pass for home's; the host drops size and times even if it fails
+            self.nodes.changed(r.node)
         if flags & p.WRITE_CACHE:
             n = self._mapped.write_back((f := self.handles.file(fh)).key, f.fd, f.flags, data, offset)
         elif r.through >= 0:

@@ -108,6 +108,8 @@ class SharingTracker:
         writes = bool(flags & (os.O_ACCMODE | os.O_TRUNC))
         use = self._begin(key, writes=writes)
         try:
+            if use.users == 1:
+                self._changes.files.report_opens(key, path, on=False)
             if writes and use.writers == 1:
                 self._about_to_write(use, path)
             fd = os.open(path, flags)  # without the lock: our own thread has to allow it
@@ -137,6 +139,8 @@ class SharingTracker:
             use, writes = self._fds.pop(fd)
             use.readers.discard(fd)
             use.mappers.discard(fd)
+            if use.users == 1 and use.undisturbed:
+                self._changes.files.report_opens(use.key, f"/proc/self/fd/{fd}", on=True)
             if use.lease == fd:
                 use.lease = -1
                 if use.users > 1:
@@ -286,6 +290,8 @@ class SharingTracker:
             if self._remote[device]:
                 use.knowable = False
             self._settle(use)
+            if not use.undisturbed:
+                self._changes.files.has_no_lease(use.key)
 
     def _release(self, use: FileState, *, writes: bool) -> None:
         with self._lock:
@@ -297,6 +303,8 @@ class SharingTracker:
             else:
                 self._uses.pop(use.key, None)
                 self._scanner.forget(use.key)
+            if not use.undisturbed:
+                self._changes.files.has_no_lease(use.key)
         if was_sole and use.users and not use.exclusive:
             self._revoke(use.key, lambda: None)
 

@@ -13,23 +13,21 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from mig.homefs.coherence.file_watches import FileWatches, add_watch
 from mig.homefs.guest import Key
-from mig.kernel import inotify, openers, syscalls
+from mig.kernel import inotify, openers
 
 log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
-MAX_FILES = 16384
-"""Maximum number of watches on single files."""
-_NEXT_CHANGE = inotify.IN_MODIFY | inotify.IN_ATTRIB | inotify.IN_ONESHOT | inotify.IN_MASK_ADD
 
 
 class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
-    def used(self, file: Key) -> list[bytes]: ...
+    def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
 
@@ -41,7 +39,6 @@ class DirectoryWatcher:
         self._mounts = mounts
         self._watches: dict[int, Key] = {}
         self._directories: dict[Key, int] = {}
-        self._files: dict[int, Key] = {}
         self._reliable: set[Key] = set()
         self._lock = threading.Lock()
         self._watcher: inotify.Watcher | None = None
@@ -56,6 +53,7 @@ class DirectoryWatcher:
             self._watcher = inotify.Watcher()
         except OSError as e:
             log.warning("without inotify, the guest's host caches no names and attributes, which is slow: %s", e)
+        self.files = FileWatches(self._watcher)
 
     @property
     def fd(self) -> int:
@@ -76,7 +74,7 @@ class DirectoryWatcher:
             return False
         with self._lock:
             try:
-                watch = _add_directory(self._watcher, f"/proc/self/fd/{fd}")
+                watch = add_watch(self._watcher, f"/proc/self/fd/{fd}")
                 if openers.filesystem(fd) in openers.OWN:
                     self._reliable.add(directory)
             except OSError as e:
@@ -85,21 +83,6 @@ class DirectoryWatcher:
             self._directories[directory] = watch
             self._watches[watch] = directory
         return True
-
-    def watch_file(self, file: Key, fd: int, *, opens: bool) -> bool:
-        """Report the next change of the regular file ``fd`` by any of its names, or with ``opens`` its next open too.
-
-        Returns False if that is not possible.
-        """
-        with self._lock:
-            if self._watcher is None or len(self._files) >= MAX_FILES or openers.filesystem(fd) not in openers.OWN:
-                return False
-            try:
-                self._files[self._watcher.add(f"/proc/self/fd/{fd}", _NEXT_CHANGE | (inotify.IN_OPEN if opens else 0))] = file
-            except OSError as e:
-                log.debug("%s is not watched: %s", file, e)
-                return False
-            return True
 
     def _ended(self, watch: int) -> None:
         """Forget the watch of a deleted directory, whose inode number may be reused."""
@@ -127,11 +110,12 @@ class DirectoryWatcher:
                 messages: dict[WatchedMount, list[bytes]] = {m: [] for m in self._mounts()}
                 for event in self._watcher.read():
                     if event.mask & inotify.IN_Q_OVERFLOW:
+                        self.files.end_all()
                         for mount, stale in messages.items():
                             stale += mount.all_stale()
-                    elif (file := self._files.pop(event.watch, None)) is not None:
+                    elif (file := self.files.heard(event)) is not None:
                         for mount, stale in messages.items():
-                            stale += mount.used(file)
+                            stale += mount.used(file, is_watched=not event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED))
                     elif event.mask & inotify.IN_IGNORED:
                         self._ended(event.watch)
                     elif (directory := self._watches.get(event.watch)) is not None:
@@ -151,6 +135,7 @@ class DirectoryWatcher:
 
     def close(self) -> None:
         """Stop watching all directories."""
+        self.files.close()
         with self._lock:
             if self._watcher is not None:
                 self._watcher.close()
@@ -160,12 +145,3 @@ class DirectoryWatcher:
                 os.close(self._mount_table)
                 os.close(self.dirty)
                 self._mount_table = -1
-
-
-def _add_directory(watcher: inotify.Watcher, path: str) -> int:
-    """Add a watch.  That needs read permission, which the guest may lack; root may lack it on NFS.  The guest never sees the events."""
-    try:
-        return watcher.add(path)
-    except PermissionError:
-        with syscalls.as_root():
-            return watcher.add(path)

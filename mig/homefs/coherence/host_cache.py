@@ -4,7 +4,7 @@ Compilers, loaders and interpreters search the same paths and open the same head
 all such replies for it, so they are ordered like its attributes: before later replies, and before input (:mod:`.barrier`).
 
 * A missing name is revoked by the inotify event of its directory.
-* An open is revoked by the next inotify event of the file itself, which includes any open at home.  No lease is held for it, so programs
+* An open is revoked by the next inotify event of the file itself (:mod:`.file_watches`).  No lease is held for it, so programs
   at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
 """
@@ -29,7 +29,7 @@ from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.node import Version, settled, version
 from mig.homefs.operations import Deferred, Operations, Request
-from mig.kernel import syscalls
+from mig.kernel import openers, syscalls
 
 MAX_NAMES = 1 << 16
 """Maximum number of missing names that one mount tracks.  Beyond it, all are revoked."""
@@ -207,7 +207,8 @@ class HostCacheLayer:
             self._opens[number] = _CachedOpen(flags, opened)
             if len(self._opens) > 2 * len(self._o.nodes.by_id):
                 self._opens = {n: cached for n, cached in self._opens.items() if n in self._o.nodes.by_id}
-        is_watched = self._changes.watch_file(node.key, node.fd, opens=True)
+        self._o.nodes.mark_cached(number)  # so that a broken lease revokes it
+        is_watched = openers.filesystem(node.fd) in openers.OWN and self._changes.files.watch_opens(node.key, node.fd)
         return is_watched and self._sharing.untouched(node.key) and version(os.stat(node.fd)) == opened
 
     def _pin(self, handle: int) -> OpenFile | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 import os
 from pathlib import Path
 
@@ -9,6 +11,7 @@ import pytest
 
 from tests.support.kernel.homefs_host import SLOW_ENTRIES
 from tests.support.kernel.relayed_host import RelayedGuest
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("relay_build")]
 
@@ -168,3 +171,89 @@ def test_a_size_that_the_host_has_discarded_twice_is_still_raised(tmp_path: Path
         assert guest.ask("fails(os.mkdir, 'd/file')") == "EEXIST"  # always sends a LOOKUP
         opened = "fd" if is_open else "os.open('d/file', os.O_RDONLY)"
         assert guest.ask(f"os.read({opened}, 99).decode()") == "d/file has grown"
+
+
+@pytest.mark.parametrize("change", ["write", "chmod", "write and unlink"])
+def test_a_change_through_a_new_link_in_an_unknown_directory_is_seen(tmp_path: Path, change: str) -> None:
+    with RelayedGuest.served(tmp_path) as guest:
+        _make(guest, "d/it.h")
+        (guest.here / "d/unknown").mkdir()
+        assert guest.ask("os.stat('d/it.h').st_nlink") == 1
+        os.link(guest.here / "d/it.h", link := guest.here / "d/unknown/link")
+        link.chmod(0o600) if change == "chmod" else link.write_text("longer than before")
+        if "unlink" in change:
+            link.unlink()
+        assert guest.ask("list(os.stat('d/it.h'))")[3:7] == list((at_home := (guest.here / "d/it.h").stat())[3:7])
+        assert guest.ask("os.stat('d/it.h').st_mode") == at_home.st_mode
+
+
+def test_a_change_through_a_mapping_is_seen_once_that_is_gone(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path) as guest:
+        _make(guest, "d/it.h")
+        os.utime(guest.here / "d/it.h", (1, 1))
+        with (guest.here / "d/it.h").open("r+b") as f, mmap.mmap(f.fileno(), 0) as mapping:
+            assert guest.ask("os.stat('d/it.h').st_mtime") == 1
+            mapping[:1] = b"x"
+        assert guest.ask("os.stat('d/it.h').st_mtime") > 1
+
+
+_STATX = """
+def statx(name, mask, at, form):
+    assert not ctypes.CDLL(None).statx(-100, name, 0, mask, buffer := ctypes.create_string_buffer(256))
+    return struct.unpack_from(form, buffer, at)[0]
+def mode(name): return statx(name, 0x2, 28, "H") & 0o777
+def size(name): return statx(name, 0x200, 40, "Q")
+"""
+
+
+@pytest.mark.parametrize(
+    "own",
+    [
+        "os.write(os.open('d/it.h', os.O_WRONLY), b'x')",
+        "fails(os.chown, 'd/it.h', 0, 0)",
+        "os.rename('d/it.h', 'd/x'), os.rename('d/x', 'd/it.h')",
+    ],
+)
+def test_attributes_that_the_guests_own_request_leaves_cached_are_invalidated(tmp_path: Path, own: str) -> None:
+    """The kernel drops only those that the request changes, and statx(2) may ask for just the others, as stat(1) does."""
+    with RelayedGuest.served(tmp_path) as guest:
+        _make(guest, "d/it.h")
+        guest.do(f"{_STATX}\nos.stat('d/it.h'); {own}")
+        (guest.here / "d/it.h").chmod(0o601)
+        assert guest.ask("mode(b'd/it.h')") == 0o601
+        guest.do(own)
+        os.truncate(guest.here / "d/it.h", 99)
+        assert guest.ask("size(b'd/it.h')") == 99
+
+
+def test_a_directory_is_invalidated_after_the_guest_has_failed_to_create_in_it(tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path) as guest:
+        (guest.here / "d").mkdir()
+        guest.ask("os.stat('d').st_size, fails(open, 'd/new', 'w')")
+        os.utime(guest.here / "d", (1, 1))
+        assert guest.ask("os.stat('d').st_mtime") == 1
+
+
+def test_watches_of_files_are_limited_and_end_when_unused(tmp_path: Path) -> None:
+    change = "from mig.homefs.coherence import file_watches; file_watches.MAX_PLAIN, file_watches.UNUSED_S = 8, 1"
+    with RelayedGuest.served(tmp_path, change) as guest:
+        _make(guest, *(f"d/{i}.h" for i in range(30)))
+        (guest.here / "d/unknown").mkdir()
+
+        def watched() -> int:
+            infos = "".join(info.read_text() for info in _inotify_infos(guest.home.pid))
+            return sum(f" ino:{(guest.here / f'd/{i}.h').stat().st_ino:x} " in infos for i in range(30))
+
+        assert guest.ask("[os.stat(f'd/{i}.h').st_nlink for i in range(30)]") == [1] * 30 and watched() <= 8
+        for i in range(30):
+            os.link(guest.here / f"d/{i}.h", guest.here / f"d/unknown/{i}")
+        assert guest.ask("[os.stat(f'd/{i}.h').st_nlink for i in range(30)]") == [2] * 30
+        until(lambda: not watched())
+
+
+def _inotify_infos(pid: int) -> list[Path]:
+    found = []
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+            found += [Path(f"/proc/{pid}/fdinfo/{link.name}")] * (os.readlink(link) == "anon_inode:inotify")
+    return found

@@ -1,0 +1,162 @@
+"""inotify watches on the regular files whose attributes or opens a host has cached.
+
+A directory's watch reports only changes through its own names.  A file's watch also reports a new hard link, a change through any other
+link, and the last close of a writer, which ends its mappings.  The end of a watch is an event too, and invalidates what it has covered.
+
+Cached opens must also be revoked when a program at home opens the file, because a store into a mapping causes no event.  While the guest
+has the file open, its lease reports writers instead, so that readers at home revoke nothing.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import threading
+import time
+from dataclasses import dataclass
+
+from mig.homefs.guest import Key
+from mig.kernel import inotify, syscalls
+
+log = logging.getLogger(__name__)
+
+MAX_PLAIN = 4096
+"""Maximum number of watches that cover only attributes.  Beyond it the least recently used end, because all of root's share one limit."""
+MAX_OPENS = 16384
+"""Maximum number of watches that cover opens too."""
+UNUSED_S = 10.0
+"""Seconds after which a watch that covers only attributes ends, unless they were sent again."""
+_ONE_LINK = inotify.IN_ATTRIB | inotify.IN_CLOSE_WRITE
+_ANY_CHANGE = _ONE_LINK | inotify.IN_MODIFY
+
+
+@dataclass(slots=True)
+class _Watch:
+    number: int
+    mask: int
+    used: float  # monotonic
+
+
+class FileWatches:
+    """The watches on single files in one inotify instance.  Thread-safe."""
+
+    def __init__(self, watcher: inotify.Watcher | None) -> None:
+        self._watcher = watcher
+        self._files: dict[int, Key] = {}  # until the end of the watch has been read
+        self._plain: dict[Key, _Watch] = {}  # least recently used first
+        self._opens: dict[Key, _Watch] = {}
+        self._timer: threading.Timer | None = None
+        self._lock = threading.Lock()
+
+    def is_watched(self, file: Key) -> bool:
+        """Return whether changes of ``file`` are reported."""
+        return file in self._plain or file in self._opens
+
+    def watch(self, file: Key, fd: int, links: int) -> None:
+        """Try to watch the file ``fd``, which has ``links`` names, before its attributes are sent."""
+        mask = _ANY_CHANGE if links > 1 else _ONE_LINK
+        with self._lock:
+            if file in self._opens:
+                return
+            watch = self._plain.get(file)
+            if (watch is None or mask & ~watch.mask) and (watch := self._add(file, f"/proc/self/fd/{fd}", mask)) is None:
+                return self._end(file)
+            self._plain.pop(file, None)
+            self._plain[file], watch.used = watch, time.monotonic()
+            if len(self._plain) > MAX_PLAIN:
+                for old in list(itertools.islice(self._plain, MAX_PLAIN // 4)):
+                    self._end(old)
+            if self._timer is None:
+                self._expire_later()
+
+    def watch_opens(self, file: Key, fd: int) -> bool:
+        """Report the opens of a file that the guest has open under a lease, from its last close on.  Returns False if that fails."""
+        with self._lock:
+            if file not in self._opens and len(self._opens) < MAX_OPENS and (watch := self._add(file, f"/proc/self/fd/{fd}", _ANY_CHANGE)):
+                self._opens[file] = watch
+                self._plain.pop(file, None)
+            return file in self._opens
+
+    def report_opens(self, file: Key, path: str, *, on: bool) -> None:
+        """Stop reporting opens before the guest's first open of ``file``, or start again before its last close."""
+        if file in self._opens:
+            with self._lock:
+                if file in self._opens and (watch := self._add(file, path, _ANY_CHANGE | inotify.IN_OPEN * on)):
+                    self._opens[file] = watch
+                else:
+                    self._end(file)
+
+    def has_no_lease(self, file: Key) -> None:
+        """End the watch of ``file`` if it relies on a lease."""
+        if (watch := self._opens.get(file)) is not None and not watch.mask & inotify.IN_OPEN:
+            with self._lock:
+                self._end(file)
+
+    def heard(self, event: inotify.Event) -> Key | None:
+        """Return the file that ``event`` is about, or None if it is a directory's.  An open ends the watch."""
+        if event.watch not in self._files and not self._lock.locked():  # else it may be about to be recorded
+            return None
+        with self._lock:
+            if (file := self._files.get(event.watch)) is not None and event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED):
+                if (watch := self._plain.get(file) or self._opens.get(file)) is not None and watch.number == event.watch:
+                    self._end(file, is_gone=bool(event.mask & inotify.IN_IGNORED))
+                if event.mask & inotify.IN_IGNORED:
+                    del self._files[event.watch]
+            return file
+
+    def end_all(self) -> None:
+        """End all watches, because the events that tell of their ends may have been lost."""
+        with self._lock:
+            for file in [*self._plain, *self._opens]:
+                self._end(file)
+            self._files.clear()
+
+    def close(self) -> None:
+        """Stop using the inotify instance."""
+        with self._lock:
+            self._watcher = None
+            if self._timer is not None:
+                self._timer.cancel()
+
+    def _add(self, file: Key, path: str, mask: int) -> _Watch | None:
+        if self._watcher is None:
+            return None
+        try:
+            number = add_watch(self._watcher, path, mask)
+        except OSError as e:
+            log.debug("%s is not watched: %s", file, e)
+            return None
+        self._files[number] = file
+        return _Watch(number, mask, 0.0)
+
+    def _end(self, file: Key, *, is_gone: bool = False) -> None:
+        watch = self._plain.pop(file, None) or self._opens.pop(file, None)
+        if watch is not None and self._watcher is not None and not is_gone:
+            inotify.remove_watch(self._watcher.fd, watch.number)
+
+    def _expire_later(self) -> None:
+        timer = threading.Timer(UNUSED_S, self._expire)
+        timer.daemon = True
+        try:
+            timer.start()
+        except RuntimeError as e:  # no thread: the next watch tries again
+            log.debug("unused watches are kept: %s", e)
+        else:
+            self._timer = timer
+
+    def _expire(self) -> None:
+        with self._lock:
+            before, self._timer = time.monotonic() - UNUSED_S, None
+            for file in [file for file, watch in self._plain.items() if watch.used <= before]:
+                self._end(file)
+            if self._plain and self._watcher is not None:
+                self._expire_later()
+
+
+def add_watch(watcher: inotify.Watcher, path: str, *mask: int) -> int:
+    """Add a watch.  That needs read permission, which the guest may lack; root may lack it on NFS.  The guest never sees the events."""
+    try:
+        return watcher.add(path, *mask)
+    except PermissionError:
+        with syscalls.as_root():
+            return watcher.add(path, *mask)
