@@ -12,9 +12,9 @@ from functools import partial
 from typing import Protocol
 
 from mig.homefs import protocol as p
+from mig.homefs.coherence.cached_metadata import StaleEntryError
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
-from mig.homefs.nodes import StaleEntryError
 from mig.homefs.operations import Operations
 from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, Request
 from mig.kernel import libc

@@ -13,8 +13,8 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import BY_DESCRIPTOR, AskCaller
+from mig.homefs.coherence.cached_metadata import StaleEntryError
 from mig.homefs.node import CacheTimeouts
-from mig.homefs.nodes import StaleEntryError
 from mig.homefs.operations import Deferred, InOrder, Operations, Request
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from mig.homefs import protocol as p
 from mig.homefs.access_log import Do, Table
 from mig.homefs.callers import BY_NAME, AskCaller
-from mig.homefs.nodes import StaleEntryError
+from mig.homefs.coherence.cached_metadata import StaleEntryError
 from mig.homefs.operations import Operations
 from mig.homefs.request import IN_ORDER, UNLOCKED, Deferred, Request
 
