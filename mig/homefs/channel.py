@@ -16,7 +16,7 @@ from mig.homefs.coherence.cached_metadata import StaleEntryError
 from mig.homefs.credentials import Credentials, Groups
 from mig.homefs.guest import Guest, Key
 from mig.homefs.operations import Operations
-from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, Request
+from mig.homefs.request import AS_GUEST, AS_ROOT, IN_ORDER, UNLOCKED, Deferred, MissingName, Request
 from mig.kernel import libc
 
 log = logging.getLogger(__name__)
@@ -117,6 +117,8 @@ class Channel:
                 reply = beyond
         except StaleEntryError:
             self._home.restart_lookup(partial(self._fail_late, r.unique, errno.ESTALE), locked=op not in UNLOCKED)
+        except MissingName as e:
+            self._home.in_order(partial(self._fail_late, r.unique, errno.ENOENT, e.listing))
         except OSError as e:
             if op in IN_ORDER:
                 self._home.in_order(partial(self._fail_late, r.unique, e.errno or errno.EIO), locked=op not in UNLOCKED)
@@ -176,10 +178,10 @@ class Channel:
         except OSError:
             pass  # the connection is gone, and the mount with it
 
-    def _fail_late(self, unique: int, error: int) -> None:
+    def _fail_late(self, unique: int, error: int, body: bytes = b"") -> None:
         """Send a deferred errno; callable from any thread."""
         try:
-            self._fail(unique, error)
+            self._fail(unique, error, body)
         except OSError:
             pass  # the connection is gone, and the mount with it
 
@@ -239,10 +241,10 @@ class Channel:
         else:
             self._fail(r.unique, errno.ENOSYS)
 
-    def _fail(self, unique: int, error: int) -> None:
-        """Send a reply without a body: an errno, or 0."""
+    def _fail(self, unique: int, error: int, body: bytes = b"") -> None:
+        """Send an errno, or 0.  A ``body`` is for the relay."""
         with self._sending:
-            self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size, -error, unique))
+            self._sock.sendall(p.OUT_HEADER.pack(p.OUT_HEADER.size + len(body), -error, unique) + body)
 
     def _answer(self, r: Request, reply: bytes | int) -> None:
         with self._sending:

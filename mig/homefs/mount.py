@@ -216,9 +216,9 @@ class Mount:
             return
         self.invalidator.after(forgotten, locked=locked)
 
-    def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]:
+    def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        missing = self._host_cache.stale_names(directory, name) if renamed or not name else []
+        missing = self._host_cache.stale_names(directory, name) if added or not name else []
         return missing + self.nodes.stale(directory, name, renamed=renamed)
 
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]:

@@ -21,7 +21,7 @@ class NameOperations:
     """The handlers of one mount for requests that concern names."""
 
     def __init__(self, nodes: NodeTable, synthetic: SyntheticFiles, in_order: InOrder, proxies: SocketProxies) -> None:
-        self.nodes, self._synthetic, self.in_order, self._proxies = nodes, synthetic, in_order, proxies
+        self.nodes, self.synthetic, self.in_order, self._proxies = nodes, synthetic, in_order, proxies
 
     def lookup(self, r: Request) -> bytes | Deferred:
         self.nodes.check_revalidation(r.node, name := component(r.body))
@@ -57,7 +57,7 @@ class NameOperations:
 
     def is_toolbox(self, node: int) -> bool:
         """Return whether ``node`` is the synthetic directory ``/.cell``, which holds no file of home."""
-        return self.nodes.get(node).key == self._synthetic.toolbox
+        return self.nodes.get(node).key == self.synthetic.toolbox
 
     def mkdir(self, r: Request) -> bytes:
         mode, umask = p.MKDIR_IN.unpack_from(r.body)

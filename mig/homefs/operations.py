@@ -373,7 +373,7 @@ class Operations(NameOperations):
     def _readdir(self, r: Request, plus: NodeTable | None) -> bytes:
         fh, offset, size, *_ = p.READ_IN.unpack_from(r.body)
         d = self.handles.directory(fh)
-        directories.seek(d, offset, self._synthetic.names(d.key))
+        directories.seek(d, offset, self.synthetic.names(d.key))
         return directories.pack_names(d, size, plus)
 
     def fsyncdir(self, r: Request) -> bytes:

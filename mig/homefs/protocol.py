@@ -123,7 +123,10 @@ PIN = 4096
 """The opcode that makes home open the file behind a local handle, which is its body.  It has no reply."""
 GENERATIONS = 1 << 14
 MISSING_S = 3.0
-"""Seconds for which the relay repeats that a name is missing."""
+"""Seconds for which the relay repeats that a name is missing, or that an access is permitted."""
+WANTS_LISTING = 16  # in the padding of IN_HEADER; ENOENT may then have a body: a zero byte, and each name with one
+MAX_LISTED = 8192
+"""The most names in the listing of a directory."""
 
 # our additions for write-behind (mig/relay/behind.c); home uses none of them unless a request has WANTS_DELEGATION
 WANTS_DELEGATION, IS_ANSWERED = 4, 8  # in the padding of IN_HEADER; a request that the relay has answered gets no reply

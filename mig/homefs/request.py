@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -19,6 +20,14 @@ class Deferred:
 
     begin: Callable[[Callable[[], None]], None]
     reply: bytes | Callable[[], bytes]
+
+
+class MissingName(FileNotFoundError):
+    """The error of a LOOKUP, whose reply carries the directory's ``listing`` (:mod:`mig.homefs.coherence.listings`)."""
+
+    def __init__(self, listing: bytes) -> None:
+        super().__init__(errno.ENOENT, "no such name")
+        self.listing = listing
 
 
 @dataclass(slots=True)

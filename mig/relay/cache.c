@@ -1,8 +1,11 @@
 /* cache: the host's relay repeats replies that home has marked as cacheable (mig/homefs/coherence/host_cache.py).
  *
- * It caches that a name is missing, and that a code file may be opened for reading; it also answers the READs of a small file whose
- * contents came with its OPEN. The kernel's negative dentries would be faster, but invalidating one takes the directory's lock, so a reply
- * in that directory could not wait for it.
+ * It caches that a name is missing, that an access is permitted, and that a code file may be opened for reading. It also answers the READs
+ * of a small file whose contents came with its OPEN, and the READDIR after a directory's last name. The kernel's negative dentries would be
+ * faster, but invalidating one takes the directory's lock, so a reply in that directory could not wait for it.
+ *
+ * A directory's listing (mig/homefs/coherence/listings.py) shows that all other names are missing. It outlasts the guest's own changes: a
+ * name is added when the request that makes it is sent, and removed when its UNLINK or RMDIR has succeeded.
  *
  * Each node has a generation. The notification pump increments it in shared memory for each invalidation from home, and this file does so
  * for each request that may change the node. A reply is valid while the generation is what it was when its request was sent.
@@ -23,14 +26,14 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { GENERATIONS = 1 << 14, MISSING_MS = 3000, PIN = 4096 };
-enum { HAS_CACHE = 1, WOULD_CACHE = 2 }; /* in the last two bytes of a request's header */
+enum { HAS_CACHE = 1, WOULD_CACHE = 2, WANTS_LISTING = 16 }; /* in the last two bytes of a request's header */
 #define LOCAL_HANDLE (1ULL << 63)        /* followed by 31 bits of node ID and 32 of a counter */
 
-enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, PIN_MS = 50, NAME_MAX_BYTES = 256 };
+enum { SLOTS = 1 << 14, LOCAL_OPENS = 256, SMALL_FILES = 16, LISTINGS = 512, DIRECTORY_ENDS = 16, PIN_MS = 50, NAME_MAX_BYTES = 256 };
 
 struct shared {
 	uint64_t mount; /* identifies the cache for the mount's other connections */
-	_Atomic uint32_t generations[GENERATIONS];
+	_Atomic uint32_t generations[GENERATIONS], total;
 };
 
 /* A request that awaits its reply, and then, if that is cacheable, an entry of the cache. */
@@ -38,8 +41,10 @@ struct entry {
 	struct entry *next;       /* while it waits */
 	struct fuse_in_header in;
 	uint64_t changes[2];      /* the nodes that the request may change; if there is one, it is not cached */
-	uint32_t generation, open_flags;
+	uint64_t key, serial;     /* UNLINK, RMDIR: the name, and the listing that had it; READDIR: key is the handle */
+	uint32_t generation, total, open_flags;
 	long sent_at;
+	int is_cacheable;         /* only then it has a body */
 	unsigned char body[];
 };
 
@@ -57,6 +62,11 @@ struct small_file {
 	unsigned char data[];
 };
 
+/* The offset after the last name of an open directory. */
+struct directory_end {
+	uint64_t handle, offset;
+};
+
 struct cache {
 	struct shared *shared;
 	int users, opens;
@@ -64,6 +74,9 @@ struct cache {
 	struct entry *waiting, *slots[SLOTS];
 	struct local_open open[LOCAL_OPENS];
 	struct small_file *small[SMALL_FILES]; /* by handle */
+	struct directory_end ends[DIRECTORY_ENDS]; /* by handle */
+	struct listing listings[LISTINGS];     /* by node */
+	uint64_t serials;
 };
 
 void cache_attach(struct conn *c, int fd)
@@ -91,6 +104,8 @@ void cache_detach(struct conn *c)
 		free(k->slots[i]);
 	for (int i = 0; i < SMALL_FILES; i++)
 		free(k->small[i]);
+	for (int i = 0; i < LISTINGS; i++)
+		listing_clear(&k->listings[i]);
 	for (struct entry *e; (e = k->waiting); free(e))
 		k->waiting = e->next;
 	munmap(k->shared, sizeof *k->shared);
@@ -100,6 +115,11 @@ void cache_detach(struct conn *c)
 uint32_t cache_invalidations(const struct cache *k, uint64_t node)
 {
 	return k->shared->generations[node % GENERATIONS];
+}
+
+uint32_t cache_all_invalidations(const struct cache *k)
+{
+	return k->shared->total + k->drops;
 }
 
 static uint32_t generation(struct cache *k, uint64_t node)
@@ -122,16 +142,104 @@ static int reply(struct conn *c, uint64_t unique, int error, void *body, size_t 
 	return writev(c->plain, (struct iovec[]){{&out, sizeof out}, {body, size}}, 2) == (ssize_t)out.len;
 }
 
-/* Answer a LOOKUP or OPEN from the cache if possible. */
+/* -- listings ----------------------------------------------------------------------------------------------------------------- */
+
+static struct listing *listing_of(struct cache *k, uint64_t node)
+{
+	return node && k->listings[node % LISTINGS].node == node ? &k->listings[node % LISTINGS] : NULL;
+}
+
+static int is_missing(struct cache *k, const struct fuse_in_header *in, const unsigned char *name, size_t size)
+{
+	const struct listing *l = listing_of(k, in->nodeid);
+	return l && l->uid == in->uid && l->gid == in->gid && l->generation == cache_invalidations(k, l->node) + k->drops &&
+	       now_ms() - l->sent_at < MISSING_MS && listing_lacks(l, listing_key(name, size));
+}
+
+/* Begin an empty listing of node with the reply to e. */
+static struct listing *begin_listing(struct cache *k, const struct entry *e, uint64_t node)
+{
+	struct listing *l = &k->listings[node % LISTINGS];
+	listing_clear(l);
+	*l = (struct listing){node, ++k->serials, e->in.uid, e->in.gid, cache_invalidations(k, node) + k->drops, .sent_at = e->sent_at};
+	return l;
+}
+
+/* Add the name that a request makes to its directory's listing, or drop the listing of a directory whose permissions may change. */
+static void update_listing(struct cache *k, const struct fuse_in_header *in, const unsigned char *body, size_t size, uint64_t first)
+{
+	int is_rename = in->opcode == FUSE_RENAME || in->opcode == FUSE_RENAME2;
+	struct listing *l = listing_of(k, is_rename ? first : in->nodeid);
+	size_t at;
+	if (!l)
+		return;
+	switch (in->opcode) {
+	case FUSE_SYMLINK: at = 0; break;
+	case FUSE_MKDIR: case FUSE_LINK: case FUSE_RENAME: at = 8; break;
+	case FUSE_CREATE: case FUSE_MKNOD: case FUSE_RENAME2: at = 16; break;
+	default: at = size;
+	}
+	if (is_rename && at < size)
+		at += strnlen((const char *)body + at, size - at) + 1;
+	listing_add(l, at < size ? listing_key(body + at, size - at) : 0);
+}
+
+/* Take from the reply to e what concerns listings. */
+static void accept_listing(struct cache *k, const struct entry *e, int error, int is_marked, const unsigned char *body, size_t size)
+{
+	struct listing *l = listing_of(k, e->in.nodeid);
+	uint64_t made;
+	if (e->in.opcode == FUSE_LOOKUP && error == -ENOENT && size) {
+		listing_add_all(l = begin_listing(k, e, e->in.nodeid), body + 1, size - 1);
+		if (e->generation != generation(k, e->in.nodeid))
+			listing_clear(l);
+	} else if (e->in.opcode == FUSE_MKDIR && !error && is_marked && size >= sizeof made) {
+		memcpy(&made, body, sizeof made);
+		l = begin_listing(k, e, made);
+		if (e->total != cache_all_invalidations(k)) /* one for the new node may have overtaken this reply */
+			listing_clear(l);
+	} else if ((e->in.opcode == FUSE_UNLINK || e->in.opcode == FUSE_RMDIR) && !error && l && l->serial == e->serial) {
+		listing_remove(l, e->key);
+	}
+}
+
+/* -- the ends of directories -------------------------------------------------------------------------------------------------- */
+
+/* Answer a READDIR or READDIRPLUS at the end of its directory. Any other makes home read the directory again. */
+static int read_end(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
+{
+	struct fuse_read_in r;
+	memcpy(&r, body, sizeof r);
+	struct directory_end *end = &c->cache->ends[r.fh % DIRECTORY_ENDS];
+	if (end->handle == r.fh && end->offset == r.offset && r.offset)
+		return reply(c, in->unique, 0, NULL, 0);
+	*end = (struct directory_end){0};
+	return 0;
+}
+
+static void keep_end(struct cache *k, const struct entry *e, const unsigned char *body, size_t size)
+{
+	size_t plus = e->in.opcode == FUSE_READDIRPLUS ? sizeof(struct fuse_entry_out) : 0;
+	struct { uint64_t ino, offset; uint32_t length, type; } last = {0};
+	for (size_t at = plus; at + sizeof last <= size; at += FUSE_DIRENT_ALIGN(sizeof last + last.length) + plus)
+		memcpy(&last, body + at, sizeof last);
+	k->ends[e->key % DIRECTORY_ENDS] = (struct directory_end){e->key, last.offset};
+}
+
+/* -- repeated replies --------------------------------------------------------------------------------------------------------- */
+
+/* Answer a LOOKUP, ACCESS or OPEN from the cache if possible. */
 static int replay(struct conn *c, const struct fuse_in_header *in, const unsigned char *body)
 {
 	struct cache *k = c->cache;
+	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in))
+		return reply(c, in->unique, ENOENT, NULL, 0);
 	struct entry *e = *slot(k, in, body);
 	if (!e || e->in.opcode != in->opcode || e->in.nodeid != in->nodeid || e->in.uid != in->uid || e->in.gid != in->gid ||
 	    e->in.len != in->len || memcmp(e->body, body, in->len - sizeof *in) || e->generation != generation(k, in->nodeid))
 		return 0;
-	if (in->opcode == FUSE_LOOKUP)
-		return now_ms() - e->sent_at < MISSING_MS && reply(c, in->unique, ENOENT, NULL, 0);
+	if (in->opcode != FUSE_OPEN)
+		return now_ms() - e->sent_at < MISSING_MS && reply(c, in->unique, in->opcode == FUSE_LOOKUP ? ENOENT : 0, NULL, 0);
 	/* An OPEN needs no timeout: the kernel's entry and attributes of the file have one. */
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
 	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !reply(c, in->unique, 0, &out, sizeof out))
@@ -226,23 +334,31 @@ size_t cache_request(struct conn *c, unsigned char *message, size_t n)
 	size_t size = n - sizeof in;
 	memcpy(&first, body, size < sizeof first ? size : sizeof first);
 	find_changes(&in, first, changes);
-	int cacheable = (in.opcode == FUSE_LOOKUP || in.opcode == FUSE_OPEN) && !changes[0] && in.uid && in.len == n && size <= NAME_MAX_BYTES;
+	int is_readdir = (in.opcode == FUSE_READDIR || in.opcode == FUSE_READDIRPLUS) && size >= sizeof(struct fuse_read_in);
+	int cacheable = in.opcode == FUSE_LOOKUP || in.opcode == FUSE_ACCESS || in.opcode == FUSE_OPEN;
+	cacheable = cacheable && !changes[0] && in.uid && in.len == n && size <= NAME_MAX_BYTES;
 	if ((cacheable && replay(c, &in, body)) || (in.opcode == FUSE_RELEASE && release(c, &in, first)))
 		return 0;
-	if (in.opcode == FUSE_READ && size >= sizeof(struct fuse_read_in) && read_small(c, &in, body))
+	if ((in.opcode == FUSE_READ && size >= sizeof(struct fuse_read_in) && read_small(c, &in, body)) || (is_readdir && read_end(c, &in, body)))
 		return 0;
 	cacheable = cacheable && !is_changing(k, in.nodeid);
 	for (int i = 0; i < 2 && changes[i]; i++)
 		k->generations[changes[i] % GENERATIONS]++;
-	if (cacheable || changes[0]) {
+	if (changes[0])
+		update_listing(k, &in, body, size, first);
+	struct listing *unlinks = in.opcode == FUSE_UNLINK || in.opcode == FUSE_RMDIR ? listing_of(k, in.nodeid) : NULL;
+	if (cacheable || changes[0] || unlinks || is_readdir) {
 		struct entry *e = malloc(sizeof *e + (cacheable ? size : 0));
 		if (!e)
 			abort(); /* without the record of a change, a wrong reply could be cached */
-		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, generation(k, in.nodeid), 0, now_ms()};
+		*e = (struct entry){k->waiting, in, {changes[0], changes[1]}, unlinks ? listing_key(body, size) : first, unlinks ? unlinks->serial : 0,
+				    generation(k, in.nodeid), cache_all_invalidations(k), 0, now_ms(), cacheable};
 		memcpy(e->body, body, cacheable ? size : 0);
 		k->waiting = e;
 	}
-	memcpy(message + sizeof in - sizeof(uint16_t), &(uint16_t){HAS_CACHE | (cacheable ? WOULD_CACHE : 0)}, sizeof(uint16_t));
+	int lists = (cacheable && in.opcode == FUSE_LOOKUP) || (in.opcode == FUSE_MKDIR && in.uid);
+	uint16_t flags = HAS_CACHE | (cacheable ? WOULD_CACHE : 0) | (lists ? WANTS_LISTING : 0);
+	memcpy(message + sizeof in - sizeof flags, &flags, sizeof flags);
 	for (struct local_open *o = k->open; o < k->open + k->opens; o++) /* FUSE_BUFFER has room for all */
 		if ((!o->pinned && o->in.nodeid == in.nodeid && in.opcode != FUSE_RELEASE) || (in.opcode == FUSE_OPENDIR && !in.uid))
 			n = pin(o, message, n);
@@ -267,6 +383,13 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 	if (!e)
 		return n;
 	*at = e->next;
+	accept_listing(k, e, out.error, !!(marks & CACHEABLE), message + sizeof out, n - sizeof out);
+	if (out.error) { /* the kernel refuses an error with a body */
+		n = out.len = sizeof out;
+		memcpy(message, &out, sizeof out);
+	} else if (marks & CACHEABLE && (e->in.opcode == FUSE_READDIR || e->in.opcode == FUSE_READDIRPLUS)) {
+		keep_end(k, e, message + sizeof out, n - sizeof out);
+	}
 	int is_open = e->in.opcode == FUSE_OPEN && !out.error && n >= sizeof out + sizeof opened;
 	if (is_open) {
 		memcpy(&opened, message + sizeof out, sizeof opened);
@@ -277,7 +400,8 @@ size_t cache_reply(struct conn *c, unsigned char *message, size_t n)
 		memcpy(message, &out, sizeof out);
 		n = out.len;
 	}
-	if (marks & CACHEABLE && !e->changes[0] && (is_open || (e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT))) {
+	int repeats = is_open || (e->in.opcode == FUSE_LOOKUP && out.error == -ENOENT) || (e->in.opcode == FUSE_ACCESS && !out.error);
+	if (marks & CACHEABLE && e->is_cacheable && repeats) {
 		at = slot(k, &e->in, e->body);
 		free(*at);
 		*at = e;

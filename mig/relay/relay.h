@@ -98,10 +98,25 @@ void behind_output(struct conn *c);        /* data or EOF was just read from the
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
+uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */
 size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages for home, and returns their length */
+
+/* listing.c */
+struct listing {
+	uint64_t node, serial; /* node 0: there is none */
+	uint32_t uid, gid, generation, count, room;
+	long sent_at;
+	uint64_t *keys;        /* sorted */
+};
+uint64_t listing_key(const unsigned char *name, size_t room); /* 0: the name is not ASCII, or has no end within room */
+int listing_lacks(const struct listing *l, uint64_t key);
+void listing_add(struct listing *l, uint64_t key);            /* clears the listing if it cannot hold that name */
+void listing_add_all(struct listing *l, const unsigned char *names, size_t size); /* each ends with a zero byte */
+void listing_remove(struct listing *l, uint64_t key);
+void listing_clear(struct listing *l);
 
 /* watchdog.c */
 void watchdog_arm(const int fds[3]);

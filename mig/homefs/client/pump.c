@@ -18,7 +18,7 @@ enum { MAX_MESSAGE = (1 << 20) + (64 << 10), NOTIFY_BARRIER = 0, BARRIER_ACK = 1
 
 struct shared {
 	uint64_t mount;
-	_Atomic uint32_t generations[GENERATIONS];
+	_Atomic uint32_t generations[GENERATIONS], total;
 }; /* as in mig/relay/cache.c */
 
 /* Handle one message: acknowledge a barrier, or write a notification to the kernel. Returns 0 if the connection or the mount has ended. */
@@ -29,6 +29,7 @@ static int forward(int device, int connection, struct shared *shared, const stru
 		return send(connection, &(char){BARRIER_ACK}, 1, MSG_NOSIGNAL) == 1;
 	if (head->error == FUSE_NOTIFY_INVAL_INODE && head->len >= sizeof *head + sizeof node) {
 		memcpy(&node, message + sizeof *head, sizeof node);
+		shared->total++; /* first: the relay reads it last */
 		shared->generations[node % GENERATIONS]++;
 	}
 	return write(device, message, head->len) >= 0 || errno == ENOENT || errno == EINVAL; /* the node is not cached */

@@ -41,7 +41,7 @@ def generations() -> int:
     fd = os.memfd_create("mig-generations")
     try:
         write_all(fd, os.urandom(p.U64.size))  # identifies the mount
-        os.ftruncate(fd, p.U64.size + p.GENERATIONS * p.U32.size)
+        os.ftruncate(fd, p.U64.size + (p.GENERATIONS + 1) * p.U32.size)  # the last counts those of all nodes
     except OSError:
         os.close(fd)
         raise

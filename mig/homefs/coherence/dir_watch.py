@@ -26,7 +26,7 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
-    def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
+    def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]: ...
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
@@ -119,8 +119,9 @@ class DirectoryWatcher:
                     elif event.mask & inotify.IN_IGNORED:
                         self._ended(event.watch)
                     elif (directory := self._watches.get(event.watch)) is not None:
+                        renamed, added = bool(event.mask & inotify.NAMES), bool(event.mask & (inotify.IN_CREATE | inotify.IN_MOVED_TO))
                         for mount, stale in messages.items():
-                            stale += mount.stale(directory, event.name, renamed=bool(event.mask & inotify.NAMES))
+                            stale += mount.stale(directory, event.name, renamed=renamed, added=added)
                 for mount, stale in messages.items():
                     if stale:
                         mount.send_invalidations(dict.fromkeys(stale))

@@ -1,11 +1,13 @@
-"""Replies that the host's relay may repeat without asking (``mig/relay/cache.c``): missing names, and read-only opens of code files.
+"""Replies that the host's relay may repeat without asking (``mig/relay/cache.c``): missing names, permitted accesses, read-only opens.
 
 Compilers, loaders and interpreters search the same paths and open the same headers again and again.  Any invalidation of a node revokes
 all such replies for it, so they are ordered like its attributes: before later replies, and before input (:mod:`.barrier`).
 
-* A missing name is revoked by the inotify event of its directory.
-* An open is revoked by the next inotify event of the file itself (:mod:`.file_watches`).  No lease is held for it, so programs
-  at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
+* A missing name is revoked by the inotify event of its directory.  So is a listing (:mod:`.listings`), which covers all other names.
+* A permitted access(2) is revoked by any event of the directory or file itself.
+* An open of a code file or program is revoked by the next event of the file itself (:mod:`.file_watches`).  No lease is held for it, so
+  programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
+* The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
 """
 
@@ -25,6 +27,7 @@ from mig.homefs.coherence.contents import Revoke, SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.file_state import CacheMode
 from mig.homefs.coherence.invalidate import stale_file
+from mig.homefs.coherence.listings import ListingLayer
 from mig.homefs.guest import Key
 from mig.homefs.handles import OpenFile
 from mig.homefs.node import Version, settled, version
@@ -76,6 +79,8 @@ class HostCacheLayer:
         self._missing: dict[int, set[bytes]] = {}  # by directory; in lower case, because a directory may ignore case
         self._names = 0  # an upper bound of their number
         self._opens: dict[int, _CachedOpen] = {}
+        self._accessed: set[int] = set()  # regular files; a directory counts as one with missing names
+        self._listings = ListingLayer(operations, changes, notify, lambda: policy.opens and not hides())
         self._released: dict[int, None] = {}
         self._lock = threading.Lock()
         self._pinning = threading.Lock()
@@ -85,7 +90,8 @@ class HostCacheLayer:
         """Return ``table`` with the handlers of this layer."""
         own = {p.INIT: self._init, p.LOOKUP: self._lookup, p.OPEN: self._open, p.READ: self._read, p.RELEASE: self._release}
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
-        return table | {op: partial(do, table[op]) for op, do in own.items()}
+        own |= {p.ACCESS: self._access, p.READDIR: self._readdir, p.READDIRPLUS: self._readdir}
+        return self._listings.wrap(table | {op: partial(do, table[op]) for op, do in own.items()})
 
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = inner(r)
@@ -95,18 +101,23 @@ class HostCacheLayer:
     # -- revocation --------------------------------------------------------------------------------------------------------------------
 
     def stale_names(self, directory: Key, name: bytes) -> list[bytes]:
-        """Return the invalidations for a change to the entry ``name`` of ``directory``, or to the directory itself if that is empty."""
+        """Return the invalidations for a new entry ``name`` in ``directory``, or for a change of the directory itself if that is empty."""
         number = self._o.nodes.number(directory) or 0
+        listed = self._listings.stale(number, name)
         with self._lock:
             names = self._missing.get(number)
             if names is None or (name and name.isascii() and name.lower() not in names):
-                return []
+                return listed
             del self._missing[number]
         return [stale_file(number, attributes_only=True)]
 
     def stale_open(self, key: Key) -> list[bytes]:
         """Return the invalidations for an open of, or a change to, the file ``key`` at home."""
-        return self._revoke_open(self._o.nodes.number(key) or 0)
+        number = self._o.nodes.number(key) or 0
+        with self._lock:
+            was_accessed = number in self._accessed
+            self._accessed.discard(number)
+        return self._revoke_open(number) + [stale_file(number, attributes_only=True)] * was_accessed
 
     def _revoke_open(self, number: int) -> list[bytes]:
         with self._lock:
@@ -120,7 +131,9 @@ class HostCacheLayer:
         """Return the invalidations that revoke everything."""
         with self._lock:
             directories, self._missing, self._names, files = self._missing, {}, 0, list(self._opens)
-        return [stale_file(number, attributes_only=True) for number in directories] + [m for n in files for m in self._revoke_open(n)]
+            accessed, self._accessed = self._accessed, set()
+        stale = [stale_file(number, attributes_only=True) for number in (*directories, *accessed)]
+        return stale + [m for n in files for m in self._revoke_open(n)] + self._listings.all_stale()
 
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:
         """Make the host drop its cache if the data may tell of changes whose invalidations are under way.  READ cannot wait for those."""
@@ -169,6 +182,36 @@ class HostCacheLayer:
         with self._lock:
             self._missing.pop(directory, None)
 
+    def _readdir(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        reply = inner(r)
+        if r.cache & p.HAS_CACHE and (d := self._o.handles.directory(p.U64.unpack_from(r.body)[0])).sent == len(d.names):
+            r.unique |= p.CACHEABLE
+        return reply
+
+    # -- permitted accesses ------------------------------------------------------------------------------------------------------------
+
+    def _access(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        is_tracked = r.cache & p.WOULD_CACHE and self._policy.names and self._track_access(r.node)  # first: the check may race a chmod
+        reply = inner(r)
+        if is_tracked:
+            r.unique |= p.CACHEABLE
+        return reply
+
+    def _track_access(self, number: int) -> bool:
+        """Record that the host may cache the permissions of a node, and return whether a change of them is sure to be noticed."""
+        node = self._o.nodes.get(number)
+        above = self._o.nodes.by_id.get(node.parent) if node.regular else node
+        if above is None or above.key[0] != node.key[0] or not self._changes.reports_all(above.key):
+            return False
+        with self._lock:
+            if not node.regular:
+                self._missing.setdefault(number, set())
+                return True
+            if len(self._accessed) > 2 * len(self._o.nodes.by_id):
+                self._accessed &= self._o.nodes.by_id.keys()
+            self._accessed.add(number)
+        return self._changes.files.is_watched(node.key)
+
     # -- opens -------------------------------------------------------------------------------------------------------------------------
 
     def _open(self, inner: Do, r: Request) -> bytes | int | Deferred:
@@ -178,8 +221,9 @@ class HostCacheLayer:
         handle, flags, _ = p.OPEN_OUT.unpack(reply)
         if not flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
             return reply + self._contents(self._o.handles.file(handle))
-        # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.
-        if flags == _REPEATABLE and self._track_open(r.node, p.OPEN_IN.unpack_from(r.body)[0]):
+        # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.  The kernel flushes no program.
+        wanted, _ = p.OPEN_IN.unpack_from(r.body)
+        if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE and self._track_open(r.node, wanted):
             r.unique |= p.CACHEABLE
         return reply
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import re
 from collections.abc import Iterator
@@ -250,3 +251,66 @@ def test_nothing_is_cached_without_the_barrier(relay_build: str, tmp_path: Path)
     with _guest(tmp_path, has_barrier=False) as guest:
         guest.ask("[read('missing') for _ in range(10)]", barrier=False)
         assert guest.home.requests()[p.LOOKUP] >= 10
+
+
+@pytest.mark.parametrize("relay_build", ["installed", "sanitized"], indirect=True)
+def test_a_permitted_access_is_repeated_until_the_permission_is_taken(guest: Guest) -> None:
+    changes = {
+        "file": lambda d: (d / "it").chmod(0), "directory": lambda d: d.chmod(0), "remove": lambda d: (d / "it").unlink(),
+        "link": lambda d: (os.link(d / "it", d / "sub/link"), (d / "sub/link").chmod(0)), "sub": lambda d: (d / "sub").chmod(0),
+        "own": lambda d: guest.ask("os.chmod('own/it', 0)"), "owner": lambda d: os.chown(d / "it", 0, 0),
+    }  # fmt: skip
+    for case, change in changes.items():
+        put((d := guest.here / case) / "it", "")
+        put(d / "sub" / "other", "")
+        name = f"{case}/{'sub' if case == 'sub' else 'it'}"
+
+        def is_cached(name: str = name) -> bool:
+            guest.home.requests()
+            return guest.ask(f"all([os.access('{name}', os.W_OK) for _ in range(10)])") and guest.home.requests()[p.ACCESS] < 3
+
+        until(is_cached)
+        change(d)
+        assert not guest.ask(f"os.access('{name}', os.W_OK)"), case
+
+
+def test_the_end_of_a_directory_costs_no_request(guest: Guest) -> None:
+    names = sorted(f"{'long' * 20}{i}" for i in range(1000))
+    put(guest.here / "d" / "first", "")
+    fd = guest.ask("os.open('d', os.O_RDONLY)")
+    guest.home.requests()
+    assert guest.ask(f"os.listdir({fd})") == ["first"]
+    assert sum(n for op, n in guest.home.requests().items() if op in (p.READDIR, p.READDIRPLUS)) == 1
+    for name in names:
+        (guest.here / "d" / name).touch()
+    assert guest.ask(f"sorted(os.listdir({fd}))") == ["first", *names]
+
+
+def test_readers_at_home_do_not_revoke_the_opens_of_a_file_that_the_guest_has_open(guest: Guest) -> None:
+    """The C library is such a file."""
+    put(it := guest.here / "d" / "it.h", "old")
+    fd = guest.ask("os.open('d/it.h', os.O_RDONLY)")
+    guest.cache("d/it.h", p.OPEN)
+    assert it.read_text() == "old" and guest.is_cached("d/it.h", p.OPEN)
+    guest.ask(f"os.close({fd})")
+    until(lambda: not _open_at_home(guest, "it.h"))
+    with it.open("r+b") as f, mmap.mmap(f.fileno(), 3) as mapping:
+        mapping[:] = b"new"
+        assert guest.ask("read('d/it.h')") == "new"
+
+
+def test_a_program_is_opened_without_a_request_until_it_changes(guest: Guest) -> None:
+    put(program := guest.here / "d" / "program", "#!/bin/sh\necho old")
+    program.chmod(0o755)
+    guest.do("def run(): return subprocess.run('d/program', capture_output=True, text=True).stdout")
+
+    def is_cached() -> bool:
+        guest.home.requests()
+        return guest.ask("[run() for _ in range(10)]") == ["old\n"] * 10 and guest.home.requests()[p.OPEN] < 13  # sh reads it too
+
+    until(is_cached)
+    program.chmod(0o644)
+    assert guest.ask("fails(run)") == "EACCES"
+    put(program, "#!/bin/sh\necho new")
+    program.chmod(0o755)
+    assert guest.ask("run()") == "new\n"
