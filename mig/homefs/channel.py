@@ -150,7 +150,7 @@ class Channel:
             if op in (p.SETLK, p.SETLKW):
                 credentials.become(0, 0)
                 self._operations.locks.set_delegated(r.node, r.body)
-            elif op == p.WRITE:
+            elif op in (p.WRITE, p.SETATTR):
                 self._become_guest(r.uid, gid, credentials)
                 self._operations.table[op](r)
             elif op in _CLOSES:

@@ -97,6 +97,10 @@ class Operations(NameOperations):
         return self.nodes.attributes(r.node, to_read=bool(flags & p.GETATTR_FH))
 
     def setattr(self, r: Request) -> bytes | Deferred:
+        if r.cache & p.IS_ANSWERED and not p.U32.unpack_from(r.body)[0] & _RIGHTS:  # the host has dropped the times, as after a write
+            self.nodes.changed(r.node)
+            self._set_attributes(r)
+            return b""
         with self.nodes.replacing_attributes(r.node):
             valid = self._set_attributes(r)
         reply = self.nodes.attributes(r.node, is_applied=True)
@@ -110,6 +114,7 @@ class Operations(NameOperations):
         if valid & (p.FATTR_UID | p.FATTR_GID):
             os.chown(path, uid if valid & p.FATTR_UID else -1, gid if valid & p.FATTR_GID else -1)
         if valid & p.FATTR_MODE:  # after chown, which clears set-id bits
+            self.nodes.sets_mode(r.node, mode & 0o7777)
             os.chmod(path, mode & 0o7777)
         if valid & p.FATTR_SIZE:
             if valid & p.FATTR_FH:

@@ -1,8 +1,8 @@
 /* behind: write-behind in the host's relay, and the output barrier that hides it (mig/homefs/coherence/write_behind.py).
  *
  * Home may delegate a file handle, or the record locks of one file. The relay then answers writes, closes and lock requests at once, and
- * queues them for home, which executes them without a reply. They are "promised" until home confirms them, by its reply to a SYNC or to a
- * later request. Three rules keep that invisible:
+ * queues them for home, which executes them without a reply. So it does with the times and mode of a new file (new_files.c). They are
+ * "promised" until home confirms them, by its reply to a SYNC or to a later request. Three rules keep that invisible:
  *
  * - While anything is unconfirmed, all requests of the mount use one connection, so home executes them in order.
  * - Data on all other connections waits for what was promised before it was read. Everything that leaves a cell passes here, and so does the
@@ -12,11 +12,11 @@
  * If the mount ends with unconfirmed writes, all connections are closed, because their data may depend on those writes.
  */
 #include "relay.h"
+#include "fuse.h"
 #include <fcntl.h>
 #include <linux/fuse.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/uio.h>
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
@@ -42,7 +42,7 @@ struct request {
 	struct request *next;
 	struct conn *conn;
 	uint64_t unique, confirms;
-	uint32_t opcode;
+	uint32_t opcode, invalidations;
 	struct delegation wanted;
 };
 
@@ -114,15 +114,6 @@ static void append_header(struct conn *c, uint32_t opcode, uint64_t unique)
 	append(c, &(struct fuse_in_header){.len = sizeof(struct fuse_in_header), .opcode = opcode, .unique = unique}, sizeof(struct fuse_in_header));
 }
 
-static void add_flag(unsigned char *message, uint16_t flag)
-{
-	uint16_t flags;
-	unsigned char *at = message + sizeof(struct fuse_in_header) - sizeof flags;
-	memcpy(&flags, at, sizeof flags);
-	flags |= flag;
-	memcpy(at, &flags, sizeof flags);
-}
-
 /* Send the queue now, and have home confirm all promises. */
 static void flush(void)
 {
@@ -167,19 +158,12 @@ static void confirm(uint64_t count)
 
 /* -- requests that are answered here ------------------------------------------------------------------------------------------ */
 
-static int reply(struct conn *c, uint64_t unique, void *body, size_t size)
-{
-	struct fuse_out_header out = {sizeof out + size, 0, unique};
-	/* If the device refuses the reply, the request is forwarded, and home's reply meets the same error. */
-	return writev(c->plain, (struct iovec[]){{&out, sizeof out}, {body, size}}, 2) == (ssize_t)out.len;
-}
-
 /* Answer a request that has no result, and queue it. cost: what it adds to the promises; 0 if nothing needs to wait for it. */
 static int defer(struct conn *c, const struct fuse_in_header *in, const unsigned char *message, size_t cost)
 {
-	if (is_busy(NULL) || promised - confirmed + cost > WINDOW || !reply(c, in->unique, NULL, 0))
+	if (is_busy(NULL) || promised - confirmed + cost > WINDOW || !fuse_reply(c->plain, in->unique, 0, NULL, 0))
 		return 0;
-	add_flag(append(c, message, in->len), IS_ANSWERED);
+	fuse_add_flag(append(c, message, in->len), IS_ANSWERED);
 	promised += cost;
 	return 1;
 }
@@ -210,14 +194,15 @@ static int defer_write(struct conn *c, const struct fuse_in_header *in, const st
 		return 0;
 	if (in->len != headers + w->size || is_busy(NULL) || promised - confirmed + w->size + PARTIAL_BLOCKS > WINDOW)
 		return 0;
-	if (!reply(c, in->unique, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
+	if (!fuse_reply(c->plain, in->unique, 0, &(struct fuse_write_out){.size = w->size}, sizeof(struct fuse_write_out)))
 		return 0;
 	if (!coalesce(c, w, message + headers)) {
 		last_write = append(c, message, in->len);
-		add_flag(last_write, IS_ANSWERED);
+		fuse_add_flag(last_write, IS_ANSWERED);
 		promised += PARTIAL_BLOCKS;
 	}
 	written = promised += w->size;
+	new_file_written(in->nodeid, w->offset + w->size);
 	return 1;
 }
 
@@ -228,6 +213,21 @@ static const struct delegation *find(uint64_t node, uint64_t handle)
 	return d->handle == handle && d->node == node && is_valid(d) ? d : NULL;
 }
 
+/* Answer a SETATTR of a new file's times or permissions, which cannot fail for its owner, and queue it. */
+static int defer_attributes(struct conn *c, const struct fuse_in_header *in, const struct fuse_setattr_in *set, const unsigned char *message)
+{
+	struct fuse_attr_out out;
+	uint64_t handle = new_file_set(in->nodeid, set, &out);
+	const struct delegation *d = handle ? find(in->nodeid, handle) : NULL;
+	if (!d || d->uid != in->uid || d->gid != in->gid)
+		return 0;
+	if (is_busy(NULL) || promised - confirmed + PARTIAL_BLOCKS > WINDOW || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
+		return 0;
+	fuse_add_flag(append(c, message, in->len), IS_ANSWERED);
+	written = promised += PARTIAL_BLOCKS; /* an ACL may need a block */
+	return 1;
+}
+
 /* Answer a request if it is delegated. */
 static int answer(struct conn *c, const struct fuse_in_header *in, const union body *b, const unsigned char *message)
 {
@@ -236,8 +236,10 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	case FUSE_WRITE:
 		d = find(in->nodeid, b->handle);
 		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
+	case FUSE_SETATTR:
+		return defer_attributes(c, in, &b->attr, message);
 	case FUSE_FLUSH:
-		return find(in->nodeid, b->handle) && (has_locks ? defer(c, in, message, in->len) : reply(c, in->unique, NULL, 0));
+		return find(in->nodeid, b->handle) && (has_locks ? defer(c, in, message, in->len) : fuse_reply(c->plain, in->unique, 0, NULL, 0));
 	case FUSE_RELEASE: case FUSE_RELEASEDIR: /* a file that is open for writing cannot be executed */
 		return (d = find(in->nodeid, b->handle)) && defer(c, in, message, has_locks || d->is_writable ? in->len : 0);
 	case FUSE_SETLK: case FUSE_SETLKW:
@@ -294,29 +296,16 @@ static int wants_delegation(struct request *r, const union body *b)
 	return 0;
 }
 
-/* Return whether home executes a request without waiting for a disk or another guest, so that its reply can replace that of a SYNC. */
-static int is_quick(const struct fuse_in_header *in, const union body *b)
-{
-	switch (in->opcode) {
-	case FUSE_LOOKUP: case FUSE_GETATTR: case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_MKDIR: case FUSE_RENAME: case FUSE_LINK:
-	case FUSE_OPENDIR: case FUSE_READDIR: case FUSE_READDIRPLUS: case FUSE_FORGET: case FUSE_BATCH_FORGET:
-		return 1;
-	case FUSE_SETATTR:
-		return !(b->attr.valid & FATTR_SIZE);
-	}
-	return 0;
-}
-
 static void record(struct conn *c, const struct fuse_in_header *in, const union body *b, unsigned char *message)
 {
 	struct request *r = malloc(sizeof *r);
 	if (!r)
 		abort(); /* without the record, a promise could be queued behind the request */
-	*r = (struct request){requests, c, in->unique, promised, in->opcode,
+	*r = (struct request){requests, c, in->unique, promised, in->opcode, cache_all_invalidations(mount),
 			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0}};
 	requests = r;
 	if (in->uid && wants_delegation(r, b))
-		add_flag(message, WANTS_DELEGATION);
+		fuse_add_flag(message, WANTS_DELEGATION);
 }
 
 size_t behind_request(struct conn *c, unsigned char *message, size_t n)
@@ -332,7 +321,10 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	expire_locks();
 	if (in.opcode == FUSE_FLUSH || in.opcode == FUSE_RELEASE || in.opcode == FUSE_GETLK)
 		contest_locks(in.nodeid);
-	if (answer(c, &in, &b, message)) {
+	int is_answered = answer(c, &in, &b, message);
+	if (!is_answered || in.opcode == FUSE_RELEASE)
+		new_files_forget(&in);
+	if (is_answered) {
 		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
 			flush();
 		return 0;
@@ -345,7 +337,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
-	if (!is_quick(&in, &b) || has_pins)
+	if (!fuse_is_quick(in.opcode, b.attr.valid) || has_pins) /* else its reply replaces that of a SYNC */
 		flush();
 	if (!queue.to)
 		return n;
@@ -357,13 +349,15 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	return 0;
 }
 
-static void accept_delegation(struct request *r, const unsigned char *body, size_t size)
+static void accept_delegation(struct request *r, int is_new, const unsigned char *body, size_t size)
 {
 	struct delegation d = r->wanted;
 	if (r->opcode == FUSE_CREATE && size >= sizeof(struct fuse_entry_out) + sizeof d.handle) {
 		memcpy(&d.node, body, sizeof d.node);
 		memcpy(&d.handle, body + sizeof(struct fuse_entry_out), sizeof d.handle);
 		d.generation = cache_invalidations(mount, d.node); /* a recall may be missed, but the barrier alone keeps writes in order */
+		if (is_new && r->invalidations == cache_all_invalidations(mount))
+			new_file_created(body, d.handle);
 	} else if ((r->opcode == FUSE_OPEN || r->opcode == FUSE_OPENDIR) && size >= sizeof d.handle) {
 		memcpy(&d.handle, body, sizeof d.handle);
 	} else if (r->opcode != FUSE_WRITE) {
@@ -398,7 +392,7 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 			locks.state = !is_delegated ? NONE : locks.state == REQUESTED ? HELD : TO_RETURN;
 			locks.until = now_ms() + LOCKS_MS;
 		} else if (is_delegated) {
-			accept_delegation(r, message + sizeof out, n - sizeof out);
+			accept_delegation(r, !!(out.unique & CACHEABLE), message + sizeof out, n - sizeof out);
 		}
 		free(r);
 	}

@@ -14,6 +14,7 @@
  * for the node, after PIN_MS, and when root opens a directory, as the keeper does before each dump.
  */
 #include "relay.h"
+#include "fuse.h"
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/fuse.h>
@@ -21,7 +22,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <sys/uio.h>
 #include <unistd.h>
 
 /* These are also in mig/homefs/protocol.py. */
@@ -135,13 +135,6 @@ static struct entry **slot(struct cache *k, const struct fuse_in_header *in, con
 	return &k->slots[(hash ^ hash >> 32) % SLOTS];
 }
 
-static int reply(struct conn *c, uint64_t unique, int error, void *body, size_t size)
-{
-	struct fuse_out_header out = {sizeof out + size, -error, unique};
-	/* If the device refuses the reply, home's reply meets the same error, where it is handled. */
-	return writev(c->plain, (struct iovec[]){{&out, sizeof out}, {body, size}}, 2) == (ssize_t)out.len;
-}
-
 /* -- listings ----------------------------------------------------------------------------------------------------------------- */
 
 static struct listing *listing_of(struct cache *k, uint64_t node)
@@ -212,7 +205,7 @@ static int read_end(struct conn *c, const struct fuse_in_header *in, const unsig
 	memcpy(&r, body, sizeof r);
 	struct directory_end *end = &c->cache->ends[r.fh % DIRECTORY_ENDS];
 	if (end->handle == r.fh && end->offset == r.offset && r.offset)
-		return reply(c, in->unique, 0, NULL, 0);
+		return fuse_reply(c->plain, in->unique, 0, NULL, 0);
 	*end = (struct directory_end){0};
 	return 0;
 }
@@ -233,16 +226,16 @@ static int replay(struct conn *c, const struct fuse_in_header *in, const unsigne
 {
 	struct cache *k = c->cache;
 	if (in->opcode == FUSE_LOOKUP && is_missing(k, in, body, in->len - sizeof *in))
-		return reply(c, in->unique, ENOENT, NULL, 0);
+		return fuse_reply(c->plain, in->unique, ENOENT, NULL, 0);
 	struct entry *e = *slot(k, in, body);
 	if (!e || e->in.opcode != in->opcode || e->in.nodeid != in->nodeid || e->in.uid != in->uid || e->in.gid != in->gid ||
 	    e->in.len != in->len || memcmp(e->body, body, in->len - sizeof *in) || e->generation != generation(k, in->nodeid))
 		return 0;
 	if (in->opcode != FUSE_OPEN)
-		return now_ms() - e->sent_at < MISSING_MS && reply(c, in->unique, in->opcode == FUSE_LOOKUP ? ENOENT : 0, NULL, 0);
+		return now_ms() - e->sent_at < MISSING_MS && fuse_reply(c->plain, in->unique, in->opcode == FUSE_LOOKUP ? ENOENT : 0, NULL, 0);
 	/* An OPEN needs no timeout: the kernel's entry and attributes of the file have one. */
 	struct fuse_open_out out = {.fh = LOCAL_HANDLE | in->nodeid << 32 | ++k->handles, .open_flags = e->open_flags};
-	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !reply(c, in->unique, 0, &out, sizeof out))
+	if (k->opens == LOCAL_OPENS || in->nodeid >> 31 || !fuse_reply(c->plain, in->unique, 0, &out, sizeof out))
 		return 0;
 	k->open[k->opens++] = (struct local_open){*in, out.fh, now_ms(), 0};
 	return 1;
@@ -256,7 +249,7 @@ static int read_small(struct conn *c, const struct fuse_in_header *in, const uns
 	struct small_file *f = c->cache->small[r.fh % SMALL_FILES];
 	if (!f || f->handle != r.fh || f->node != in->nodeid || f->generation != generation(c->cache, f->node) || r.offset >= f->size)
 		return 0;
-	return reply(c, in->unique, 0, f->data + r.offset, r.size < f->size - r.offset ? r.size : f->size - r.offset);
+	return fuse_reply(c->plain, in->unique, 0, f->data + r.offset, r.size < f->size - r.offset ? r.size : f->size - r.offset);
 }
 
 static void keep_small(struct cache *k, const struct entry *open, uint64_t handle, const unsigned char *data, size_t size)
@@ -277,7 +270,7 @@ static int release(struct conn *c, const struct fuse_in_header *in, uint64_t han
 		if (o->handle == handle) {
 			int pinned = o->pinned;
 			*o = k->open[--k->opens];
-			return !pinned && reply(c, in->unique, 0, NULL, 0);
+			return !pinned && fuse_reply(c->plain, in->unique, 0, NULL, 0);
 		}
 	return 0;
 }

@@ -1,4 +1,4 @@
-/* fuse: the host's relay answers the FUSE requests to which home's file server always gives the same error (mig/homefs/operations.py).
+/* fuse: FUSE messages in the host's relay, and the requests to which home's file server always gives the same error.
  *
  * The kernel asks for security.capability before the first write to a file and after each refresh of its attributes, and isatty(3) sends
  * a terminal ioctl for each file that Python opens. Neither reply can be cached, and each would cost a round trip.
@@ -8,7 +8,34 @@
 #include <linux/fuse.h>
 #include <linux/ioctl.h>
 #include <string.h>
-#include <unistd.h>
+#include <sys/uio.h>
+
+int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size)
+{
+	struct fuse_out_header out = {sizeof out + size, -error, unique};
+	return writev(device, (struct iovec[]){{&out, sizeof out}, {(void *)body, size}}, 2) == (ssize_t)out.len;
+}
+
+void fuse_add_flag(unsigned char *request, uint16_t flag)
+{
+	uint16_t flags;
+	unsigned char *at = request + sizeof(struct fuse_in_header) - sizeof flags;
+	memcpy(&flags, at, sizeof flags);
+	flags |= flag;
+	memcpy(at, &flags, sizeof flags);
+}
+
+int fuse_is_quick(uint32_t opcode, uint32_t valid)
+{
+	switch (opcode) {
+	case FUSE_LOOKUP: case FUSE_GETATTR: case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_MKDIR: case FUSE_RENAME: case FUSE_LINK:
+	case FUSE_OPENDIR: case FUSE_READDIR: case FUSE_READDIRPLUS: case FUSE_FORGET: case FUSE_BATCH_FORGET:
+		return 1;
+	case FUSE_SETATTR:
+		return !(valid & FATTR_SIZE);
+	}
+	return 0;
+}
 
 /* Return the errno with which the request always fails, or 0. */
 static int constant_error(uint32_t opcode, const unsigned char *body, size_t n)
@@ -29,7 +56,6 @@ int fuse_answer_locally(int device, const unsigned char *request, size_t n)
 	if (n < sizeof in)
 		return 0;
 	memcpy(&in, request, sizeof in);
-	struct fuse_out_header out = {.len = sizeof out, .error = -constant_error(in.opcode, request + sizeof in, n - sizeof in), .unique = in.unique};
-	/* If the device refuses the reply, home's reply meets the same error, where it is handled. */
-	return out.error && write(device, &out, sizeof out) == sizeof out;
+	int error = constant_error(in.opcode, request + sizeof in, n - sizeof in);
+	return error && fuse_reply(device, in.unique, error, NULL, 0);
 }

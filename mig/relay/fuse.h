@@ -1,8 +1,18 @@
-/* FUSE requests that the host's relay answers itself (fuse.c). */
+/* FUSE messages in the host's relay (fuse.c). */
 #ifndef RELAY_FUSE_H
 #define RELAY_FUSE_H
 #include <stddef.h>
+#include <stdint.h>
 
 /* Answer the request of length n on the device, if its reply does not depend on home. Returns 0 if it must be forwarded. */
 int fuse_answer_locally(int device, const unsigned char *request, size_t n);
+
+/* Write a reply to the device. Returns 0 if that refuses it: the request is then forwarded, and home's reply meets the same error. */
+int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t size);
+
+/* Set a flag for home in the last two bytes of a request's header. */
+void fuse_add_flag(unsigned char *request, uint16_t flag);
+
+/* Return whether home executes a request without waiting for a disk or another guest. valid: the mask of a SETATTR. */
+int fuse_is_quick(uint32_t opcode, uint32_t valid);
 #endif

@@ -118,6 +118,15 @@ void listing_add_all(struct listing *l, const unsigned char *names, size_t size)
 void listing_remove(struct listing *l, uint64_t key);
 void listing_clear(struct listing *l);
 
+/* new_files.c */
+struct fuse_in_header;
+struct fuse_setattr_in;
+struct fuse_attr_out;
+void new_file_created(const unsigned char *entry, uint64_t handle); /* entry: the struct fuse_entry_out of its CREATE */
+void new_file_written(uint64_t node, uint64_t end);
+uint64_t new_file_set(uint64_t node, const struct fuse_setattr_in *set, struct fuse_attr_out *reply); /* its handle; 0: ask home */
+void new_files_forget(const struct fuse_in_header *in); /* the request goes to home, or closes its file */
+
 /* watchdog.c */
 void watchdog_arm(const int fds[3]);
 int watchdog_is_armed(void);

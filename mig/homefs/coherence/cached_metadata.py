@@ -155,6 +155,12 @@ class CachedMetadata(NodeIndex):
             self._recheck(node)
             raise
 
+    def sets_mode(self, node_id: int, mode: int) -> None:
+        """Record that the guest is about to set a directory's permissions.  If it takes no search permission, no entry becomes stale."""
+        old, uid, gid = (node := self.get(node_id)).passable
+        if stat.S_ISDIR(old) and not old & 0o111 & ~mode:
+            node.passable = stat.S_IFDIR | mode, uid, gid
+
     def _recheck(self, node: Node) -> None:
         """Invalidate the attributes of ``node`` if they have changed while its events were taken for the guest's own."""
         if stale := self.stale_file(node.key, is_watched=True):

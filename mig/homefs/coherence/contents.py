@@ -41,6 +41,8 @@ descriptor.
 """
 BETWEEN_S = 0.005
 """Minimum seconds between background reads of change events.  Each write of the guest causes one, mostly for the same file."""
+REQUEST_S = 0.002
+"""Seconds after a request for which change events are left to the next one.  They are likely its own, which it has yet to record."""
 DOUBT_S = 10.0
 """Seconds after which a shared file is scanned for again, because a reported open may have failed."""
 REMOTE = {
@@ -374,7 +376,8 @@ class SharingTracker:
                 for e in self._events.read():
                     self._on_event(self._events, e)
             if self._changes.fd in ready:
-                self._changes.catch_up()
+                if time.monotonic() - self._changes.checked_at > REQUEST_S:
+                    self._changes.catch_up()
                 poll.unregister(self._changes.fd)
                 deaf_until = time.monotonic() + BETWEEN_S
             if mount_table in ready:

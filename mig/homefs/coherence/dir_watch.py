@@ -10,6 +10,7 @@ import logging
 import os
 import select
 import threading
+import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
@@ -45,6 +46,8 @@ class DirectoryWatcher:
         self.dirty = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """An eventfd that is readable from before events are read until :meth:`mark_clean`."""
         self._is_dirty = False
+        self.checked_at = 0.0
+        """When a request last checked for events (monotonic)."""
         self.batches = 0
         """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
@@ -93,6 +96,7 @@ class DirectoryWatcher:
 
     def is_caught_up(self) -> bool:
         """Return whether no event is pending or being processed."""
+        self.checked_at = time.monotonic()
         return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
 
     def catch_up(self) -> None:

@@ -1,4 +1,5 @@
 """Write-behind: delegations with which the host's relay (``mig/relay/behind.c``) answers writes and closes before home has executed them.
+It does the same with the times and mode of a file that the guest has just created.
 
 The relay sends such requests in order, and lets nothing leave the cell until they are done.  They must not fail here, so a file is
 delegated for writing only while disk space is reserved for it (:mod:`.space_reserve`).  When the disk or quota is full, the reserve pays
@@ -48,6 +49,7 @@ class WriteBehindLayer:
         """Return ``table`` with the handlers of this layer."""
         table = table | {op: partial(self._retry_if_full, table[op]) for op in _NEED_SPACE}
         table |= {op: partial(self._open, table[op], p.ENTRY_SIZE * (op == p.CREATE)) for op in (p.OPEN, p.OPENDIR, p.CREATE)}
+        table |= {p.CREATE: partial(self._create, table[p.CREATE]), p.SETATTR: partial(self._set_attributes, table[p.SETATTR])}
         return table | {p.WRITE: update_wrapper(partial(self._write, table[p.WRITE]), table[p.WRITE]), p.SYNC: lambda r: b""}
 
     def close(self) -> None:
@@ -61,6 +63,16 @@ class WriteBehindLayer:
         reply = inner(r)
         if r.cache & p.WANTS_DELEGATION and isinstance(reply, bytes):
             self._delegate(r, p.U64.unpack_from(reply, handle_at)[0])
+        return reply
+
+    def _create(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        """Mark the reply if the host may also change the times and mode of the file, which it can have no other way to reach."""
+        reply = inner(r)
+        if r.unique & p.DELEGATED and p.CREATE_IN.unpack_from(r.body)[0] & os.O_ACCMODE == os.O_WRONLY:
+            node = self._o.nodes.get(r.node)
+            mode, _, _, links = node.sent_ownership
+            if node.lookups == node.handles == links == 1 and not mode & 0o7000 and node.attrs_until:  # then a chown at home recalls it
+                r.unique |= p.CACHEABLE
         return reply
 
     def _delegate(self, r: Request, handle: int) -> None:
@@ -129,6 +141,16 @@ class WriteBehindLayer:
                         raise
                 r.unique |= p.DROP_ALL
         return b""
+
+    def _set_attributes(self, inner: Do, r: Request) -> bytes | int | Deferred:
+        try:
+            return inner(r)
+        except OSError as e:
+            with self._lock:
+                if not r.cache & p.IS_ANSWERED or e.errno not in _FULL or not self._reserves.spend(0):
+                    raise
+        r.unique |= p.DROP_ALL
+        return inner(r)
 
     def _retry_if_full(self, inner: Do, r: Request) -> bytes | int | Deferred:
         try:

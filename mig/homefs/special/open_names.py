@@ -53,7 +53,7 @@ class OpenNameLayer:
             return inner(r)
         if r.uid == 0 or not self._o.keeper_answers:  # the keeper cannot answer while it waits for a request of its own
             return inner(r)
-        if op in _HAS_HANDLE and p.U32.unpack_from(r.body)[0] & _HAS_HANDLE[op]:
+        if r.cache & p.IS_ANSWERED or (op in _HAS_HANDLE and p.U32.unpack_from(r.body)[0] & _HAS_HANDLE[op]):
             return inner(r)
         return self._after_query(op, inner, replace(r, body=memoryview(bytes(r.body))))
 

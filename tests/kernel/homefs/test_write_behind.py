@@ -198,6 +198,42 @@ def test_nothing_follows_an_acknowledged_write_that_fails(relay_build: str, tmp_
         assert (guest.here / "out").read_text() == "" and not (guest.here / "saved").exists()
 
 
+def test_the_times_and_mode_of_a_new_file_do_not_wait_for_home(guest: RelayedGuest) -> None:
+    make = """
+for n in range(20):
+    fd = os.open(str(n), os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b"x" * n); os.utime(fd, (n, n)); os.chmod(fd, 0o400 + n)
+    assert os.lseek(fd, 0, os.SEEK_CUR) == n and (n % 2 or (os.fstat(fd).st_mtime, os.fstat(fd).st_size) == (n, n))
+    os.close(fd)"""
+    assert waits(guest, make, p.SETATTR) < 20
+    expected = [[n, n, 0o100400 + n] for n in range(20)]
+    assert [[(st := (guest.here / str(n)).stat()).st_size, st.st_mtime, st.st_mode] for n in range(20)] == expected
+    assert guest.ask("[[(st := os.stat(str(n))).st_size, st.st_mtime, st.st_mode] for n in range(20)]") == expected
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        "os.link('new', 'link'); os.unlink('new')", "os.write(fd, bytes(1 << 20))", "os.posix_fallocate(fd, 0, 9000)",
+        "os.copy_file_range(os.open('log', os.O_RDONLY), fd, 9)", "os.ftruncate(fd, 9000)",
+        "other = os.open('new', os.O_RDWR); os.ftruncate(other, 9000); m = mmap.mmap(other, 0); m[8999] = 7",
+    ],
+)  # fmt: skip
+def test_new_times_keep_the_size_and_links_of_a_file(guest: RelayedGuest, between: str) -> None:
+    """AT_STATX_DONT_SYNC shows what the host's kernel has taken from the reply."""
+    guest.do(f"""
+        fd = os.open('new', os.O_WRONLY | os.O_CREAT); os.write(fd, b'data'); {between}; os.utime(fd, (1, 1))
+        assert not ctypes.CDLL(None).statx(fd, b'', 0x5000, 0x7FF, kept := ctypes.create_string_buffer(256))
+        assert struct.unpack_from('=16xI20xQ', kept) == ((st := os.fstat(fd)).st_nlink, st.st_size)
+        assert 'm' not in globals() or m[8999] == 7 and not globals().pop('m').close()
+    """)
+
+
+def test_new_times_fail_as_at_home_once_the_file_is_anothers(guest: RelayedGuest) -> None:
+    guest.do("fd = os.open('new', os.O_WRONLY | os.O_CREAT); os.write(fd, b'x'); os.utime(fd, (1, 1)); os.statvfs('.')")
+    os.chown(guest.here / "new", 0, 0)
+    assert guest.ask("fails(os.utime, fd, (2, 2))") == "EPERM"
+
+
 # -- locks ---------------------------------------------------------------------------------------------------------------------------
 
 _LOCKS = "for _ in range(20): fcntl.lockf(db, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 5); fcntl.lockf(db, fcntl.LOCK_UN, 1, 5)"
