@@ -144,10 +144,12 @@ class Operations(NameOperations):
         name = p.name_at(r.body, p.XATTR_IN.size)
         start = p.XATTR_IN.size + len(name) + 1
         os.setxattr(self.nodes.path(r.node), name, r.body[start : start + size], flags)
+        self.nodes.touched(r.node)
         return b""
 
     def removexattr(self, r: Request) -> bytes:
         os.removexattr(self.nodes.path(r.node), p.name_at(r.body))
+        self.nodes.touched(r.node)
         return b""
 
     def statfs(self, r: Request) -> bytes:

@@ -56,9 +56,10 @@ AS_GUEST = frozenset((
 """Opcodes served with the guest's credentials.  WRITE is among them so that home's kernel clears set-id bits and counts quotas."""
 IN_ORDER = frozenset((
     p.LOOKUP, p.GETATTR, p.ACCESS, p.OPEN, p.CREATE, p.OPENDIR, p.READDIR, p.READDIRPLUS, p.GETLK, p.SYMLINK, p.MKNOD, p.MKDIR, p.LINK,
-    p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.READLINK, p.GETXATTR, p.LISTXATTR,
+    p.UNLINK, p.RMDIR, p.RENAME, p.RENAME2, p.READLINK, p.GETXATTR, p.LISTXATTR, p.SETXATTR, p.REMOVEXATTR,
 ))  # fmt: skip
-"""Opcodes whose reply reveals home's state and must therefore follow the invalidations for earlier changes.
+"""Opcodes whose reply reveals home's state and must therefore follow the invalidations for earlier changes.  An ACL
+changes the mode without the knowledge of the host's kernel, so the reply that sets one follows its own invalidations.
 
 The host's kernel locks no page during these requests.  It does for READ, WRITE, SETATTR and others, where waiting for an invalidation
 would deadlock.

@@ -127,6 +127,11 @@ class CachedMetadata(NodeIndex):
         node.sent_ownership, node.dropped, node.changed = (mode, uid, gid, links - (not is_moved)), node.dropped or CTIME, time.monotonic()
         return node
 
+    def touched(self, node_id: int) -> None:
+        """Record that the guest has changed an extended attribute, upon which its host drops the ctime."""
+        if (node := self.by_id.get(node_id)) is not None:
+            node.dropped, node.changed = node.dropped or CTIME, time.monotonic()
+
     def mark_cached(self, node_id: int) -> None:
         """Record that the host may have pages of this file cached, because it reads or writes them."""
         if (node := self.by_id.get(node_id)) is not None:

@@ -132,3 +132,18 @@ def test_a_directory_that_home_closes_is_closed_at_once(home: Home, host: Host) 
         home.run('os.chmod("dir", 0o700)')
         guest.go_on()
     guest.end()
+
+
+def test_an_acl_that_the_guest_sets_takes_effect_at_once(home: Home, host: Host) -> None:
+    home.run(f'os.chown("dir/sub/file", {USER}, {USER})')
+    host.run(as_user("""
+        def set_mode(name, owner):
+            acl = b"".join(struct.pack("<HHI", tag, bits, 2**32 - 1) for tag, bits in ((1, owner), (4, 0), (32, 0)))
+            os.setxattr(name, "system.posix_acl_access", struct.pack("<I", 2) + acl)
+        for i in range(30):
+            set_mode("dir", 7); os.stat("dir/sub/file"); set_mode("dir/sub/file", i % 8)
+            assert not ctypes.CDLL(None).statx(-100, b"dir/sub/file", 0, 0x2, found := ctypes.create_string_buffer(256))
+            assert struct.unpack_from("H", found, 28)[0] & 0o777 == i % 8 << 6
+            set_mode("dir", 6)
+            assert fails(os.stat, "dir/sub/file") == "EACCES"
+    """))  # fmt: skip
