@@ -85,6 +85,7 @@ class Node:
     used: int = 0
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
+    has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
 
     def has_version(self, now: Version) -> bool:
@@ -111,21 +112,22 @@ class CacheTimeouts:
 
     def of_entry(self, node: Node) -> float:
         """Return the timeout of an entry that leads to ``node``."""
-        return self.stable_s if node.stable else self.entry_s
+        return self.stable_s if node.has_stable_name else self.entry_s
 
     def of_attributes(self, node: Node) -> float:
         """Return the timeout of the attributes of ``node``."""
         return self.stable_s if node.stable else self.attr_s
 
-    def _timeout(self, node: Node, usual: tuple[int, int], *, keep: bool) -> tuple[int, int]:
-        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else usual
+    def _timeout(self, node: Node, *, keep: bool) -> tuple[int, int]:
+        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else self._attr
 
     def entry(self, node: Node, st: os.stat_result, *, keep_name: bool, keep: bool) -> bytes:
         """Pack struct fuse_entry_out.  ``keep_name`` lets the host cache the entry, ``keep`` the attributes."""
-        (es, en), (as_, an) = self._timeout(node, self._entry, keep=keep_name), self._timeout(node, self._attr, keep=keep)
+        es, en = (0, 0) if not keep_name else (self.stable_s, 0) if node.has_stable_name else self._entry
+        as_, an = self._timeout(node, keep=keep)
         return p.ENTRY_OUT.pack(node.id, 0, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 
     def attributes(self, node: Node, st: os.stat_result, *, keep: bool, back_ns: int = 0) -> bytes:
         """Pack struct fuse_attr_out.  ``keep`` lets the host cache it; ``back_ns`` is subtracted from the mtime."""
-        timeout = self._timeout(node, self._attr, keep=keep)
+        timeout = self._timeout(node, keep=keep)
         return p.ATTR_OUT.pack(*timeout, 0) + pack_attr(node.number, st, back_ns, self.hidden.get(node.key, 0))

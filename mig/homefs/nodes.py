@@ -68,12 +68,40 @@ class NodeTable(CachedMetadata):
         above = self.directory(parent)
         if name in self._names and (fd := self._synthetic.fds.get((above.key, name))) is not None:
             return self.adopt(os.dup(fd), parent, name, pinned=True)
+        if (entry := self._renew(above, name)) is not None:
+            return entry
         flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             fd = os.open(name, flags | os.O_DIRECTORY * automount, dir_fd=above.fd)
         except NotADirectoryError:
             fd = os.open(name, flags, dir_fd=above.fd)
         return self.adopt(fd, parent, name)
+
+    def _renew(self, above: Node, name: bytes) -> bytes | None:
+        """Return the entry of ``name`` like :meth:`lookup` if it is recorded as cached and has not changed, else None.
+
+        While its record is valid, one stat(2) suffices, because any later change invalidates it.
+        """
+        node = self.by_id.get(self._entries.recorded((above.id, name)))
+        if node is None or not node.attrs_until or node.handles or node.fd < 0 or node.lent or not node.has_stable_name:
+            return None
+        if not self._reports_all(above.id) or self._synthetic.outside:
+            return None
+        now, st = time.monotonic(), os.stat(name, dir_fd=above.fd, follow_symlinks=False)
+        if (st.st_dev, st.st_ino) != node.key or node.parent != above.id or node.name != name:
+            return None
+        self._watch_links(node.fd, st)
+        with self._lock:
+            is_same = node.attrs_until and node.sent_version == version(st) and node.sent_ownership == self._ownership(node, st)
+            if not is_same or node.dropped or self._entries.recorded((above.id, name)) != node.id or node.id not in self.by_id:
+                return None
+            node.lookups += 1
+            node.used, is_valid = self._tick, self._entries.node((above.id, name)) == node.id
+            keep = self._grant_attributes(node, st, None, now)
+            self._add_dentry((above.id, name), node.id)
+            keep_name = self._entries.grant((above.id, name), node.id, now, self._validity.of_entry(node))
+        is_current = is_valid or self._is_current(above.id, name, st)
+        return self._validity.entry(node, st, keep_name=keep_name and is_current, keep=keep and is_current)
 
     def lend(self, parent: int, name: bytes, may: Callable[[tuple[int, int]], bool | None]) -> bytes | None:
         """Look up ``name`` as root in a directory that the guest may not search.
@@ -127,6 +155,7 @@ class NodeTable(CachedMetadata):
                 node.handles |= NAMELESS
             node.used = self._tick
             node.stable = self._is_stable(node, st)
+            node.has_stable_name = node.stable or (node.regular and self._is_in_watched_directory(node))
             keep = self._grant_attributes(node, st, self._mode_of(node), until)
             self._add_dentry((parent, name), node.id)
             # a socket's name is asked for each time: mig.homefs.special.service_sockets
@@ -157,12 +186,16 @@ class NodeTable(CachedMetadata):
         return (node := self.by_id.get(directory)) is not None and self._changes.is_watched(node.key)
 
     def _is_stable(self, node: Node, st: os.stat_result) -> bool:
-        above = self.by_id.get(node.parent)
-        if not self.has_stable_nodes or above is None or not self._changes.reports_all(above.key):
-            return False
         if stat.S_ISDIR(st.st_mode):
-            return self._changes.reports_all(node.key)
-        return st.st_nlink == 1 and node.key[0] == above.key[0] and (stat.S_ISLNK(st.st_mode) or (node.regular and is_code(node.name)))
+            return self._reports_all(node.parent) and self._changes.reports_all(node.key)
+        is_lasting = stat.S_ISLNK(st.st_mode) or (node.regular and is_code(node.name))
+        return is_lasting and st.st_nlink == 1 and self._is_in_watched_directory(node)
+
+    def _reports_all(self, directory: int) -> bool:
+        return self.has_stable_nodes and (above := self.by_id.get(directory)) is not None and self._changes.reports_all(above.key)
+
+    def _is_in_watched_directory(self, node: Node) -> bool:
+        return self._reports_all(node.parent) and node.key[0] == self.by_id[node.parent].key[0]
 
     def attributes(self, node_id: int, *, to_read: bool = False, is_applied: bool = False) -> bytes:
         """Return the reply to GETATTR.  ``to_read``: the host's kernel is revalidating before a read, and no program sees the reply.

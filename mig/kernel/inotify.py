@@ -8,9 +8,9 @@ import fcntl
 import os
 import termios
 from struct import Struct
+from typing import NamedTuple
 
 from mig.kernel.libc import oserror
-from mig.records import record
 
 IN_MODIFY, IN_ATTRIB, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x2, 0x4, 0x40, 0x80, 0x100, 0x200
 IN_ACCESS, IN_CLOSE_WRITE, IN_OPEN, IN_Q_OVERFLOW, IN_IGNORED = 0x1, 0x8, 0x20, 0x4000, 0x8000
@@ -22,8 +22,7 @@ _EVENT = Struct("=iIII")  # wd, mask, cookie, len
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-@record(frozen=True)
-class Event:
+class Event(NamedTuple):
     """A change in a watched directory. ``watch`` is -1 if events were lost, and ``name`` is empty for the directory itself."""
 
     watch: int

@@ -337,7 +337,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
-	if (!fuse_is_quick(in.opcode, b.attr.valid) || has_pins) /* else its reply replaces that of a SYNC */
+	if (!fuse_is_quick(in.opcode, b.open.flags) || has_pins) /* else its reply replaces that of a SYNC */
 		flush();
 	if (!queue.to)
 		return n;

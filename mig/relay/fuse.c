@@ -5,6 +5,7 @@
  */
 #include "fuse.h"
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/fuse.h>
 #include <linux/ioctl.h>
 #include <string.h>
@@ -25,14 +26,16 @@ void fuse_add_flag(unsigned char *request, uint16_t flag)
 	memcpy(at, &flags, sizeof flags);
 }
 
-int fuse_is_quick(uint32_t opcode, uint32_t valid)
+int fuse_is_quick(uint32_t opcode, uint32_t flags)
 {
 	switch (opcode) {
 	case FUSE_LOOKUP: case FUSE_GETATTR: case FUSE_UNLINK: case FUSE_RMDIR: case FUSE_MKDIR: case FUSE_RENAME: case FUSE_LINK:
 	case FUSE_OPENDIR: case FUSE_READDIR: case FUSE_READDIRPLUS: case FUSE_FORGET: case FUSE_BATCH_FORGET:
 		return 1;
 	case FUSE_SETATTR:
-		return !(valid & FATTR_SIZE);
+		return !(flags & FATTR_SIZE);
+	case FUSE_CREATE:
+		return !!(flags & O_EXCL); /* the file is new, so no other guest has it */
 	}
 	return 0;
 }

@@ -13,6 +13,6 @@ int fuse_reply(int device, uint64_t unique, int error, const void *body, size_t 
 /* Set a flag for home in the last two bytes of a request's header. */
 void fuse_add_flag(unsigned char *request, uint16_t flag);
 
-/* Return whether home executes a request without waiting for a disk or another guest. valid: the mask of a SETATTR. */
-int fuse_is_quick(uint32_t opcode, uint32_t valid);
+/* Return whether home executes a request without waiting for a disk or another guest. flags: the first word of its body. */
+int fuse_is_quick(uint32_t opcode, uint32_t flags);
 #endif

@@ -38,6 +38,11 @@ class CachedEntries:
         until, node = self._names.get(name, (0.0, 0))
         return node if until + ARRIVED_S > time.monotonic() else 0
 
+    def recorded(self, name: Name) -> int:
+        """Return the node of ``name`` unless that is stale, or 0.  It may have timed out."""
+        until, node = self._names.get(name, (0.0, 0))
+        return node if until else 0
+
     def withdraw(self, name: Name) -> tuple[float, int] | None:
         """Remove ``name``, which the host knows or will learn to be gone.  Returns the record for :meth:`restore`."""
         return self._names.pop(name, None)

@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
+_ADDED = inotify.IN_CREATE | inotify.IN_MOVED_TO
+_UNIQUE = inotify.NAMES | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
+"""The events that say more than that something has changed."""
 
 
 class WatchedMount(Protocol):
@@ -111,25 +114,36 @@ class DirectoryWatcher:
                 if not self._is_dirty:
                     self._is_dirty = True
                     os.eventfd_write(self.dirty, 1)
-                messages: dict[WatchedMount, list[bytes]] = {m: [] for m in self._mounts()}
-                for event in self._watcher.read():
-                    if event.mask & inotify.IN_Q_OVERFLOW:
-                        self.files.end_all()
-                        for mount, stale in messages.items():
-                            stale += mount.all_stale()
-                    elif (file := self.files.heard(event)) is not None:
-                        for mount, stale in messages.items():
-                            stale += mount.used(file, is_watched=not event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED))
-                    elif event.mask & inotify.IN_IGNORED:
-                        self._ended(event.watch)
-                    elif (directory := self._watches.get(event.watch)) is not None:
-                        renamed, added = bool(event.mask & inotify.NAMES), bool(event.mask & (inotify.IN_CREATE | inotify.IN_MOVED_TO))
-                        for mount, stale in messages.items():
-                            stale += mount.stale(directory, event.name, renamed=renamed, added=added)
-                for mount, stale in messages.items():
+                mounts = list(self._mounts())
+                for mount, stale in zip(mounts, self._invalidations(mounts, self._watcher.read()), strict=True):
                     if stale:
                         mount.send_invalidations(dict.fromkeys(stale))
                 self.batches += 1
+
+    def _invalidations(self, mounts: list[WatchedMount], events: list[inotify.Event]) -> list[list[bytes]]:
+        """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
+        out: list[list[bytes]] = [[] for _ in mounts]
+        seen = set()
+        for event in events:
+            watch, mask, name = event
+            if not mask & _UNIQUE:
+                if (watch, name) in seen:
+                    continue
+                seen.add((watch, name))
+            if (directory := self._watches.get(watch)) is not None and watch >= 0:
+                if mask & inotify.IN_IGNORED:
+                    self._ended(watch)
+                    continue
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.stale(directory, name, renamed=bool(mask & inotify.NAMES), added=bool(mask & _ADDED))
+            elif mask & inotify.IN_Q_OVERFLOW:
+                self.files.end_all()
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.all_stale()
+            elif (file := self.files.heard(event)) is not None:
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.used(file, is_watched=not mask & _UNIQUE)
+        return out
 
     def mark_clean(self, batches: int) -> None:
         """Record that hosts have applied the invalidations of the first ``batches`` batches, and reset ``dirty`` if those are all."""

@@ -93,9 +93,7 @@ class FileWatches:
                 self._end(file)
 
     def heard(self, event: inotify.Event) -> Key | None:
-        """Return the file that ``event`` is about, or None if it is a directory's.  An open ends the watch."""
-        if event.watch not in self._files and not self._lock.locked():  # else it may be about to be recorded
-            return None
+        """Return the file that ``event`` is about, or None if its watch is unknown.  An open ends the watch."""
         with self._lock:
             if (file := self._files.get(event.watch)) is not None and event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED):
                 if (watch := self._plain.get(file) or self._opens.get(file)) is not None and watch.number == event.watch:

@@ -114,6 +114,8 @@ class HostCacheLayer:
     def stale_open(self, key: Key) -> list[bytes]:
         """Return the invalidations for an open of, or a change to, the file ``key`` at home."""
         number = self._o.nodes.number(key) or 0
+        if number not in self._accessed and number not in self._opens:
+            return []
         with self._lock:
             was_accessed = number in self._accessed
             self._accessed.discard(number)
