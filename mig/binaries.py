@@ -24,7 +24,7 @@ SOURCES = {
     # An agent of version 0.1.0 may load pages.so after an upgrade, and hashes this list. Keep it, and the signatures of its functions.
     "pages.so": ("memory/carry.c", "memory/source/fingerprints.c", "network/options.c", "trust/direct.c", "trust/tls.h", "memory/pages.h"),
     "relay": (
-        *(f"relay/{f}.c" for f in ("relay", "barrier", "behind", "busy_poll", "cache", "confine", "fuse")),
+        *(f"relay/{f}.c" for f in ("relay", "attributes", "barrier", "behind", "busy_poll", "cache", "confine", "fuse")),
         *(f"relay/{f}.c" for f in ("listing", "new_files", "resume", "stream", "tunnel", "watchdog")),
         *("relay/relay.h", "relay/fuse.h", "trust/tls.h"),
     ),

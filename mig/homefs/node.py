@@ -77,6 +77,7 @@ class Node:
     sent_version: Version | None = None  # of the attributes sent last
     sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since
     dropped: int = 0  # CTIME or MODSIZE: which of those the host's kernel has dropped, because the guest has changed them
+    is_overtaken: bool = False  # a reply has overtaken the event of a change, which must still revoke the relay's older attributes
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     read: bool = False  # the host has had some of its contents

@@ -222,6 +222,25 @@ class NodeTable(CachedMetadata):
             back = node.asked
         return self._validity.attributes(node, st, keep=keep, back_ns=back)
 
+    def attributes_ahead(self, node_id: int) -> bytes:
+        """Return a cacheable reply to a GETATTR of an open file that has not come yet, or nothing.
+
+        The host's kernel may never get it, so it must agree with what that has cached.
+        """
+        node, now = self.get(node_id), time.monotonic()
+        mode, st = self._mode_of(node), os.stat(node.fd)
+        if mode not in (None, CacheMode.ALONE) or self._stale.leads_to(node_id) or (node.regular and st.st_size != node.host_size):
+            return b""
+        is_watched = self._changes.files.is_watched(node.key) if node.regular else self._changes.reports_all(node.key)
+        if not is_watched or not node.handles or not self._reports_all(node.parent):
+            return b""
+        with self._lock:
+            is_recorded = bool(node.attrs_until) and not node.dropped
+            if node.attrs_until and not (node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership):
+                return b""
+            self._grant_attributes(node, st, mode, now)  # always granted, because the file is open
+        return self._validity.attributes(node, st, keep=True) if is_recorded or is_unchanged(st, os.stat(node.fd)) else b""
+
     def _raise_size(self, node: Node, st: os.stat_result, read_after: float) -> None:
         if node.handles and node.regular and st.st_size > node.host_size:
             self.growth.reported(node, st.st_size, is_own=node.changed >= read_after)
@@ -239,7 +258,9 @@ class NodeTable(CachedMetadata):
         is_watched = self._is_watched(node.id if stat.S_ISDIR(st.st_mode) else node.parent)
         keep = standing is not CacheMode.SHARED and ((is_watched and now >= node.bare_until) or node.handles > 0)
         node.stable = node.stable and standing in (None, CacheMode.ALONE)
-        node.sent_version, node.host_size = version(st), min(node.host_size, st.st_size)
-        node.sent_ownership, node.dropped = self._ownership(node, st), 0
+        sent = version(st), self._ownership(node, st)
+        if node.attrs_until and not node.dropped and sent != (node.sent_version, node.sent_ownership):
+            node.is_overtaken = True
+        (node.sent_version, node.sent_ownership), node.dropped, node.host_size = sent, 0, min(node.host_size, st.st_size)
         node.attrs_until = now + self._validity.of_attributes(node) if keep else 0.0
         return keep and (not node.regular or node.handles > 0 or self._changes.files.is_watched(node.key))

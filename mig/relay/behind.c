@@ -21,9 +21,10 @@
 
 /* These are also in mig/homefs/protocol.py. */
 enum { SYNC = 4097, RETURN_LOCKS = 4098 };
-enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8 }; /* in the last two bytes of a request's header */
+enum { WANTS_DELEGATION = 4, IS_ANSWERED = 8, WANTS_ATTRIBUTES = 32 }; /* in the last two bytes of a request's header */
 enum { WINDOW = 1 << 20 };                      /* the most disk space that unconfirmed writes may need */
 #define DELEGATED (1ULL << 61)                  /* in the unique number of a reply */
+#define HAS_ATTRIBUTES (1ULL << 59)             /* likewise */
 #define SYNC_NUMBER (1ULL << 60)                /* in the unique number of a SYNC, followed by the count that it confirms */
 
 enum { HANDLES = 256, MAX_WRITE = 256 << 10, PARTIAL_BLOCKS = 8192, LINGER_MS = 2, LOCKS_MS = 500 };
@@ -236,6 +237,8 @@ static int answer(struct conn *c, const struct fuse_in_header *in, const union b
 	case FUSE_WRITE:
 		d = find(in->nodeid, b->handle);
 		return d && d->is_writable && d->uid == in->uid && d->gid == in->gid && defer_write(c, in, &b->write, message);
+	case FUSE_GETATTR:
+		return in->uid && attributes_answer(c->plain, in, cache_invalidations(mount, in->nodeid) + epoch);
 	case FUSE_SETATTR:
 		return defer_attributes(c, in, &b->attr, message);
 	case FUSE_FLUSH:
@@ -303,6 +306,8 @@ static void record(struct conn *c, const struct fuse_in_header *in, const union 
 		abort(); /* without the record, a promise could be queued behind the request */
 	*r = (struct request){requests, c, in->unique, promised, in->opcode, cache_all_invalidations(mount),
 			      {in->nodeid, b->handle, 0, in->uid, in->gid, cache_invalidations(mount, in->nodeid), epoch, 0}};
+	if (in->uid && !is_busy(NULL) && attributes_await(in, r->wanted.generation + epoch))
+		fuse_add_flag(message, WANTS_ATTRIBUTES);
 	requests = r;
 	if (in->uid && wants_delegation(r, b))
 		fuse_add_flag(message, WANTS_DELEGATION);
@@ -324,6 +329,8 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	int is_answered = answer(c, &in, &b, message);
 	if (!is_answered || in.opcode == FUSE_RELEASE)
 		new_files_forget(&in);
+	if (is_answered && in.opcode != FUSE_GETATTR)
+		attributes_forget(&in, b.open.flags);
 	if (is_answered) {
 		if (queue.to >= WINDOW / 2 || promised - synced >= WINDOW / 2)
 			flush();
@@ -334,6 +341,7 @@ size_t behind_request(struct conn *c, unsigned char *message, size_t n)
 	epoch += revokes_all(&in, &b);
 	if (!(n = cache_request(c, message, n)))
 		return 0;
+	attributes_forget(&in, b.open.flags);
 	int is_forget = in.opcode == FUSE_FORGET || in.opcode == FUSE_BATCH_FORGET, has_pins = n != in.len;
 	if (!is_forget && in.opcode != FUSE_INTERRUPT)
 		record(c, &in, &b, message + n - in.len);
@@ -372,9 +380,9 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	if (!is_ours(c))
 		return cache_reply(c, message, n);
 	memcpy(&out, message, sizeof out);
-	int is_delegated = out.unique & DELEGATED && !out.error;
+	int is_delegated = out.unique & DELEGATED && !out.error, has_attributes = out.unique & HAS_ATTRIBUTES && !out.error;
 	epoch += !!(out.unique & DROP_ALL);
-	out.unique &= ~DELEGATED;
+	out.unique &= ~(DELEGATED | HAS_ATTRIBUTES);
 	memcpy(message, &out, sizeof out);
 	uint64_t unique = out.unique & ~(CACHEABLE | DROP_ALL);
 	if (unique & SYNC_NUMBER) {
@@ -387,6 +395,8 @@ size_t behind_reply(struct conn *c, unsigned char *message, size_t n)
 	if (r) {
 		*at = r->next;
 		confirm(r->confirms);
+		if (has_attributes)
+			n = attributes_take(r->wanted.node, unique, message, n);
 		epoch += r->opcode == FUSE_WRITE && out.error; /* home reports a failed write-back at the next close */
 		if ((locks.state == REQUESTED || locks.state == CONTESTED) && unique == locks.unique) {
 			locks.state = !is_delegated ? NONE : locks.state == REQUESTED ? HELD : TO_RETURN;

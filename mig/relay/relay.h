@@ -76,6 +76,13 @@ void report_handshake(struct conn *c, int what, const char *text);
 void pump(struct conn *c);
 long now_ms(void);
 
+/* attributes.c; generation: changes when what is cached of the node is revoked */
+struct fuse_in_header;
+int attributes_await(const struct fuse_in_header *in, uint32_t generation);  /* whether to ask for attributes with this request */
+size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n); /* removes them; returns the new length */
+int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation); /* 0: home must answer this GETATTR */
+void attributes_forget(const struct fuse_in_header *in, uint32_t flags);     /* home executes it; flags: the first word of its body */
+
 /* barrier.c */
 void barrier_connect(int fd);       /* take ownership of the socket to the file server */
 void barrier_receive(void);         /* that socket is readable */
@@ -119,7 +126,6 @@ void listing_remove(struct listing *l, uint64_t key);
 void listing_clear(struct listing *l);
 
 /* new_files.c */
-struct fuse_in_header;
 struct fuse_setattr_in;
 struct fuse_attr_out;
 void new_file_created(const unsigned char *entry, uint64_t handle); /* entry: the struct fuse_entry_out of its CREATE */

@@ -229,9 +229,9 @@ class CachedMetadata(NodeIndex):
         if not node.attrs_until:  # expiry here proves nothing: the host's timeout starts only when the reply arrives
             return []
         is_same = st is not None and node.has_version(version(st)) and self._ownership(node, st) == node.sent_ownership
-        if is_same and st is not None and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
+        if is_same and st is not None and not node.is_overtaken and (settled(version(st)) or now - node.changed < SETTLE_NS / S):
             return []  # unchanged since it was sent, or changed by the guest itself
-        node.attrs_until = 0.0
+        node.attrs_until, node.is_overtaken = 0.0, False
         return [stale_file(node.id, attributes_only=True)]
 
     def all_stale(self) -> list[bytes]:

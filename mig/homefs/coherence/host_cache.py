@@ -7,6 +7,7 @@ all such replies for it, so they are ordered like its attributes: before later r
 * A permitted access(2) is revoked by any event of the directory or file itself.
 * An open of a code file or program is revoked by the next event of the file itself (:mod:`.file_watches`).  No lease is held for it, so
   programs at home never wait or fail.  The file is opened here only if the guest keeps it open or needs home for it.
+* Attributes come with the end of a file or directory (``mig/relay/attributes.c``).  They are revoked like those that the kernel has.
 * The end of a directory is marked on the reply with its last name.  It is what home would answer from its buffered listing.
 * The contents of a small file come with the reply to its first OPEN.  They are revoked like its pages, when its lease breaks.
 """
@@ -143,6 +144,23 @@ class HostCacheLayer:
         caches = r.cache & p.HAS_CACHE and self._policy.names
         if caches and not self._sharing.untouched(self._o.nodes.get(r.node).key) and (isinstance(reply, Deferred) or self._lags()):
             r.unique |= p.DROP_ALL
+        elif r.cache & p.WANTS_ATTRIBUTES and isinstance(reply, int) and self._is_at_end(r, reply):
+            attributes = self._o.nodes.attributes_ahead(r.node)
+            if attributes and not self._lags():
+                r.data[reply : reply + len(attributes)] = attributes
+                r.unique |= p.HAS_ATTRIBUTES
+                return reply + len(attributes)
+        return reply
+
+    def _is_at_end(self, r: Request, n: int) -> bool:
+        """Return whether a READ of ``n`` bytes has reached the end of its file, and left room in the buffer."""
+        return n <= p.MAX_WRITE // 2 and p.READ_IN.unpack_from(r.body)[1] + n >= self._o.nodes.get(r.node).host_size
+
+    def _with_attributes(self, r: Request, reply: bytes) -> bytes:
+        """Attach the attributes of the node to a ``reply`` after which the host's kernel drops its atime, if the relay wants them."""
+        if r.cache & p.WANTS_ATTRIBUTES and (attributes := self._o.nodes.attributes_ahead(r.node)):
+            r.unique |= p.HAS_ATTRIBUTES
+            return reply + attributes
         return reply
 
     # -- missing names -----------------------------------------------------------------------------------------------------------------
@@ -188,6 +206,7 @@ class HostCacheLayer:
         reply = inner(r)
         if r.cache & p.HAS_CACHE and (d := self._o.handles.directory(p.U64.unpack_from(r.body)[0])).sent == len(d.names):
             r.unique |= p.CACHEABLE
+            return self._with_attributes(r, reply) if isinstance(reply, bytes) else reply
         return reply
 
     # -- permitted accesses ------------------------------------------------------------------------------------------------------------
@@ -222,7 +241,8 @@ class HostCacheLayer:
             return reply
         handle, flags, _ = p.OPEN_OUT.unpack(reply)
         if not flags & (p.FOPEN_KEEP_CACHE | p.FOPEN_DIRECT_IO):
-            return reply + self._contents(self._o.handles.file(handle))
+            contents = self._contents(self._o.handles.file(handle))
+            return self._with_attributes(r, reply + contents) if contents else reply
         # KEEP_CACHE shows that this is not the first open, and NOFLUSH that it is a code file.  The kernel flushes no program.
         wanted, _ = p.OPEN_IN.unpack_from(r.body)
         if flags | p.FOPEN_NOFLUSH * bool(wanted & p.FMODE_EXEC) == _REPEATABLE and self._track_open(r.node, wanted):

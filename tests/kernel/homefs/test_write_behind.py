@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
 import os
 import signal
 import subprocess
@@ -37,6 +38,20 @@ SharingTracker._drop = lambda self, key, go_on: (self._revoke(key, lambda: None)
 """A change with which a program at home does not wait for the host, as after a long outage."""
 _FORGIVING = "from mig.homefs.coherence import file_state; file_state.LATELY_S = 0\n"
 """A change with which a file is delegated again as soon as home has closed it."""
+_CHMOD_DURING_LOOKUP = """
+import os, time
+from mig.homefs.coherence import contents
+from mig.homefs.nodes import NodeTable
+from mig.kernel import syscalls
+contents.BETWEEN_S = 3600
+def lookup(self, parent, name, inner=NodeTable.lookup, **options):
+    if any(node.name == name == b"it" and node.handles for node in self.by_id.values()):
+        with syscalls.as_root(): os.chmod(name, 0o444, dir_fd=self.get(parent).fd)
+        time.sleep(0.05)
+    return inner(self, parent, name, **options)
+NodeTable.lookup = lookup
+"""
+"""A change with which home changes the mode of the open file ``it`` during its lookup, and nothing reads that event before the reply."""
 _FILL = """
 def fill(fd, size):
     done = 0
@@ -232,6 +247,51 @@ def test_new_times_fail_as_at_home_once_the_file_is_anothers(guest: RelayedGuest
     guest.do("fd = os.open('new', os.O_WRONLY | os.O_CREAT); os.write(fd, b'x'); os.utime(fd, (1, 1)); os.statvfs('.')")
     os.chown(guest.here / "new", 0, 0)
     assert guest.ask("fails(os.utime, fd, (2, 2))") == "EPERM"
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_RDWR])
+def test_a_stat_after_a_read_does_not_wait_and_shows_the_new_atime(guest: RelayedGuest, flags: int) -> None:
+    for n in range(20):
+        (guest.here / str(n)).write_text("data")
+        os.utime(guest.here / str(n), (1, 2))
+        os.chown(guest.here / str(n), 1000, 1000)
+    guest.do(f"def read_and_stat(name):\n os.read(fd := os.open(name, {flags}), 4); return os.fstat(fd).st_atime_ns")
+    assert waits(guest, "seen = [read_and_stat(str(n)) for n in range(20)]", p.GETATTR) < 15
+    assert guest.ask("seen") == [(guest.here / str(n)).stat().st_atime_ns for n in range(20)]
+
+
+@both_builds
+def test_attributes_that_came_with_a_read_do_not_hide_a_change(own_guest: RelayedGuest) -> None:
+    changes = [
+        "os.chmod(F, 0o600)", "os.utime(F, (5, 5))", "os.truncate(F, 1)", "os.link(F, F + 'link')", "os.rename(F, F + 'new')",
+        "os.unlink(F)", "os.close(os.open(F, os.O_WRONLY | os.O_TRUNC))", "os.setxattr(F, 'user.a', b'b')",
+        "os.pwrite(w := os.open(F, os.O_WRONLY), b'more', 9); os.close(w)",
+    ]  # fmt: skip
+    for n, (change, by_guest) in enumerate(itertools.product(changes, (True, False))):
+        (path := own_guest.here / str(n)).write_text("data")
+        os.chown(path, 1000, 1000)
+        at_home = os.open(path, os.O_PATH)
+        own_guest.do(f"os.read(fd := os.open('{n}', os.O_RDONLY), 4)")
+        own_guest.do(f"F = '{n}'; {change}") if by_guest else exec(change, {"os": os, "F": str(path)})
+        seen, st = own_guest.ask("[*(st := os.fstat(fd))[3:7], st.st_mode, st.st_mtime_ns, st.st_ctime_ns]"), os.fstat(at_home)
+        os.close(at_home)
+        assert seen == [*st[3:7], st.st_mode, st.st_mtime_ns, st.st_ctime_ns], (change, by_guest)
+
+
+def test_attributes_that_came_with_an_open_are_revoked_although_a_lookup_has_seen_the_change(relay_build: str, tmp_path: Path) -> None:
+    with RelayedGuest.served(tmp_path, _CHMOD_DURING_LOOKUP, writes_behind=True) as guest:
+        guest.do("os.mkdir('d')")
+        (guest.here / "d/it").write_text("data")
+        guest.do("fd = os.open('d/it', os.O_RDONLY); fails(os.symlink, 'x', 'd/it'); os.read(fd, 4)")
+        assert guest.ask("os.fstat(fd).st_mode & 0o777") == 0o444
+
+
+def test_attributes_that_came_with_a_listing_do_not_hide_a_change(guest: RelayedGuest) -> None:
+    for change in (lambda: guest.do("os.mknod('d/own')"), (guest.here / "d/home").touch, lambda: guest.do("os.unlink('d/own')")):
+        guest.do("os.makedirs('d', exist_ok=True); os.utime('d', (1, 1)); os.listdir('d')")
+        change()
+        assert guest.ask("os.stat('d').st_mtime_ns") == (guest.here / "d").stat().st_mtime_ns
+    guest.do("os.unlink('d/home'); os.rmdir('d')")
 
 
 # -- locks ---------------------------------------------------------------------------------------------------------------------------
