@@ -21,7 +21,8 @@ Threads of the file server:
 * The main thread answers the home agent (:mod:`mig.agent.fileserver`); another one accepts connections.
 * Each connection has a thread ("homefs").  A request thread switches its own file system ids and umask.  It defers a reply
   (:class:`.request.Deferred`) instead of waiting for an invalidation, because the host's kernel may need another reply to finish that.
-* "sharing" receives lease breaks, fanotify and inotify events.  "looker" and "held" scan /proc with root's privileges.
+* "sharing" receives lease breaks, fanotify and inotify events; a timer ends unused watches.  "looker" and "held" scan /proc with
+  root's privileges.
 * Short-lived threads wait for a file lock ("lock-wait") or for the keeper's answer about a file offset ("position") or a stale name
   ("named"), or copy a large range ("copy").
 * With an undo log, "settling", "safety" and "early" write to disk in the background; "writers" and "mappers" detect other writers.
@@ -51,7 +52,7 @@ before ``File.lock``.  The "writers" thread must take no lock that a request may
 watched file waits for that thread.
 
 Cache modes.  FUSE's writeback cache is off; the relay writes behind instead (:mod:`.coherence.write_behind`).  A host caches
-directory entries and attributes for one second, and home invalidates them earlier when inotify reports a change.  The contents of an
+directory entries and attributes for a few seconds, and home invalidates them earlier when inotify reports a change.  The contents of an
 open regular file are in one of four modes (:class:`.coherence.file_state.CacheMode`):
 
 * ALONE: nobody at home can change the file unnoticed, so the host caches its pages.  A process at home that opens the file for writing
