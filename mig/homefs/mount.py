@@ -17,7 +17,8 @@ from mig import timeouts
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
-from mig.homefs.coherence.contents import SharingTracker
+from mig.homefs.coherence.cached_entries import ARRIVED_S
+from mig.homefs.coherence.contents import Once, SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
 from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
@@ -199,9 +200,11 @@ class Mount:
         self._changes.catch_up()
         self.invalidator.after(answer, locked=locked)
 
-    def restart_lookup(self, answer: Callable[[], None], *, locked: bool) -> None:
-        """Call ``answer``, which sends ESTALE to restart the host's path walk, once the host has dropped its stale entries.  ``locked``:
-        see :meth:`Invalidator.after`.
+    def restart_lookup(self, answer: Callable[[], None], *, locked: bool, node: int = 0) -> None:
+        """Call ``answer``, which sends ESTALE to restart the host's path walk, once the host has dropped its stale entries.
+
+        ``locked``: the request holds the lock of ``node``.  It does not wait if an entry in that is stale, and else only briefly, because
+        the holder of a directory's lock may be waiting for it.
         """
         gone = self.nodes.stale_entries()
 
@@ -214,6 +217,12 @@ class Mount:
             wait.daemon = True
             wait.start()
             return
+        if locked and self.invalidator.waiting_for_entries and all(parent != node for g in gone for parent, _ in g.names):
+            wait = threading.Timer(ARRIVED_S, self.invalidator.after, (once := Once(forgotten),))
+            wait.daemon = True
+            wait.start()
+            self.invalidator.after(once, locked=False)
+            return self.invalidator.after(wait.cancel, locked=False)
         self.invalidator.after(forgotten, locked=locked)
 
     def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:

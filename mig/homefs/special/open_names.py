@@ -66,7 +66,7 @@ class OpenNameLayer:
                 done = self._execute(inner, r)
             except StaleEntryError as e:
                 result = e
-                return self._restart_lookup(answer, locked=op not in UNLOCKED)
+                return self._restart_lookup(answer, locked=op not in UNLOCKED, node=r.node)
             except OSError as e:
                 result = e
             except Exception:  # a malformed message or a bug: only this request fails

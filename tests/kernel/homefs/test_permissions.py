@@ -147,3 +147,14 @@ def test_an_acl_that_the_guest_sets_takes_effect_at_once(home: Home, host: Host)
             set_mode("dir", 6)
             assert fails(os.stat, "dir/sub/file") == "EACCES"
     """))  # fmt: skip
+
+
+def test_a_refused_change_in_a_closed_directory_does_not_open_it_for_the_next_call(home: Home, host: Host) -> None:
+    """Its reply must not wait long for the invalidation of entries, because its call holds an inode's lock."""
+    home.run('for name in "dir/a", "dir/b": open(name, "w").close(); os.chmod(name, 0o666)')
+    host.run(as_user("""
+        for i in range(10):
+            os.stat("dir/a"); os.stat("dir/b"); os.chmod("dir", 0o600)
+            assert fails(os.utime, "dir/a") == fails(os.stat, "dir/b") == "EACCES"
+            os.chmod("dir", 0o700)
+    """))  # fmt: skip
