@@ -42,6 +42,8 @@ _HOME, _LOCAL = 100, 255
 """The routing tables for traffic to home and for local delivery."""
 _QUEUE = 30000
 _NO_CAP_NET_ADMIN = "omdiscd may not create networks there (CAP_NET_ADMIN)"
+_has_rules = False
+"""Whether this process has found nf_tables to work."""
 
 
 def unable() -> str:
@@ -54,6 +56,9 @@ def unable() -> str:
         os.close(os.open(TUN, os.O_RDWR | os.O_CLOEXEC))
     except OSError as e:
         return f"{TUN}: {e.strerror}"
+    global _has_rules
+    if _has_rules:
+        return ""
     try:
         table = Table(f"mig-try-{secrets.token_hex(8)}")
     except OSError as e:
@@ -64,6 +69,7 @@ def unable() -> str:
         return f"packet rules: {e.strerror}"
     finally:
         table.discard()
+    _has_rules = True
     return ""
 
 

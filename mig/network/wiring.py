@@ -25,6 +25,7 @@ Part = TypeVar("Part", Queue, nft.Table, socket.socket)
 _MARK = 0x6D690000
 _SO_SNDBUFFORCE = 32
 _BUFFER = 8 << 20
+_is_able = False
 
 
 class Wiring:
@@ -116,7 +117,10 @@ class Wiring:
 
 
 def unable() -> str:
-    """Return why this node cannot lend its network, or "" if it can. The probe leaves nothing behind."""
+    """Return why this node cannot lend its network, or "" if it can. The probe leaves nothing behind, and its success is cached."""
+    global _is_able
+    if _is_able:
+        return ""
     with contextlib.ExitStack() as parts:
         try:
             parts.callback(Queue().close)
@@ -124,4 +128,5 @@ def unable() -> str:
             way_in(table)
         except OSError as e:
             return str(e.strerror or e)
+    _is_able = True
     return ""

@@ -71,7 +71,7 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
         # exists in time namespaces, and would get SIGBUS elsewhere. In the other direction the vDSO notices and retries.
         clocks.offset_children(spec.clocks)
         keeper, middle = os.pidfd_open(os.getppid()), os.pidfd_open(os.getpid())
-        if pid := processes.fork_sibling():
+        if pid := processes.fork_sibling(group := os.open(own.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)):
             send_packet(control, messages.Init(pid=pid))
             os._exit(0)
         libc.pdeathsig()
@@ -80,7 +80,9 @@ def _middle(spec: CellSpec, own: Cgroup, guest: Cgroup, control: socket.socket, 
             os._exit(1)  # it died before we could ask to die with it (getppid() cannot tell across the PID namespace)
         os.close(keeper)
         os.close(middle)
-        own.add(0)
+        os.close(group)
+        if INIT not in own.procs():
+            own.add(0)
         libc.set_name(paths.CELL)
         step = "setup"
         Init(spec, guest.path, control, tty_control).run()

@@ -12,15 +12,22 @@ from mig.cell.namespaces.program import Duties, Program
 from mig.kernel import libc
 
 STAND_IN = "mig-stand-in"
-_CLONE_PARENT = 0x8000
-_NR_CLONE = 56  # x86-64
+_CLONE_PARENT, _CLONE_INTO_CGROUP = 0x8000, 1 << 33
+_NR_CLONE, _NR_CLONE3 = 56, 435  # x86-64
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.argtypes = [ctypes.c_long] * 6
 _libc.syscall.restype = ctypes.c_long
 
 
-def fork_sibling() -> int:
-    """Fork a child of our parent, and return like fork(2). This skips all fork handlers, so the caller must have only one thread."""
+def fork_sibling(cgroup: int = -1) -> int:
+    """Fork a child of our parent, and return like fork(2). This skips all fork handlers, so the caller must have only one thread.
+
+    With the descriptor of a ``cgroup``, the child starts there if clone3(2) is allowed. Moving it later waits for an RCU grace period.
+    """
+    if cgroup >= 0:
+        args = (ctypes.c_uint64 * 11)(_CLONE_PARENT | _CLONE_INTO_CGROUP, *[0] * 9, cgroup)
+        if (pid := int(_libc.syscall(_NR_CLONE3, ctypes.addressof(args), ctypes.sizeof(args), 0, 0, 0))) >= 0:
+            return pid
     if (pid := int(_libc.syscall(_NR_CLONE, _CLONE_PARENT | signal.SIGCHLD, 0, 0, 0, 0))) < 0:
         libc.oserror("clone")
     return pid
