@@ -178,6 +178,10 @@ class Config:
     # Jobs that may be on their way here to start (mosrun -b) at once.  More: bursts spread faster; cost: half a CPU second for each.  Eight
     # keep two CPUs busy for two seconds, until the next load report.
     starts: int = 8
+    # Seconds (0 to 3600) for which a guest's agent, keeper and mount wait for the same user's next job between the same two nodes, which
+    # then starts sooner and finds its files cached.  0: they exit with their guest.  Cost: about 35 MiB at home and 20 MiB on the host for
+    # each, and at most 32 wait on a node.  A minute spans the gaps of a build.
+    standby_s: float = 60.0
     # Guards for checkpointed jobs (mosrun -A) that name none: the first available node of this list.  The guard stores replicas of their
     # checkpoints and files, and takes them over if this machine stays down (docs/guards.md).  Cost: disk space there.
     checkpoint_on: tuple[str, ...] = ()
@@ -284,6 +288,8 @@ class Config:
             Rejoin.parse(self.rejoin_after)
         except ValueError as e:
             out.append(f"rejoin_after = {e}")
+        if not 0 <= self.standby_s <= 3600:
+            out.append(f"standby_s = {self.standby_s}: must be 0..3600 seconds")
         if not 10 <= self.orphan_grace <= 86400:
             out.append(f"orphan_grace = {self.orphan_grace}: must be 10..86400 seconds")
         if 0 < self.patience < 1:

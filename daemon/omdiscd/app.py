@@ -100,7 +100,7 @@ class Daemon:
         self.guests = Guests(self.me, self.events.relay, self._guests_changed)
         self.guests.on_agent_gone = self._agent_gone
         self.guests.on_state = counters.count_cpu
-        self.spawner = Spawner(self.me, self.guests, faults=config.faults)
+        self.spawner = Spawner(self.me, self.guests, faults=config.faults, standby_s=lambda: config.standby_s)
         self.sampler.helpers = lambda: self.spawner.pids | self.guests.helpers() | {links.pid(), self.spawner.fork_server.pid}
         self.sampler.guests = self.guests.hosts
         # Without a cluster key, use a random one, so that local users can neither join nor send orders.

@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 LIVE = frozenset({
     "mem_total", "sample_s", "allow_uids", "allow_gids", "allow_root_guests", "allow_from", "remote_orders", "max_guests", "max_memory",
     "auto", "never", "balance_s", "min_age_s", "rest_s", "transfers", "move_timeout_s", "checkpoint_on", "metrics_listen", "service",
+    "standby_s",
 })  # fmt: skip
 """Configuration keys that take effect without a restart."""
 

@@ -26,6 +26,7 @@ from mig.agent.recovery.checkpoints import Checkpoints
 from mig.agent.recovery.supervisor import Supervisor
 from mig.agent.resources import address_change
 from mig.agent.resources.externals import Externals
+from mig.agent.resources.fileserver_link import FileServerLink
 from mig.agent.resources.home_request import RequestBuilder
 from mig.agent.resources.ipc_claims import IpcClaims
 from mig.agent.resources.mmap_conflict import ConflictResolver
@@ -101,9 +102,13 @@ class Agent:
         )
         self._done = asyncio.Event()
 
-    async def run(self) -> None:
-        """Serve until the guest has ended, or the process turns out to stay at home."""
+    async def run(self, parked: FileServerLink | None = None, *, may_stand_by: bool = False) -> None:
+        """Serve until the guest has ended, or the process turns out to stay at home.
+
+        ``parked`` is the previous guest's file server. With ``may_stand_by``, this guest's may be parked in turn (:mod:`mig.standby`).
+        """
         g = self.guest
+        self.resources.parked, self.requests.may_stand_by = parked, may_stand_by
         self.keepers.listener.listen(g.node.addr)
         g.watchers.start()
         g.tasks.spawn(address_change.follow(g.node, self.keepers.listener, self.resources))
@@ -124,11 +129,14 @@ class Agent:
         self.services.close()
         self.keepers.close()
         self.deputy.close()
-        await self.resources.stop()
+        await self.resources.stop(park=may_stand_by and self._has_exited_in_first_cell())
         g.watchers.close()
         await short_writes.wait_for_background()
         if pidfd.still(g.who):  # its first move has failed, and its exit status is not ours to change
             job_stderr.warn(g.pid, g.name, losses.take())
+
+    def _has_exited_in_first_cell(self) -> bool:
+        return self.terminator.has_exited and self.guest.life.epoch == 1 and not (self.requests.is_checkpointed or self.parts.exist)
 
     # -- instructions of the life cycle ----------------------------------------------------------------------------------------
 

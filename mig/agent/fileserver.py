@@ -161,6 +161,14 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
         case f.Undo(to=to, directory=directory):
             result = server.undo(to, directory)
             return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes)
+        case f.Park():
+            return f.Parked(done=server.park())
+        case f.Unpark(token=token, deputy=deputy, questions=fd) if isinstance(server.listener, QueryClient):
+            os.dup2(out := libc.pidfd_getfd(os.getppid(), 2), 2)
+            os.dup2(out, 1)
+            os.close(out)
+            server.listener.connect(socket.socket(fileno=libc.pidfd_getfd(os.getppid(), fd)))
+            return f.Unparked(mount=server.unpark(token, deputy))
         case f.Quit():
             return f.Bye()
     raise BadInput(f"the file server has no operation {m.get('op')!r}")

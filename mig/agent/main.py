@@ -11,6 +11,7 @@ import json
 import os
 import sys
 from collections.abc import Awaitable
+from typing import TYPE_CHECKING
 
 from mig import faults, logs, paths, process_names, spawn
 from mig.errors import MigError
@@ -18,10 +19,15 @@ from mig.kernel import oom, priority
 from mig.kernel.cgroup import leave_unit
 from mig.migration.journal import LOST_STATUS
 from mig.model import NodeInfo
+from mig.pids import registry
+from mig.standby import KEY, Standby
 from mig.trust import links
 
-_FIRST_MOVE = ("mig.agent.fileserver", "mig.deputy.convert_main", "mig.criu.dump_helper")
-"""The helpers that every first move to another node needs."""
+if TYPE_CHECKING:
+    from mig.agent.resources.fileserver_link import FileServerLink
+
+_FIRST_MOVE = ("mig.deputy.convert_main", "mig.criu.dump_helper")
+"""The helpers that every first move to another node needs, beside the file server."""
 _PREFORKED_S = 5.0
 """Seconds for which they wait. A later move forks its own."""
 
@@ -34,35 +40,53 @@ async def _dismiss_later(work: Awaitable[None]) -> None:
         spawn.dismiss()
 
 
+def _serve(pid: int, parked: FileServerLink | None, *, may_stand_by: bool) -> FileServerLink | None:
+    """Be the agent of process ``pid``. Return its file server if another guest may follow."""
+    from mig.agent.agent import Agent
+    from mig.agent.move.crash_recovery import recover, unfinished_moves
+
+    logs.to_stderr(who=f"agent {pid}")
+    logs.about("")
+    spawn.prefork(*(["mig.agent.fileserver"] if parked is None else []), *_FIRST_MOVE)
+    for unfinished in unfinished_moves(pid):
+        asyncio.run(recover(unfinished))  # an earlier agent died in the middle of this move
+    with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
+        links.start()  # it initializes OpenSSL while the process is inspected
+    agent = Agent(pid, NodeInfo.from_map(json.loads(os.environ["MIG_NODE"])))
+    asyncio.run(_dismiss_later(agent.run(parked, may_stand_by=may_stand_by)))
+    return agent.resources.parked
+
+
+def _serve_all(given: dict[str, str] | None, standby: Standby) -> None:
+    """Serve the first guest, and after it those that omdiscd hands over."""
+    parked = None
+    while given is not None:
+        parked = _serve(int(given["--pid"]), parked, may_stand_by=standby.is_offered)
+        if parked is None or (relay := links.lend()) is None:
+            break
+        control = parked.control.fileno()
+        fds, threads = {control, *links.descriptors(), *registry.steering_fds}, ("verdicts", registry.STEERING_THREAD)
+        given = standby.wait(given[KEY], fds=fds, children=(parked.proc.pid, links.pid()), threads=threads, until=(control, relay))
+    if parked is not None:
+        asyncio.run(parked.stop())
+
+
 def main() -> int:
-    """Run one agent until its guest has ended, or recover the process of an agent that died in the middle of a first move."""
+    """Run an agent until its last guest has ended, or recover the process of an agent that died in the middle of a first move."""
     given = spawn.options("--faults")
-    move = given.get("--recover", "")
-    pid = 0 if move else int(given["--pid"])
-    logs.to_stderr(who=f"agent {pid}" if pid else "recovery")
-    logs.about(move)
     faults.enabled = "--faults" in given or os.environ.get("MIG_FAULTS") == "1"
     leave_unit()
     oom.protect()
-    if pid:
-        priority.ordinary()
     paths.make_run_dirs()
     try:
-        from mig.agent.move.crash_recovery import recover
+        if move := given.get("--recover"):
+            from mig.agent.move.crash_recovery import recover
 
-        if move:
+            logs.to_stderr(who="recovery")
+            logs.about(move)
             return LOST_STATUS if asyncio.run(recover(move)) == "ended" else 0
-        else:
-            from mig.agent.agent import Agent
-            from mig.agent.move.crash_recovery import unfinished_moves
-
-            spawn.prefork(*_FIRST_MOVE)
-            for unfinished in unfinished_moves(pid):
-                asyncio.run(recover(unfinished))  # an earlier agent died in the middle of this move
-            with contextlib.suppress(OSError):  # the first connection tries again, and reports the error to the user
-                links.start()  # it initializes OpenSSL while the process is inspected
-            node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
-            asyncio.run(_dismiss_later(Agent(pid, node).run()))
+        priority.ordinary()
+        _serve_all(given, Standby(given))
     except MigError as e:
         print("\n".join(e.lines()), file=sys.stderr)
         return e.exit_code

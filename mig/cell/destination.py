@@ -49,6 +49,7 @@ from mig.errors import MigError
 from mig.faults import Fault, reach
 from mig.homefs import ioctls
 from mig.homefs.client import mount
+from mig.homefs.protocol import MOUNT_ID_SIZE
 from mig.kernel import libc, priority, procfs, robust
 from mig.kernel.cgroup_limits import Limits
 from mig.kernel.tracepoints import Counter
@@ -60,15 +61,19 @@ from mig.migration import workdir
 from mig.migration.journal import RUNNING
 from mig.migration.peer import RESTORES, receive_images
 from mig.migration.runner import describe
-from mig.model import NodeInfo, Sandbox
+from mig.model import External, NodeInfo, Sandbox
 from mig.network import cell as cells
 from mig.network import plain, socket_state, sockets
 from mig.network.internal import Internal
 from mig.sandbox.view import View
 from mig.semaphores.cell import CellSemaphores
+from mig.tasks import all_of
 from mig.trust import links
 
 log = logging.getLogger(__name__)
+
+_AT_ONCE = 4
+"""Number of channels that are connected concurrently."""
 
 
 class DestinationKeeper(KeeperBase):
@@ -104,6 +109,7 @@ class DestinationKeeper(KeeperBase):
         self.settings = Settings()
         self._no_network = ""
         self._served = -1  # see mig.homefs.ioctls.hello
+        self.mount_id = ""
         self._connects = False
         self._cpu_tracker: FeatureTracker | None = None
         self._frozen = False  # frozen by omdiscd: this node has left the pool, and no other node took the guest
@@ -130,15 +136,19 @@ class DestinationKeeper(KeeperBase):
 
     # -- preparing: before the loop that serves, because the cell is forked ----------------------------------------------------
 
-    def prepare(self) -> None:
-        """Do all setup that is possible while the process still runs at its source. Raises :class:`MigError`."""
+    def prepare(self, parked: mount.FuseMount | None = None) -> None:
+        """Do all setup that is possible while the process still runs at its source. Raises :class:`MigError`.
+
+        ``parked`` is the mount of this keeper's previous guest, which has the ID that the request names.
+        """
         self._begin()
-        libc.unshare(libc.CLONE_NEWNS)
-        libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
+        if parked is None:
+            libc.unshare(libc.CLONE_NEWNS)
+            libc.mount("none", "/", None, libc.MS_REC | libc.MS_SLAVE)  # a guest at home gets what is mounted later
         warm_up()
         self._work = workdir.make(self.mid, "destination", self.facts.rss)
         asyncio.run(self._connect_home())
-        files = mount.connect(*self.request.files, self.request.token, dial=self._dial) if self.mode == "remote" else None
+        files = self._connect_files(parked) if self.mode == "remote" else None
         self.memory.start(self.work / "img", cell_cgroup(self.mid))
         # Processes with different credentials share this kernel's dentry cache, and an older home leaves some permission checks to this
         # kernel.
@@ -173,6 +183,15 @@ class DestinationKeeper(KeeperBase):
             addresses = set(lent.private_addresses) - set(lent.addresses)
             self._internal = Internal(self.prepared.cell.init_pid, lent.private_ports, addresses)
 
+    def _connect_files(self, parked: mount.FuseMount | None) -> mount.Connections | mount.FuseMount:
+        if parked is not None:
+            if self._no_network:  # its packets would bypass the output barrier of the relay, which writes behind already
+                raise MigError(f"{self.node.name} cannot give it home's network: {self._no_network}", hint="try again")
+            self.mount_id = self.request.mount or ""
+            return parked
+        self.mount_id = (new := os.urandom(MOUNT_ID_SIZE)).hex()
+        return mount.connect(*self.request.files, self.request.token, mount_id=new, dial=self._dial)
+
     async def _connect_home(self) -> None:
         """Connect to the home agent: one control link, and one channel for each external."""
         await reach(Fault.BEFORE_PREPARE)
@@ -181,10 +200,7 @@ class DestinationKeeper(KeeperBase):
                 self._namespace, self._no_network = cells.take(self.request.network)
             self._agent = AgentLink(await agent_link.connect(self.home, self.request, kind="keeper", boot=self.node.boot))
             self._clocks = await self.agent.compare_clocks(at_home=self.home.id == self.node.id)
-            if self.request.children:
-                await self.children.reserve(self.agent)
-            for e in self.facts.externals:
-                self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
+            await all_of(self.children.reserve(self.agent) if self.request.children else asyncio.sleep(0), self._connect_channels())
             if self.home.id == self.node.id:
                 await self._ask_home()
             if self._namespace is not None and self.facts.connected:
@@ -192,6 +208,14 @@ class DestinationKeeper(KeeperBase):
         except (OSError, EOFError, TimeoutError) as e:
             why = f"{self.node.name} cannot reach the home agent at {self.request.agent[0]}: {describe(e)}"
             raise MigError(why, hint="is the network between the nodes cut one way?") from e
+
+    async def _connect_channels(self) -> None:
+        async def connect(e: External) -> None:
+            self.proxies.connected(e, await agent_link.connect(self.home, self.request, kind="channel", id=e.id))
+
+        externals = self.facts.externals
+        for at in range(0, len(externals), _AT_ONCE):
+            await all_of(*map(connect, externals[at : at + _AT_ONCE]))
 
     async def _ask_home(self) -> None:
         """At home, fetch the real pipe ends and the guest's original credentials from the agent. A host's claims are not trusted for
@@ -456,6 +480,7 @@ class DestinationKeeper(KeeperBase):
         self.stale_offsets.close()
         self.memory.close()
         self.shared.close()
+        self.ipc.close()
         self._home_cgroups.sentinel.close()
         self.children.close()
         self.relatives.close()

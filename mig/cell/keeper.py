@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -52,6 +53,7 @@ from mig.migration.peer import Destination
 from mig.migration.runner import Runner, as_error
 from mig.model import MoveResult, NodeInfo
 from mig.os_errors import failure
+from mig.standby import Standby, keeper_key
 from mig.tasks import beat, lasting
 from mig.trust import links
 
@@ -68,6 +70,10 @@ class Keeper(DestinationKeeper):
         self._before = "running"
         self._without_files = False
         self._kept = threading.Event()
+        self._has_exited = False
+        self._unwatch = os.eventfd(0, os.EFD_CLOEXEC)
+        self.parked: mount.FuseMount | None = None
+        """The mount of home's files, if the guest has exited and the next one may use it (:mod:`mig.standby`)."""
         self._pong: tuple[float, home.Pong] | None = None  # the last one, and when it came; a home of version 0.1 sends none
         self.holding = False
         self._splitter = Splitter(self, partial(agent_link.connect, self.home, request), self._split_obstacle)
@@ -123,7 +129,11 @@ class Keeper(DestinationKeeper):
         self._direct_signals.close()
         self.services.close()
         self.semaphores.close()
-        self.prepared.end()
+        if self._has_exited and self.request.mount is not None and not self._no_network:
+            os.eventfd_write(self._unwatch, 1)
+            self.parked = self.prepared.park()
+        else:
+            self.prepared.end()
 
     async def _guest_events(self) -> None:
         try:
@@ -156,6 +166,7 @@ class Keeper(DestinationKeeper):
             await short_writes.wait_for_background()  # for its warnings
             await self._send_stats()
             await self.tell_agent(home.Exit(status=status, positions=at))
+            self._has_exited = True
             self.over.set()
         elif not self._without_files:
             name, crashed = self.node.name, self.criu_crash.possible
@@ -311,7 +322,9 @@ class Keeper(DestinationKeeper):
         file.
         """
         self._kept.wait()
-        files.wait_down()
+        if not files.wait_down(self._unwatch):
+            os.close(self._unwatch)
+            return
         while self.row.state in ("moving", "in-doubt") and (self._moving is None or self._moving.machine.committed):
             time.sleep(0.05)  # the move may still succeed
         if not (self.over.is_set() or self.holding):
@@ -572,14 +585,8 @@ class Keeper(DestinationKeeper):
         await source.close()
 
 
-def main() -> int:
-    """Run one keeper from the prepare request until its guest exits or moves on."""
-    given = spawn.options()
-    faults.enabled = os.environ.get("MIG_FAULTS") == "1"
-    leave_unit()
-    oom.protect()
-    priority.ordinary()
-    paths.make_run_dirs()
+def _serve(given: dict[str, str], parked: mount.FuseMount | None) -> tuple[str, mount.FuseMount | None]:
+    """Be the keeper of one guest. Return the key of the guests that may follow, and the mount for them. Raises :class:`MigError`."""
     with os.fdopen(int(given["--request"]), "rb") as f:
         f.seek(0)
         request = KeepersRequest.from_map(wire.loads(f.read()))
@@ -588,15 +595,14 @@ def main() -> int:
     timeouts.adopt_peer_factor(request.patience)
     conn = socket.socket(fileno=int(given["--conn"]))
     conn.set_inheritable(False)
-    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     links.start()  # before the mount namespace of our own, which it would keep alive
     node = NodeInfo.from_map(json.loads(os.environ["MIG_NODE"]))
     if request.store:
         asyncio.run(StoredKeeper(conn, request, node).serve())
-        return 0
+        return "", None
     keeper = Keeper(conn, request, node)
     try:
-        keeper.prepare()
+        keeper.prepare(parked)
     except Exception as e:
         log.exception("the cell could not be prepared")
         error = e if isinstance(e, MigError) else failure("it could not prepare a cell", e)
@@ -605,9 +611,33 @@ def main() -> int:
         with contextlib.suppress(OSError):
             wire.send(conn, **Failed(error=error.to_wire()).to_map())
         keeper.close()
-        return error.exit_code
+        sys.exit(error.exit_code)
     asyncio.run(keeper.serve())
-    return 0
+    if keeper.parked is not None:
+        keeper.network.destroy()
+    return keeper_key(request, keeper.mount_id), keeper.parked
+
+
+def main() -> None:
+    """Run a keeper from the prepare request until its guest exits or moves on, and then for each guest that omdiscd hands over."""
+    given: dict[str, str] | None = spawn.options()
+    assert given is not None
+    faults.enabled = os.environ.get("MIG_FAULTS") == "1"
+    leave_unit()
+    oom.protect()
+    priority.ordinary()
+    paths.make_run_dirs()
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    standby, parked = Standby(given, "--conn", "--request"), None
+    while given is not None:
+        key, parked = _serve(given, parked)
+        if parked is None:
+            return
+        links.retain(parked.links)
+        fds = parked.descriptors() | links.descriptors()
+        given = standby.wait(key, fds=fds, children=(links.pid(),), threads=("notifications",), until=[parked.down])
+    if parked is not None:
+        parked.close()
 
 
 if __name__ == "__main__":

@@ -60,6 +60,7 @@ class KeeperBase:
         self.conn, self.request, self.node = conn, request, node
         self.mid, self.epoch, self.home, self.facts = request.mid, request.epoch, request.home, request.facts
         self.journal = Journal(self.mid, "destination")
+        self._cpu_before = procfs.cpu_s(os.getpid())  # for earlier guests
         self._work: Path | None = None
         self._agent: AgentLink | None = None
         self.over = asyncio.Event()
@@ -138,7 +139,7 @@ class KeeperBase:
         """Reply to GO with the guest's host PID and the CPU time that the move cost this process and its ``helpers``."""
         try:
             await reach(Fault.AFTER_GO)
-            cpu = procfs.cpu_s_of({os.getpid(), *helpers})
+            cpu = max(0.0, procfs.cpu_s_of({os.getpid(), *helpers}) - self._cpu_before)
             await self._send(Running(host_pid=host_pid, cpu_ms=round(cpu * 1e3)))
         except Exception as e:  # whatever it is, we have accepted: the source asks our omdiscd for the answer that it did not get
             log.warning("the answer to GO is lost: %s", e)

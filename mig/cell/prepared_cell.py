@@ -30,6 +30,8 @@ DEVICE_TRIES = 5
 """Number of mount attempts to get the same device number for a guest that depends on it."""
 DENTRY_VALID_S = 0.9
 """Seconds for which a looked-up name stays valid in this kernel's dentry cache."""
+PARK_S = 1.0
+"""Seconds for which the processes of a killed cell may wait for home, before the mount is aborted instead of parked."""
 
 
 def cell_cgroup(mid: str) -> Path:
@@ -49,7 +51,7 @@ class PreparedCell:
         mode: str,
         facts: ProcessFacts,
         work: Path,
-        files: mount.Connections | None,
+        files: mount.Connections | mount.FuseMount | None,
         proxies: Proxies,
         clocks: tuple[int, int],
         *,
@@ -63,7 +65,7 @@ class PreparedCell:
     ) -> None:
         """Mount home's files and start the cell. Blocking. Raises :class:`mig.errors.MigError`.
 
-        ``files`` are the connections to home's file server (mode ``remote``), and ``used`` is what to prefetch from it
+        ``files`` are the connections to home's file server (mode ``remote``) or a parked mount, and ``used`` is what to prefetch
         (:mod:`mig.homefs.client.prefetch`). See :class:`CellSpec` for ``clocks``, ``network``, ``unit``, ``pids``, ``placeholders`` and
         ``view``, and :class:`mig.homefs.client.mount.FuseMount` for ``checked``.
         """
@@ -80,7 +82,12 @@ class PreparedCell:
             root = work / "root"
             root.mkdir()
             self.root = str(root)
-            self.files = mount.FuseMount(root, *files, checked=checked, wanted=facts.device, tries=DEVICE_TRIES if facts.compares else 1)
+            if isinstance(files, mount.FuseMount):
+                files.unpark(root)
+                self.files = files
+            else:
+                tries = DEVICE_TRIES if facts.compares else 1
+                self.files = mount.FuseMount(root, *files, checked=checked, wanted=facts.device, tries=tries)
             self.device = self.files.device
         with netlink.entered(network) if network >= 0 else contextlib.nullcontext():  # a dump there finds only sockets that were made there
             given = proxies.given()
@@ -164,6 +171,22 @@ class PreparedCell:
         if self.files is not None:
             self.files.abort()
         self.cell.kill()
+
+    def park(self) -> mount.FuseMount | None:
+        """Kill the cell of a guest that has exited, and take its mount for the next guest. Return None if the mount had to be aborted."""
+        self.cell.begin_kill()
+        if self.files is None or not self.cell.wait_for_exit(PARK_S):
+            self.end()
+            return None
+        self.cell.kill()
+        files, self.files = self.files, None
+        try:
+            files.park()
+        except OSError as e:
+            log.warning("the mount of home's files cannot be kept: %s", e)
+            files.close()
+            return None
+        return files
 
     def close(self) -> None:
         """Unmount home's files and close all descriptors. The cell must have been killed. Idempotent."""

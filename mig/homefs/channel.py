@@ -39,6 +39,7 @@ class ReplyOrder(Protocol):
     """The mount's interface for ordering replies after the invalidations that changes at home have caused, and for write-behind."""
 
     fenced: bool
+    operations: Operations
 
     def process_changes(self) -> None: ...
     def is_coherent(self) -> bool: ...
@@ -52,8 +53,8 @@ class ReplyOrder(Protocol):
 class Channel:
     """The server's end of one request connection.  Call :meth:`run` in a dedicated thread, whose credentials and umask it changes."""
 
-    def __init__(self, sock: socket.socket, operations: Operations, groups: Groups, rights: Rights, home: ReplyOrder) -> None:
-        self._sock, self._operations, self._groups, self._rights, self._home = sock, operations, groups, rights, home
+    def __init__(self, sock: socket.socket, groups: Groups, rights: Rights, home: ReplyOrder) -> None:
+        self._sock, self._groups, self._rights, self._home = sock, groups, rights, home
         self._guest = rights.guest
         self._sending = threading.Lock()
 
@@ -98,7 +99,7 @@ class Channel:
             self._execute_answered(op, r, gid, credentials)
             return
         try:
-            do = self._operations.table.get(op)
+            do = self._home.operations.table.get(op)
             if do is None:
                 self._special(op, r, credentials)
                 return
@@ -147,12 +148,12 @@ class Channel:
         try:
             if op in (p.SETLK, p.SETLKW):
                 credentials.become(0, 0)
-                self._operations.locks.set_delegated(r.node, r.body)
+                self._home.operations.locks.set_delegated(r.node, r.body)
             elif op == p.WRITE:
                 self._become_guest(r.uid, gid, credentials)
-                self._operations.table[op](r)
+                self._home.operations.table[op](r)
             elif op in _CLOSES:
-                self._operations.table[op](r)
+                self._home.operations.table[op](r)
             else:
                 raise OSError(errno.EPROTO, f"request {op} is never delegated")
         except Exception as e:
@@ -186,7 +187,7 @@ class Channel:
     def _retry_as_root(self, op: int, r: Request, uid: int, credentials: Credentials) -> bytes | Deferred | None:
         """Retry a denied request as root if it executes an unreadable program or reopens a file that the guest holds; else return None."""
         out: bytes | Deferred | None
-        o, rights = self._operations, self._rights
+        o, rights = self._home.operations, self._rights
         own = r.node in o.nodes.by_id and not o.nodes.by_id[r.node].lent
         node = r.node
         if op == p.OPEN and own and o.may_execute(r):
@@ -214,7 +215,7 @@ class Channel:
 
     def _special(self, op: int, r: Request, credentials: Credentials) -> None:
         """Handle an opcode outside the dispatch table: one without a reply, a lock request, or an unsupported one (ENOSYS)."""
-        nodes, locks = self._operations.nodes, self._operations.locks
+        nodes, locks = self._home.operations.nodes, self._home.operations.locks
         if op == p.FORGET:
             nodes.forget(r.node, p.U64.unpack_from(r.body)[0])
         elif op == p.BATCH_FORGET:
@@ -222,7 +223,7 @@ class Channel:
                 nodes.forget(*p.FORGET_ONE.unpack_from(r.body, 8 + i * p.FORGET_ONE.size))
         elif op == p.PIN:
             with contextlib.suppress(OSError):  # the next request with this handle tries again, and gets the error
-                self._operations.handles.file(p.U64.unpack_from(r.body)[0])
+                self._home.operations.handles.file(p.U64.unpack_from(r.body)[0])
         elif op == p.RETURN_LOCKS:
             locks.return_delegation(r.unique)
         elif op == p.INTERRUPT:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import queue
@@ -14,6 +15,7 @@ from functools import partial
 from typing import Protocol
 
 from mig import timeouts
+from mig.homefs import parking
 from mig.homefs.access_log import AccessLog, AccessLogLayer, Table
 from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
@@ -34,6 +36,7 @@ from mig.homefs.locks.table import LockTable
 from mig.homefs.node import CacheTimeouts
 from mig.homefs.nodes import NodeTable
 from mig.homefs.operations import Operations
+from mig.homefs.request import Request
 from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
@@ -46,6 +49,9 @@ from mig.homefs.undo.writer.log import UndoLog
 from mig.homefs.undo.writer.requests import UndoLayer
 
 log = logging.getLogger(__name__)
+
+_RELEASED_S = 1.0
+"""Seconds for which a host may take to close the files of a guest that has exited."""
 
 
 class Layer(Protocol):
@@ -93,8 +99,18 @@ class Mount:
             server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes
         )
         self.handles = HandleTable()
+        self.fenced = False
+        """Whether the mount is fenced: no further request of its host is executed."""
+        self.sockets: list[socket.socket] = []
+        self.invalidator = Invalidator()
+        self._changes = server.changes
+        self._is_inherited = False
+        self._begin(server)
+
+    def _begin(self, server: SharedState) -> None:
+        """Create the state that belongs to one guest, and the dispatch table."""
         dying = partial(is_dying, server.ask_dying, lambda: server.undo_log.on and not self.locks.closed)
-        self.locks: LockTable = LockTable(name, self.nodes, self.handles, server.guest_locks, dying)
+        self.locks: LockTable = LockTable(self.name, self.nodes, self.handles, server.guest_locks, dying)
         self.mapped = SharedMappings(server.sharing.who_shares, server.ask, server.unwritten)
         self.proxies = SocketProxies(server.services, server.offer)
         warn = partial(server.listener.warn, unreliable=False)
@@ -123,11 +139,42 @@ class Mount:
         self.nodes.own_pipes = server.own_pipes
         self._parts = server.extra_layer(self)
         self.switch(notes=server.undo_log.on)
-        self.fenced = False
-        """Whether the mount is fenced: no further request of its host is executed."""
-        self.sockets: list[socket.socket] = []
-        self.invalidator = Invalidator()
-        self._changes = server.changes
+
+    def park(self) -> bool:
+        """Release everything of a guest that has exited, and refuse all requests until :meth:`unpark`.  The host keeps its page cache.
+
+        Returns False if the mount cannot serve another guest; it must be closed then.
+        """
+        deadline = time.monotonic() + _RELEASED_S
+        while self.handles.files or self.handles.directories:  # the host sends RELEASE in the background
+            if time.monotonic() > deadline or not self.sockets:
+                return False
+            time.sleep(0.002)
+        if self.fenced or not self.operations.expires_only or len(self.nodes.by_id) > parking.MAX_NODES:
+            return False
+        self.operations.table = dict.fromkeys(self.operations.table, _refuse)
+        self._changes.catch_up()
+        stale = self.nodes.stale_entries()
+        messages = self._host_cache.all_stale(opens=False) + [invalidate.stale_name(*name) for s in stale for name in s.names]
+        self.invalidator.notify(messages, in_order=False)
+        if not self.expire():
+            return False
+        self.nodes.forget_stale(stale)
+        self._end()
+        self.nodes.park()
+        return True
+
+    def unpark(self, server: SharedState) -> None:
+        """Serve the next guest."""
+        previous, self._is_inherited = self._host_cache, True
+        self._begin(server)
+        self.operations.expires_only = True
+        self._host_cache.inherit(previous)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the mount is a previous guest's, and its keeper has not taken the present one."""
+        return self._is_inherited and not self.operations.keeper_answers
 
     def switch(self, *, notes: bool) -> None:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
@@ -288,11 +335,18 @@ class Mount:
 
     def close(self) -> None:
         """Release locks, open files and nodes."""
+        self._end()
+        self.handles.close()
+        self.nodes.close()
+
+    def _end(self) -> None:
         self._copies.close()
         self._positions.close()
         self.locks.close()
         self.proxies.close()
         self._watches.close()
         self._write_behind.close()
-        self.handles.close()
-        self.nodes.close()
+
+
+def _refuse(r: Request) -> bytes:
+    raise OSError(errno.ESTALE, "the guest has exited")

@@ -76,6 +76,7 @@ class Node:
     attrs_until: float = 0.0  # monotonic: until then the host may trust attributes that we granted; 0: it has none
     used: int = 0
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
+    parked: bool = False  # of an earlier guest: mig.homefs.parking
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
 

@@ -9,6 +9,7 @@ import threading
 
 from mig.homefs.inode_numbers import InodeNumbers
 from mig.homefs.node import Node, passable
+from mig.homefs.parking import ParkedNodes
 
 ROOT_ID = 1
 PINNED = 1 << 60
@@ -30,6 +31,7 @@ class NodeIndex:
         root = Node(ROOT_ID, os.dup(root_fd), key, self.numbers.allocate(key), 0, b"", lookups=PINNED)
         self.by_id: dict[int, Node] = {ROOT_ID: root}
         self._by_key: dict[tuple[int, int], Node] = {root.key: root}
+        self._parked = ParkedNodes()
         self._max_open = max_open
         self._open = 1
         self._next = ROOT_ID + 1
@@ -62,7 +64,7 @@ class NodeIndex:
 
     def number(self, key: tuple[int, int]) -> int | None:
         """Return the node id of the file ``key``, if it has one."""
-        node = self._by_key.get(key)
+        node = self._by_key.get(key) or self._parked.find(key)
         return None if node is None else node.id
 
     def shown(self, key: tuple[int, int]) -> int:
@@ -71,12 +73,16 @@ class NodeIndex:
         return key[1] if node is None else node.number
 
     def _add(self, fd: int, st: os.stat_result, parent: int, name: bytes, *, virtual: bool, lent: bool) -> Node:
-        """Make a node that owns the ``O_PATH`` descriptor ``fd``.  Needs the lock."""
+        """Make or revive a node that owns the ``O_PATH`` descriptor ``fd``.  Needs the lock."""
         key = st.st_dev, st.st_ino
         number = self.numbers.allocate(key, is_virtual=virtual)
-        node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
-        node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
-        self._next += 1
+        if (node := self._parked.take(st, number)) is not None:
+            node.fd, node.parent, node.name, node.lent, node.passable, node.parked = fd, parent, name, lent, passable(st), False
+            node.lookups += 1
+        else:
+            node = Node(self._next, fd, key, number, parent, name, virtual=virtual, lent=lent, passable=passable(st))
+            node.regular, node.socket = stat.S_ISREG(st.st_mode), stat.S_ISSOCK(st.st_mode)
+            self._next += 1
         self.by_id[node.id] = self._by_key[key] = node
         self._opened_one()
         return node
@@ -84,11 +90,24 @@ class NodeIndex:
     def _remove(self, node: Node) -> None:
         """Remove a node that the host has forgotten.  Needs the lock."""
         del self.by_id[node.id]
+        if node.parked:
+            self._parked.forget(node)
+            return
         del self._by_key[node.key]
         self.numbers.free(node.number)
         if node.fd >= 0:
             self._open -= 1
             os.close(node.fd)
+
+    def park(self) -> None:
+        """Park all nodes that have a name (:mod:`mig.homefs.parking`).  No file may be open, and no entry or attribute cached."""
+        with self._lock:
+            self._parked.begin()
+            for node in [n for n in self._by_key.values() if n.id != ROOT_ID and not n.handles]:
+                del self._by_key[node.key]
+                self.numbers.free(node.number)
+                self._open -= node.fd >= 0
+                self._parked.add(node)
 
     def _stat(self, directory: Node, name: bytes = b"") -> os.stat_result | None:
         """Return the attributes of ``directory`` or of its entry ``name``, or None if they cannot be reached.  Reopens no descriptor."""
@@ -139,8 +158,8 @@ class NodeIndex:
         if node.fd >= 0:
             return
         above = self.by_id.get(node.parent)
-        if above is None:
-            raise OSError(errno.ESTALE, "the file's directory is forgotten")
+        if above is None or node.parked:
+            raise OSError(errno.ESTALE, "the file must be looked up again")
         if above.fd < 0:
             self._reopen(above)
         try:

@@ -202,7 +202,7 @@ class HomeServer:
             try:
                 s.sendall(p.ACCEPTED)
                 if kind == p.REQUESTS:
-                    Channel(s, mount.operations, self.groups, MountRights(self, mount, source), mount).run()
+                    Channel(s, self.groups, MountRights(self, mount, source), mount).run()
                 else:
                     mount.invalidator.run(s)
             except (OSError, EOFError) as e:
@@ -216,6 +216,8 @@ class HomeServer:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, "the guest runs elsewhere now")
             mount = self._mounts.get(name)
             if mount is None:
+                for abandoned in [m for m in self._mounts.values() if m.is_abandoned]:
+                    abandoned.shut_down()
                 mount = self._mounts[name] = Mount(name, self)
             self._known.add(name)
             self._served.add(mount)
@@ -344,6 +346,31 @@ class HomeServer:
                 if known is not None:
                     found = (found or 0) | known
         return found
+
+    # -- standby ------------------------------------------------------------------------------------------------------------------------
+
+    def park(self) -> bool:
+        """Release everything of a guest that has exited, except its one mount (:meth:`Mount.park`).  Returns whether that succeeded."""
+        mounts = self.mounts()
+        if len(mounts) != 1 or not self.host_cache.opens or self.undo_log.on or self.unwritten.why or not mounts[0].park():
+            return False
+        self._token = os.urandom(p.TOKEN_SIZE)
+        self.changes.forget_directories()
+        self.descriptions.take(0, {})
+        self.own_pipes.clear()
+        self.database_origins.clear()
+        self.held.close()
+        self.held, self.guest_locks = OriginalFiles(), GuestLocks(self.listener.warn)
+        return True
+
+    def unpark(self, token: bytes, deputy_pid: int) -> str:
+        """Serve the next guest.  Returns the ID of the parked mount, or "" if that has ended."""
+        self._token = token
+        self.sharing.set_guest(deputy_pid)
+        with self._lock:
+            for mount in self._mounts.values():
+                mount.unpark(self)
+            return next(iter(self._mounts), "")
 
     # -- the undo log ------------------------------------------------------------------------------------------------------------------
 

@@ -449,7 +449,41 @@ class AskOriginals(Message, op="originals?", by="the agent", answered=(Originals
     """The guest is frozen: which unlinked files does it share with processes at home?"""
 
 
+@record(frozen=True, kw_only=True)
+class Parked(Message, op="parked", by="the file server"):
+    """The file server has tried to release everything that belonged to its guest."""
+
+    done: bool
+    """Whether it can serve another guest."""
+
+
+@record(frozen=True, kw_only=True)
+class Park(Message, op="park", by="the agent", answered=(Parked,)):
+    """The guest has exited: release everything but its host's mount (``mig.standby``)."""
+
+
+@record(frozen=True, kw_only=True)
+class Unparked(Message, op="unparked", by="the file server"):
+    """The file server serves the next guest."""
+
+    mount: str = ""
+    """The ID of the parked mount, unless that has ended."""
+
+
+@record(frozen=True, kw_only=True)
+class Unpark(Message, op="unpark", by="the agent", answered=(Unparked,)):
+    """Serve another guest with the same credentials, and log to the agent's new standard error."""
+
+    token: bytes
+    """The secret that new connections present."""
+    deputy: int
+    """The PID of the guest's deputy."""
+    questions: int
+    """The agent's descriptor of the socket for the file server's queries."""
+
+
 ORDERS = (
     Groups, Serve, Expire, AskMisnamed, AskReplaced, Keep, Names, AskLocks, AskMounts, Inherit, HandOver, Arrived, GivenUp, AskRefused,
     LetGo, Listen, Service, NoteUse, TrackFiles, ListFiles, Mark, ForgetMarks, Undo, Share, Quit, AskOriginals, Replicate, AskDescription,
+    Park, Unpark,
 )  # fmt: skip

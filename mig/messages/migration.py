@@ -168,6 +168,8 @@ class HomesPart(Message, op="prepare", by="the home agent"):
     """Whether home reserves PID ranges and creates child deputies (:mod:`mig.messages.children`)."""
     relatives: dict[int, int] | None = None
     """For a part: the process group of each other process of its job, by PID (:mod:`mig.cell.split.relatives`)."""
+    mount: str | None = None
+    """The ID of the mount that the user's last guest has left on this host, or "" (``mig.standby``); missing: home keeps no mounts."""
 
 
 @record(frozen=True, kw_only=True)

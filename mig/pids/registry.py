@@ -10,6 +10,7 @@ import fcntl
 import json
 import logging
 import os
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import field
@@ -26,6 +27,10 @@ from mig.pids.ranges import PidRange
 from mig.records import record
 
 log = logging.getLogger(__name__)
+
+STEERING_THREAD = "pid-cursor"
+steering_fds: set[int] = set()
+"""The descriptors of the thread of :func:`start_steering`, once it runs."""
 
 CURSOR = "/proc/sys/kernel/ns_last_pid"
 _RECENT_RANGES = 2048
@@ -98,28 +103,38 @@ def write_cursor(fd: int, pid: int) -> None:
     pwrite_all(fd, b"%d" % pid, 0)
 
 
-def steer_cursor(cursor: int) -> None:
-    """Keep home's cursor, open as ``cursor``, away from all reserved ranges. Never returns: run it in a daemon thread.
+def start_steering() -> None:
+    """Keep home's cursor away from all reserved ranges for as long as this process lives. Idempotent. Raises ``OSError``.
 
     One process of the node does this at a time. The others wait for its lock, and so take over the moment it exits.
     """
+    if steering_fds:
+        return
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(os.close, cursor := open_cursor())
+        on_failure.callback(os.close, lock := os.open(paths.PIDS / "cursor.lock", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        threading.Thread(target=_steer, args=(cursor, lock), name=STEERING_THREAD, daemon=True).start()
+        on_failure.pop_all()
+    steering_fds.update((cursor, lock))
+
+
+def _steer(cursor: int, lock: int) -> None:
     priority.high()  # of this thread only
-    with open(paths.PIDS / "cursor.lock", "w") as lock:
-        fcntl.lockf(lock, fcntl.LOCK_EX)  # unlike flock, not inherited by children
-        version, table, held, highest, wanted = None, _Table(), [], 0, 0
-        while True:
-            try:
-                stat = _file().stat()
-                if (now := (stat.st_ino, stat.st_mtime_ns, int(time.monotonic()))) != version:
-                    table = _load()
-                    held, highest, version = table.all_reserved(), pid_max(), now
-            except OSError as e:
-                log.warning("cannot read the reserved PID ranges: %s", e)
-            if (at := read_cursor(cursor)) != wanted and not ranges.clearance(at, held, highest):
-                _mark_overrun(table, at)
-            if (wanted := ranges.steer_home(at, held, highest)) != at:
-                write_cursor(cursor, min(wanted, highest))
-            time.sleep(min(max(ranges.clearance(wanted, held, highest) / _FORKS_PER_S, _CHECK_S[0]), _CHECK_S[1]))
+    fcntl.lockf(lock, fcntl.LOCK_EX)  # unlike flock, not inherited by children
+    version, table, held, highest, wanted = None, _Table(), [], 0, 0
+    while True:
+        try:
+            stat = _file().stat()
+            if (now := (stat.st_ino, stat.st_mtime_ns, int(time.monotonic()))) != version:
+                table = _load()
+                held, highest, version = table.all_reserved(), pid_max(), now
+        except OSError as e:
+            log.warning("cannot read the reserved PID ranges: %s", e)
+        if (at := read_cursor(cursor)) != wanted and not ranges.clearance(at, held, highest):
+            _mark_overrun(table, at)
+        if (wanted := ranges.steer_home(at, held, highest)) != at:
+            write_cursor(cursor, min(wanted, highest))
+        time.sleep(min(max(ranges.clearance(wanted, held, highest) / _FORKS_PER_S, _CHECK_S[0]), _CHECK_S[1]))
 
 
 def _mark_overrun(table: _Table, cursor: int) -> None:

@@ -24,6 +24,7 @@ import struct
 import subprocess
 import threading
 import time
+from collections.abc import Collection
 
 from mig import paths, timeouts, wire
 from mig.kernel.ready import readable
@@ -153,6 +154,20 @@ def stop() -> None:
 def pid() -> int:
     """The relay's pid, 0 when there is none."""
     return _relay.process.pid if _relay is not None else 0
+
+
+def descriptors() -> set[int]:
+    """Return the descriptors with which this process controls its relay."""
+    found = {_barrier.fileno()} if _barrier is not None else set()
+    if _relay is not None:
+        found |= {_relay.control.fileno(), *([_relay.verdicts.fd] if _relay.verdicts is not None else [])}
+    return found
+
+
+def retain(numbers: Collection[int]) -> None:
+    """Forget the resumable connections of a guest that has ended: all but ``numbers``."""
+    for number in _lasting.keys() - set(numbers):
+        del _lasting[number]
 
 
 def _forget() -> None:

@@ -26,6 +26,7 @@ class Verdicts:
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control.dup()
+        self.fd = self._control.fileno()
         self._lock = threading.Lock()
         threading.Thread(target=self._serve, name="verdicts", daemon=True).start()
 

@@ -15,12 +15,14 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from mig import paths, progress, timeouts, wire
+from mig import paths, progress, standby, timeouts, wire
 from mig.errors import MoveFailed
 from mig.kernel.fullio import write_all
 from mig.messages.migration import KeepersRequest
+from mig.messages.standby import Wake
 from mig.model import NodeInfo
 from omdiscd.guests.forkserver import ForkServer
+from omdiscd.guests.idle import IdleHelpers
 from omdiscd.guests.registry import Guests, Link
 
 log = logging.getLogger(__name__)
@@ -35,12 +37,15 @@ async def nothing() -> None:
 
 
 class Spawner:
-    """The launcher that starts helpers and reaps them."""
+    """The launcher that starts helpers and reaps them. ``standby_s`` returns for how long an agent or keeper may outlive its guest."""
 
-    def __init__(self, me: Callable[[], NodeInfo], guests: Guests, *, faults: bool = False) -> None:
+    def __init__(
+        self, me: Callable[[], NodeInfo], guests: Guests, *, faults: bool = False, standby_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
         self._me, self._guests = me, guests
         self._faults = {"MIG_FAULTS": "1"} if faults else {}
         self.fork_server = ForkServer(self._status)
+        self.idle = IdleHelpers(standby_s, self._on_idle)
         self.pids: set[int] = set()
         """PIDs of the running helpers that this daemon started."""
         self._names: dict[int, str] = {}
@@ -57,17 +62,18 @@ class Spawner:
             await tell()
             await self.fork_server.wait()
 
-    async def agent(self, pid: int, tell: Tell = nothing) -> Link:
+    async def agent(self, pid: int, tell: Tell = nothing, key: str = "") -> Link:
         """Return the connection to the agent of process ``pid``, starting one if needed. Raises :class:`MoveFailed` if it does not
         start.
 
-        ``tell`` is as in :meth:`ready`.
+        ``tell`` is as in :meth:`ready`. ``key``: see :func:`mig.standby.agent_key`.
         """
         if link := self._guests.agent(pid):
             return link
         await self.ready(tell)
         logfile = paths.LOGS / f"agent-{pid}.log"
-        child = self._agents[pid] = self.start("mig.agent.main", ["--pid", str(pid)], logfile)
+        options = {"--pid": str(pid)} | ({standby.KEY: key} if key else {})
+        child = self._agents[pid] = self._wake_or_start("mig.agent.main", options, {}, logfile, key, may_stay=bool(key))
         with contextlib.suppress(TimeoutError):
             if link := await progress.of(self._wait_for_agent(pid, child), lambda: progress.used(child), timeouts.HELPER()):
                 return link
@@ -101,16 +107,43 @@ class Spawner:
         try:
             write_all(fd, wire.dumps(request.to_map()))
             os.lseek(fd, 0, os.SEEK_SET)
-            args = ["--conn", str(conn.fileno()), "--request", str(fd)]
-            name = f"keeper-{request.home.id}-{request.facts.pid}.log"
-            return self.start("mig.cell.keeper", args, paths.LOGS / name, (conn.fileno(), fd))
+            logfile = paths.LOGS / f"keeper-{request.home.id}-{request.facts.pid}.log"
+            fds, key = {"--conn": conn.fileno(), "--request": fd}, standby.keeper_key(request, request.mount or "")
+            return self._wake_or_start("mig.cell.keeper", {}, fds, logfile, key, may_stay=request.mount is not None)
         finally:
             os.close(fd)
 
-    def start(self, module: str, args: list[str], logfile: Path, fds: tuple[int, ...] = ()) -> int:
-        """Start the Python module ``module`` as a helper, and return its PID. The caller may then close ``fds``."""
+    def _wake_or_start(self, module: str, options: dict[str, str], fds: dict[str, int], logfile: Path, key: str, *, may_stay: bool) -> int:
+        """Give a guest to an idle helper with ``key``, or else to a new one, which ``may_stay`` for the next. Return the helper's PID."""
+        if key:
+            with open(logfile, "ab") as out:
+                if pid := self.idle.wake(key, Wake(options=options, fds=list(fds), env=self._environment()), [out.fileno(), *fds.values()]):
+                    return pid
+        with contextlib.ExitStack() as stack:
+            ours = None
+            if may_stay and self.idle.seconds():
+                ours, theirs = map(stack.enter_context, socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+                fds = fds | {standby.OPTION: theirs.fileno()}
+            pid = self.start(module, [str(word) for pair in (*options.items(), *fds.items()) for word in pair], logfile, (*fds.values(),))
+            if ours is not None:
+                self.idle.add(pid, socket.socket(fileno=ours.detach()))
+            return pid
+
+    def _on_idle(self, helper: int) -> None:
+        self._agents = {pid: agent for pid, agent in self._agents.items() if agent != helper}
+
+    def is_busy(self, helper: int) -> bool:
+        """Return whether a helper that this daemon started is still running, and does not stand by."""
+        return helper in self.pids and helper not in self.idle
+
+    def _environment(self) -> dict[str, str]:
         env = {**os.environ, "MIG_NODE": json.dumps(dataclasses.asdict(self._me())), **self._faults}
         env.pop("NOTIFY_SOCKET", None)  # it is omdiscd that is ready, not its helpers
+        return env
+
+    def start(self, module: str, args: list[str], logfile: Path, fds: tuple[int, ...] = ()) -> int:
+        """Start the Python module ``module`` as a helper, and return its PID. The caller may then close ``fds``."""
+        env = self._environment()
         with open(logfile, "ab") as out:
             if (forked := self.fork_server.fork(module, args, fds, env, out.fileno())) is not None:
                 pid, pidfd = forked
@@ -130,6 +163,7 @@ class Spawner:
         asyncio.get_running_loop().remove_reader(pidfd)
         os.close(pidfd)
         self.pids.discard(pid)
+        self.idle.dismiss(pid)
         if child is not None:
             self._status(pid, child.wait())
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mig import binaries, installation, paths, timeouts
+from mig import binaries, installation, paths, standby, timeouts
 from mig.cpu import features, programs
 from mig.cpu.features import Abilities
 from mig.economy import words
@@ -248,6 +248,10 @@ class Mover:
             reasons.append(f"{me.name} cannot save processes: its CRIU is missing or does not suit its kernel (see: mosctl doctor)")
         if s.link is not None:
             return reasons, None
+        if problem := binaries.problem("deputy"):
+            reasons = [*reasons, f"{problem}: {installation.remedy('helpers')} on this node"]
+        if not begun:  # its agent inspects it, and no user waits for the list of reasons
+            return reasons, None
         try:
             for _ in range(_MAX_INSPECTIONS):
                 facts = await asyncio.to_thread(gather, s.pid, asker=asker, by_hand=by_hand)  # hundreds of files of /proc: not in the loop
@@ -256,8 +260,6 @@ class Mover:
                 await asyncio.sleep(random.uniform(0.01, 0.05))
         except ProcessLookupError:
             raise BadInput(f"there is no process {s.pid}") from None
-        if problem := binaries.problem("deputy"):
-            reasons = [*reasons, f"{problem}: {installation.remedy('helpers')} on this node"]
         return [*facts.reasons, *reasons], facts
 
     async def plan(self, s: Subject, to: NodeInfo, asker: int = 0) -> Plan:
@@ -346,7 +348,9 @@ class Mover:
                 memory_mode=memory, limit_bps=limit_bps, hold_s=hold_s, frozen=True if frozen else None, cgroup=frozen or None,
                 by_hand=by_hand or None, parent=s.parent.state.pid if s.parent and s.parent.state else None,
             )  # fmt: skip
-            async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress)) as answers:
+            is_plain = s.link is None and order.kind == "remote" and not (order.saves or order.save_s or order.guarded)
+            key = standby.agent_key(s.pid, self.targets.me(), to) if is_plain else ""
+            async with contextlib.aclosing(await self._answers(s, order, limit + timeouts.UNDONE(to.patience), progress, key)) as answers:
                 result = await self._await_result(s, to, answers, progress)
             c = self.active[s.pid][1]
             if s.body:
@@ -365,15 +369,18 @@ class Mover:
             pause_s=costs.pause_ms / 1000, total_s=costs.total_ms / 1000, sent=costs.bytes, rss=costs.rss, cpu_s=costs.cpu_ms / 1000
         )
 
-    async def _answers(self, s: Subject, order: Message, silence: float, progress: Progress = silent) -> Answers:
-        """Send ``order`` to the agent of ``s``, local or remote, and return its answers; see :func:`omdiscd.moves.orders.at_home`."""
+    async def _answers(self, s: Subject, order: Message, silence: float, progress: Progress = silent, key: str = "") -> Answers:
+        """Send ``order`` to the agent of ``s``, local or remote, and return its answers; see :func:`omdiscd.moves.orders.at_home`.
+
+        If ``s`` has no agent yet, an idle one with ``key`` may serve it.
+        """
 
         async def starting() -> None:
             await progress(STARTING, f"{s.comm} ({s.pid}): omdiscd has just started on {s.where}, its helpers are getting ready")
 
         if s.parent is not None and s.keeper is None:
             await self._await_no_agent(s.pid)
-        agent = s.agent or (await self.spawner.agent(s.pid, starting) if s.keeper is None else None)
+        agent = s.agent or (await self.spawner.agent(s.pid, starting, key) if s.keeper is None else None)
         if agent is None:
             return from_host(self.targets.find(s.home), s.home_pid, s.where, order, silence)
         return at_home(agent, order, silence)

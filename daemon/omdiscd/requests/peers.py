@@ -118,7 +118,7 @@ class PeerServer:
     def live(self, *, but: str = "") -> tuple[NodeInfo, float, int]:
         """Return this node's current entry, and the threads and bytes that are in transit or reserved, without reservation ``but``."""
         running = {x.state.helper: x.state.host_pid for x in self.guests.keepers() if x.state and x.state.host_pid}
-        self.places.tidy(time.monotonic(), running, lambda keeper: keeper in self.spawner.pids)
+        self.places.tidy(time.monotonic(), running, self.spawner.is_busy)
         k, mem = self.places.hidden(self.sampler.table.runnable_of, but=but)
         return dataclasses.replace(self.sampler.live(), guests=self.guests.hosted()), k, mem
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections.abc import Callable, Iterable
 
 from mig.messages.children import AskPids, Pids
@@ -60,11 +59,9 @@ class Reservations:
         if self._is_steering:
             return
         try:
-            cursor = registry.open_cursor()
+            registry.start_steering()
         except OSError as e:
             self._on_failure(f"processes at home may get the PIDs of its children: cannot write {registry.CURSOR}: {e.strerror}")
-        else:
-            threading.Thread(target=registry.steer_cursor, args=(cursor,), name="pid-cursor", daemon=True).start()
         self._is_steering = True
 
     def advance(self, epoch: int, first: int, highest: int) -> None:

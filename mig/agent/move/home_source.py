@@ -68,6 +68,7 @@ class HomeSource(SourceBase):
         super().__init__(mid, dest, held or Cgroup(hierarchies.captured(home.pid)), facts, home.pid, home.node)
         self.home, self._request = home, request
         self.wanted, self.minds_device = memory, held is None
+        self.cpu_before = self.cpu_used()
         self.held = held  # mosrun -b/-N: already frozen before its first instruction, in this cgroup
         self.old_groups: dict[int, Path] = {}
         self.captured = False
@@ -176,7 +177,8 @@ class HomeSource(SourceBase):
         a = self.home
         for left in reversed(range(_LOOKS)):
             self.seen = _special(procfs.targets(procfs.tree(a.pid)))
-            facts = gather(a.pid, by_hand=a.by_hand)
+            is_known = self.held is not None and left == _LOOKS - 1 and not self.facts.reasons  # frozen since the agent inspected it
+            facts = self.facts if is_known else gather(a.pid, by_hand=a.by_hand)
             if facts.reasons:
                 if facts.passing and left:
                     await asyncio.sleep(random.uniform(0.01, 0.05))

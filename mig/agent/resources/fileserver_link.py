@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from mig import progress, spawn, timeouts, wire
 from mig.errors import MigError
 from mig.homefs.guest import Guest
-from mig.messages.file_server import Failed, GivenUp, Groups, GroupsKnown, GuestKnown, Identity, Listen, Listening, LocksBack, Moved, Serve
+from mig.messages import file_server as f
 from mig.messages.message import M, Message, read
 from mig.sandbox.view import View
 from mig.trust import links
@@ -27,6 +27,9 @@ class FileServerLink:
         self.proc, self.control, self.questions, self.addr, self.port = proc, control, questions, addr, port
         self.again: Callable[[int], Awaitable[FileServerLink]]
         """Starts a replacement server with the same settings and the present credentials, for the deputy with this PID."""
+        self.mount = ""
+        """The ID of the mount that the previous guest has left on its host, if any."""
+        self._groups: dict[int, list[int]] = {}
         self._lock = asyncio.Lock()
         self._exchange: asyncio.Task[wire.Map] | None = None
 
@@ -63,7 +66,7 @@ class FileServerLink:
             its.close()
             tickets.close()
         try:
-            hello = Listening.from_map(await progress.of(wire.arecv(ours), lambda: progress.used(proc.pid), timeouts.FILES()))
+            hello = f.Listening.from_map(await progress.of(wire.arecv(ours), lambda: progress.used(proc.pid), timeouts.FILES()))
         except (EOFError, TimeoutError) as e:
             proc.kill()
             raise MigError("the file server of the guest did not start", hint="see the agent's log under /run/mig/log") from e
@@ -71,8 +74,40 @@ class FileServerLink:
         await server.serve(guest)
         server.again = lambda deputy: cls.start(server.addr, token, groups, server._guest, deputy, root, view)
         if groups:
-            await server.ask(Groups(groups=groups), GroupsKnown)
+            await server.ask(f.Groups(groups=groups), f.GroupsKnown)
+        server._groups = groups
         return server
+
+    @property
+    def is_privileged(self) -> bool:
+        """Whether the guest may assume any user ID."""
+        return self._guest.privileged
+
+    async def park(self) -> bool:
+        """Have the server release everything of its guest, which has exited, and return whether it can serve another."""
+        try:
+            done = (await self.ask(f.Park(), f.Parked)).done
+        except (MigError, EOFError, OSError, TimeoutError) as e:
+            log.warning("the file server cannot be parked: %r", e)
+            return False
+        self.questions.close()
+        self._lock, self._exchange = asyncio.Lock(), None  # the next guest has another event loop
+        return done
+
+    async def unpark(self, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest, deputy_pid: int) -> bool:
+        """Have the parked server serve another guest. Return False if it cannot; it must be stopped then. See :meth:`start`."""
+        if (addr, groups, guest) != (self.addr, self._groups, self._guest):
+            return False
+        self.questions, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.questions.setblocking(False)
+        try:
+            with its:
+                self.mount = (await self.ask(f.Unpark(token=token, deputy=deputy_pid, questions=its.fileno()), f.Unparked)).mount
+        except (MigError, EOFError, OSError, TimeoutError) as e:
+            log.warning("the parked file server is replaced: %r", e)
+            return False
+        self.again = lambda deputy: self.start(self.addr, token, groups, self._guest, deputy)
+        return True
 
     async def ask(self, question: Message, answer: type[M], *, wait: float = 0.0) -> M:
         """Send one order, and return its answer. ``wait`` overrides the usual timeout, in seconds.
@@ -88,7 +123,7 @@ class FileServerLink:
             self._exchange = asyncio.create_task(self._question(question))
             self._exchange.add_done_callback(lambda t: t.cancelled() or t.exception())
             m = await asyncio.wait_for(asyncio.shield(self._exchange), wait or timeouts.FILES_ANSWER())
-        if failed := read(m, Failed):
+        if failed := read(m, f.Failed):
             raise MigError.from_wire(failed.error)
         return answer.from_map(m)
 
@@ -99,16 +134,16 @@ class FileServerLink:
     async def serve(self, guest: Guest) -> None:
         """Serve the host's requests with these credentials from now on."""
         self._guest = guest
-        await self.ask(Serve(guest=Identity.from_map(guest.to_map())), GuestKnown)
+        await self.ask(f.Serve(guest=f.Identity.from_map(guest.to_map())), f.GuestKnown)
 
     async def move(self, addr: str) -> None:
         """Make the server listen on home's new address. Raises as :meth:`ask` does."""
-        await self.ask(Listen(addr=addr), Moved)
+        await self.ask(f.Listen(addr=addr), f.Moved)
         self.addr = addr
 
     async def give_up_locks(self) -> None:
         """After an aborted move, return the file locks from the copy to the original."""
-        if lost := (await self.ask(GivenUp(), LocksBack)).lost:
+        if lost := (await self.ask(f.GivenUp(), f.LocksBack)).lost:
             log.error("%d lock(s) were taken by others while the guest was frozen; it continues without them", lost)
 
     async def stop(self) -> None:

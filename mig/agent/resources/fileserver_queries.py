@@ -20,12 +20,21 @@ class QueryClient:
     """The file server's end of that connection. Each query's ``then`` is called with the answer, or with False if the agent is gone."""
 
     def __init__(self, sock: socket.socket) -> None:
-        sock.set_inheritable(False)
-        self._sock = sock
         self._numbers = itertools.count(1)
         self._open: dict[int, Callable[[bool], None]] = {}
         self._sending = threading.Lock()
-        threading.Thread(target=self._read, name="questions", daemon=True).start()
+        self._reader: threading.Thread | None = None
+        self.connect(sock)
+
+    def connect(self, sock: socket.socket) -> None:
+        """Send all further queries on ``sock``. The agent must have closed the previous socket."""
+        if self._reader is not None:
+            self._reader.join()
+            self._sock.close()
+        sock.set_inheritable(False)
+        self._sock: socket.socket = sock
+        self._reader = threading.Thread(target=self._read, name="questions", daemon=True)
+        self._reader.start()
 
     def ask(self, key: Key, path: str, pid: int, then: Callable[[bool], None]) -> None:
         """Ask whether the guest has mapped a file that process ``pid`` at home uses too, and therefore comes home."""

@@ -19,12 +19,14 @@ log = logging.getLogger(__name__)
 
 
 class RequestBuilder:
-    """Builds that part for moves, checkpoints and restarts, and holds the two settings that every later cell inherits."""
+    """Builds that part for moves, checkpoints and restarts, and holds the settings that they depend on."""
 
     def __init__(self, guest: HomeGuest, listener: KeeperListener, resources: Resources, relatives: Callable[[], dict[int, int]]) -> None:
         self._guest, self._listener, self._resources, self._relatives = guest, listener, resources, relatives
         self.is_checkpointed = False
         """Whether checkpoints may be taken of the guest."""
+        self.may_stand_by = False
+        """Whether the agent may outlive its guest, so that the first cell's keeper should too (:mod:`mig.standby`)."""
         self.is_leased = False
         """Whether the guest runs only while home renews its lease (:mod:`mig.checkpoints.lease`)."""
 
@@ -49,6 +51,7 @@ class RequestBuilder:
             deputy=g.pid if g.pid != g.facts.pid or not has_root else None, leased=self.is_leased or None,
             survivors=True, root_group=None if has_root else g.facts.pgid,
             limits=cgroups.state(g.pid).limits, cpu_s=g.row.cpu_s,
+            mount=files.mount if self.may_stand_by and epoch == 1 and not self.is_checkpointed else None,
         ).to_map()  # fmt: skip
 
     def _offer_network(self, kind: str, *, saves: bool) -> HomesNetwork | None:

@@ -58,6 +58,8 @@ class Resources:
         self._is_tracked = False
         self._replication: list[f.Replicate | f.Mark] = []
         self._files: FileServerLink | None = None
+        self.parked: FileServerLink | None = None
+        """The file server that the agent's previous guest has left, until :meth:`open`; or the one for its next, after :meth:`stop`."""
         self._kept = 0
         self._tasks = Tasks()
 
@@ -123,9 +125,23 @@ class Resources:
             if facts.has_view and self.view is None:
                 self.view = View.of(self._guest.pid)
             token = self._keepers.listener.token
-            self._files = await FileServerLink.start(addr, token, groups, guest, self._guest.pid, self.root, self.view)
+            self._files = await self._unpark(addr, token, groups, guest) or await FileServerLink.start(
+                addr, token, groups, guest, self._guest.pid, self.root, self.view
+            )
             await self._configure_server()
         await self._share()
+
+    @property
+    def _is_plain(self) -> bool:
+        """Whether the file server serves home's own tree, and logs nothing."""
+        return not (self.root or self.view or self.used or self._is_tracked or self._replication)
+
+    async def _unpark(self, addr: str, token: bytes, groups: dict[int, list[int]], guest: Guest) -> FileServerLink | None:
+        files, self.parked = self.parked, None
+        if files is None or (self._is_plain and await files.unpark(addr, token, groups, guest, self._guest.pid)):
+            return files
+        await files.stop()
+        return None
 
     def _serves(self, facts: ProcessFacts) -> bool:
         """Return whether the running file server has the files that the guest's process sees now."""
@@ -319,12 +335,21 @@ class Resources:
         unread = [f"what a program at home wrote into its named pipe {path} never reached it" for path in self.pipes.unread()]
         return [*([self.conflicts.unwritten] if self.conflicts.unwritten else []), *unread]
 
-    async def stop(self) -> None:
-        """Stop the file server, and close FIFOs and network. The externals stay open for the guest's last output. Idempotent."""
+    async def stop(self, *, park: bool = False) -> None:
+        """Stop the file server, and close FIFOs and network. The externals stay open for the guest's last output. Idempotent.
+
+        With ``park``, the file server becomes :attr:`parked` instead if it can serve another guest.
+        """
+        if self.parked is not None:
+            await self.parked.stop()
+            self.parked = None
         if self._files is not None:
             await self.settle_names(back=False, done=True)
             self._tasks.cancel()
-            await self._files.stop()
+            if park and self._is_plain and not self._files.is_privileged and await self._files.park():
+                self.parked = self._files
+            else:
+                await self._files.stop()
             self._files = None
         self.pipes.close()
         self._peers.close()

@@ -34,6 +34,8 @@ class Terminator:
     ) -> None:  # fmt: skip
         self._guest, self._keepers, self._deputy, self._resources = guest, keepers, deputy, resources
         self._supervisor, self._report, self._children = supervisor, report, children
+        self.has_exited = False
+        """Whether the guest's exit has been reported."""
 
     async def report_exit(self, status: int, positions: dict[int, int]) -> None:
         """Deliver the guest's last output, then make the deputy exit with the guest's wait status."""
@@ -69,6 +71,7 @@ class Terminator:
         else:
             await g.event("end", "ended", status=reported, cpu_s=round(g.row.cpu_s, 2))
         await self._end_deputy(reported)
+        self.has_exited = True
         g.post(Finished())
 
     async def report_loss(self, why: str, *, after_restart: bool) -> None:

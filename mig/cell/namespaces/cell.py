@@ -290,6 +290,14 @@ class Cell:
         if self._child:
             self.cgroup.begin_to_kill()
 
+    def wait_for_exit(self, seconds: float) -> bool:
+        """Wait until the cell's PID 1 has exited, which it does last, and return whether it has."""
+        pidfd = os.pidfd_open(self._child)
+        try:
+            return bool(readable(pidfd, seconds=seconds))
+        finally:
+            os.close(pidfd)
+
     def is_dying(self) -> bool:
         """Return whether the cell is being killed, by anyone. Its PID 1 starts exiting before the kernel kills the other processes."""
         try:

@@ -76,11 +76,17 @@ class IpcPlaceholders:
         return []
 
     def _open_settings(self) -> int:
-        """Return a descriptor for the namespace's IPC sysctls. It is opened on first use and stays open until the keeper exits."""
+        """Return a descriptor for the namespace's IPC sysctls. It is opened on first use and stays open until :meth:`close`."""
         if self._settings < 0:
             (empty := self._work / "proc").mkdir(exist_ok=True)
             self._settings = ipc.open_settings(str(empty))
         return self._settings
+
+    def close(self) -> None:
+        """Close the descriptors that keep the namespace alive. Idempotent."""
+        for fd in {self._settings, self._queue_dir} - {-1}:
+            os.close(fd)
+        self._pid, self._settings, self._queue_dir = 0, -1, -1
 
 
 def _describe(kind: str, key: int) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -156,6 +157,14 @@ class CellNetwork:
         while busy and time.monotonic() < deadline:
             await asyncio.sleep(0.5)
             busy = bool(await asyncio.to_thread(sockets.closing, self._pid))
+
+    def destroy(self) -> None:
+        """End the tunnel and close the TUN device, which takes some 20 ms. No task may be using them."""
+        if self._tunnel:
+            links.end(self._tunnel)
+        if self._device >= 0:
+            os.close(self._device)
+        self._tunnel, self._device = 0, -1
 
     def close(self) -> None:
         """Close the placeholders, port tracking and packet rules. Idempotent."""

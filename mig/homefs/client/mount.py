@@ -23,7 +23,7 @@ from mig import timeouts, wire
 from mig.errors import MigError
 from mig.homefs import protocol as p
 from mig.homefs.client import pump
-from mig.kernel import anon_devices, libc, mounts, tracepoints
+from mig.kernel import anon_devices, libc, mount_api, mounts, tracepoints
 from mig.kernel.fullio import write_all
 from mig.kernel.ready import readable
 from mig.trust import links
@@ -101,6 +101,9 @@ class FuseMount:
     ) -> None:  # fmt: skip
         self.mountpoint = os.fspath(mountpoint)
         self.pids: list[int] = []
+        self.links: set[int] = {os.fstat(s.fileno()).st_ino for s in (*connections, notify)}
+        """The numbers of its connections (:mod:`mig.trust.links`)."""
+        self._detached = -1
         self._carried: list[int] = []
         self._devices: list[int] = []
         """Descriptors of /dev/fuse and its clones. The kernel fails the requests that were read from one when that is closed."""
@@ -160,11 +163,34 @@ class FuseMount:
         if readable(self.down, seconds=0):
             raise MountError("the connection to home's files has ended")
 
-    def wait_down(self) -> None:
-        """Block until the mount has failed or was aborted."""
+    def park(self) -> None:
+        """Detach the mount from its mount point, and keep it with its caches for :meth:`unpark`.  Raises ``OSError``."""
+        top = os.open(self.mountpoint, os.O_PATH | os.O_CLOEXEC)
+        try:
+            self._detached = mount_api.clone(top)
+        finally:
+            os.close(top)
+        libc.umount2(self.mountpoint, libc.MNT_DETACH)
+
+    def unpark(self, mountpoint: str | os.PathLike[str]) -> None:
+        """Attach the parked mount at ``mountpoint``.  Raises ``OSError``."""
+        target = os.open(mountpoint, os.O_PATH | os.O_CLOEXEC)
+        try:
+            mount_api.attach(self._detached, target)
+        finally:
+            os.close(target)
+        os.close(self._detached)
+        self.mountpoint, self._detached = os.fspath(mountpoint), -1
+
+    def descriptors(self) -> set[int]:
+        """Return all descriptors that the mount keeps open."""
+        return {*self._devices, self._notify.fileno(), self._abort_file, self._generations, self._held, self.down, self._detached}
+
+    def wait_down(self, *others: int) -> bool:
+        """Block until the mount has failed or was aborted, or one of ``others`` is readable.  Returns whether the mount is down."""
         down = os.dup(self.down)  # that number may soon be another's
         try:
-            readable(down)
+            return down in readable(down, *others)
         finally:
             os.close(down)
 
@@ -209,6 +235,9 @@ class FuseMount:
         """Unmount lazily from our namespace and stop the pumps.  Idempotent."""
         if self.down < 0:
             return
+        if self._detached >= 0:
+            os.close(self._detached)
+            self._detached = -1
         try:
             libc.umount2(self.mountpoint, libc.MNT_DETACH)
         except OSError as e:

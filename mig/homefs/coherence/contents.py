@@ -201,6 +201,11 @@ class SharingTracker:
         """See :meth:`OpenerScanner.scan_now`."""
         return self._scanner.scan_now(keys, readers)
 
+    def set_guest(self, guest: int) -> None:
+        """Serve another guest, whose deputy has this PID.  No file may be open."""
+        self._scanner.set_guest(guest)
+        self._remote.clear()
+
     def end(self) -> None:
         """Stop the event thread and unblock all processes at home that wait in open(2)."""
         os.eventfd_write(self._end, 1)

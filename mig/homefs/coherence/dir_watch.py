@@ -101,6 +101,13 @@ class DirectoryWatcher:
                 return False
             return True
 
+    def forget_directories(self) -> None:
+        """Stop watching all directories.  No host may have entries or attributes cached."""
+        with self._lock:
+            for watch in self._watches.keys() - {-1} if self._watcher else ():
+                inotify.remove_watch(self.fd, watch)
+            self._watches, self._directories, self._reliable = {}, {}, set()
+
     def _ended(self, watch: int) -> None:
         """Forget the watch of a deleted directory, whose inode number may be reused."""
         directory = self._watches.pop(watch, None)

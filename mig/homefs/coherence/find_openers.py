@@ -35,11 +35,15 @@ class OpenerScanner:
     """
 
     def __init__(self, guest: int) -> None:
-        self._guest = pidfd.identity(guest) if guest and procfs.state(guest) else None
+        self.set_guest(guest)
         self._open: list[_Question] = []
         self._wakeup = threading.Condition()
         self._over = False
         threading.Thread(target=self._run, name="looker", daemon=True).start()
+
+    def set_guest(self, guest: int) -> None:
+        """Ignore the deputy with this PID from now on."""
+        self._guest = pidfd.identity(guest) if guest and procfs.state(guest) else None
 
     def schedule(self, key: Key, found: Found, *, after_s: float = 0.0, among: int = 0, readers: bool = False) -> None:
         """Queue a scan for a process that writes the file or maps it shared; ``found`` is called in the scanning thread.

@@ -87,6 +87,10 @@ class HostCacheLayer:
         own |= dict.fromkeys(_CREATING, self._create) | dict.fromkeys((p.RENAME, p.RENAME2), self._rename)
         return table | {op: partial(do, table[op]) for op, do in own.items()}
 
+    def inherit(self, previous: HostCacheLayer) -> None:
+        """Take over the cached opens of the mount's previous guest."""
+        self._opens = previous._opens
+
     def _init(self, inner: Do, r: Request) -> bytes | int | Deferred:
         reply = inner(r)
         self._o.nodes.has_stable_nodes = self._policy.names and self._o.expires_only
@@ -116,10 +120,10 @@ class HostCacheLayer:
             cached.revoked_at = time.monotonic()
         return [stale_file(number, attributes_only=True)]
 
-    def all_stale(self) -> list[bytes]:
-        """Return the invalidations that revoke everything."""
+    def all_stale(self, *, opens: bool = True) -> list[bytes]:
+        """Return the invalidations that revoke all missing names, and with ``opens`` everything."""
         with self._lock:
-            directories, self._missing, self._names, files = self._missing, {}, 0, list(self._opens)
+            directories, self._missing, self._names, files = self._missing, {}, 0, list(self._opens) * opens
         return [stale_file(number, attributes_only=True) for number in directories] + [m for n in files for m in self._revoke_open(n)]
 
     def _read(self, inner: Do, r: Request) -> bytes | int | Deferred:

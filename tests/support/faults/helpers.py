@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from omtools.moslab import power
 
-from mig import process_names
+from mig import process_names, standby
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
 
@@ -35,14 +35,30 @@ class Helper(NamedTuple):
 
 
 def helpers(lab: LabUnderTest) -> list[Helper]:
-    """All of them, but for omdiscd and what it needs itself."""
+    """All of them, but for omdiscd and what it needs itself, and those that stand by."""
     found = []
     for node in lab.lab.nodes:
         if power.is_on(lab.lab, node):
             for pid in _processes(Path(lab.lab.node_cgroup(node).path)):
-                if kind := _kind(pid):
+                if (kind := _kind(pid)) and not _stands_by(pid):
                     found.append(Helper(node.name, pid, kind, _guest(pid)))
     return found
+
+
+def idle(lab: LabUnderTest, node: str) -> list[int]:
+    """The agents and keepers of a node that stand by, as the machine sees them."""
+    return [pid for pid in _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path)) if _name(pid) == standby.NAME]
+
+
+def _name(pid: int | None) -> str:
+    try:
+        return procfs.comm(pid) if pid else ""
+    except ProcessLookupError:
+        return ""
+
+
+def _stands_by(pid: int) -> bool:
+    return standby.NAME in (_name(pid), _name(_parent(pid)))
 
 
 def _processes(group: Path) -> list[int]:
@@ -58,6 +74,8 @@ def _processes(group: Path) -> list[int]:
 def _guest(pid: int) -> int:
     """By the name of its log, or of that of who has started it."""
     with contextlib.suppress(ProcessLookupError):
+        if _name(pid) == "mig-relay":  # it keeps the log of its owner's first guest
+            pid = procfs.stat(pid).ppid
         while pid > 1:
             with contextlib.suppress(OSError):
                 if m := re.search(r"/mig/log/.*-(\d+)[.]log", os.readlink(f"/proc/{pid}/fd/2")):

@@ -1,0 +1,88 @@
+"""The agents and keepers that stand by for another guest (:mod:`mig.standby`)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from mig import wire
+from mig.messages.message import read
+from mig.messages.standby import Idle, Wake
+
+log = logging.getLogger(__name__)
+
+MOST = 32
+"""Maximum number of idle helpers on a node. Beyond it, the one that has been idle longest exits."""
+_SETTLED_S = 0.3
+"""Seconds after which the keeper of an idle agent is probably idle too."""
+_PACKET = 4096
+
+
+class _Idle(NamedTuple):
+    key: str
+    since: float  # monotonic
+    timeout: asyncio.TimerHandle
+
+
+class IdleHelpers:
+    """The sockets of the helpers that may stand by, and the keys of those that do.
+
+    ``seconds`` returns for how long a helper may stand by now. ``on_idle`` gets the PID of each helper whose guest has ended.
+    """
+
+    def __init__(self, seconds: Callable[[], float], on_idle: Callable[[int], None]) -> None:
+        self.seconds, self._on_idle = seconds, on_idle
+        self._sockets: dict[int, socket.socket] = {}
+        self._idle: dict[int, _Idle] = {}  # the oldest first
+
+    def __contains__(self, pid: int) -> bool:
+        return pid in self._idle
+
+    def add(self, pid: int, sock: socket.socket) -> None:
+        """Take ownership of the socket of a helper that has just started."""
+        sock.setblocking(False)
+        self._sockets[pid] = sock
+        asyncio.get_running_loop().add_reader(sock, self._on_readable, pid)
+
+    def _on_readable(self, pid: int) -> None:
+        try:
+            packet = self._sockets[pid].recv(_PACKET)
+        except ConnectionError:
+            packet = b""
+        if (idle := read(wire.unpack(packet), Idle) if packet else None) is None:
+            self.dismiss(pid)
+            return
+        self._idle[pid] = _Idle(idle.key, time.monotonic(), asyncio.get_running_loop().call_later(self.seconds(), self.dismiss, pid))
+        self._on_idle(pid)
+        if len(self._idle) > MOST:
+            self.dismiss(next(iter(self._idle)))
+
+    def wake(self, key: str, wake: Wake, fds: list[int]) -> int:
+        """Give the next guest to a helper with this key, and return its PID; 0 if there is none.
+
+        The one that became idle last is preferred, so that surplus helpers time out.
+        """
+        now = time.monotonic()
+        ages = {pid: now - idle.since for pid, idle in self._idle.items() if idle.key == key}
+        for pid in sorted(ages, key=lambda pid: (ages[pid] < _SETTLED_S, abs(ages[pid] - _SETTLED_S))):
+            try:
+                socket.send_fds(self._sockets[pid], [wire.dumps(wake.to_map())], fds)  # atomic: a packet
+            except OSError as e:
+                log.info("helper %d no longer stands by: %s", pid, e)
+                self.dismiss(pid)
+                continue
+            self._idle.pop(pid).timeout.cancel()
+            return pid
+        return 0
+
+    def dismiss(self, pid: int) -> None:
+        """Make a helper exit as soon as it has no guest. Idempotent."""
+        if (idle := self._idle.pop(pid, None)) is not None:
+            idle.timeout.cancel()
+        if (sock := self._sockets.pop(pid, None)) is not None:
+            asyncio.get_running_loop().remove_reader(sock)
+            sock.close()

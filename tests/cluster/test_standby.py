@@ -1,0 +1,187 @@
+"""An agent, its file server, a keeper and their mount serve one user's jobs in turn. Each job sees home's files as they are."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mig.kernel import procfs
+from tests.cluster.conftest import LabUnderTest, make_name
+from tests.support.faults.helpers import helpers, idle
+from tests.support.lab.helpers import GUESTS, PYTHON, migrate, wait_text
+from tests.support.lab.shared_directory import SHARED, share
+from tests.support.waiting import some
+
+USER = 1000
+AT = "/var/tmp/standby"
+STATE = f"{PYTHON} {GUESTS}/tree_state.py"
+
+
+@pytest.fixture(scope="module")
+def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabUnderTest]:
+    made = LabUnderTest(make_name(), "--set", "standby_s=600")
+    made.user = USER
+    try:
+        share(made, tmp_path_factory.mktemp("disk"), "n1")  # a disk, unlike the node's overlay, reuses inode numbers
+        yield made
+    finally:
+        made.down()
+
+
+@pytest.fixture
+def lab(pool: LabUnderTest) -> Iterator[LabUnderTest]:
+    """A lab in which only this test's helpers stand by."""
+    pool.run("n1", f"rm -rf {AT}; install -d -o {USER} {AT}", check=True)
+    yield pool
+    pool.make_whole()
+    pool.wait_for(lambda: not [h for h in helpers(pool) if h.guest], "the guests' helpers are idle or gone")
+    for pid in idle(pool, "n1"):
+        os.kill(pid, signal.SIGKILL)
+    pool.wait_for(lambda: not any(idle(pool, node) for node in ("n1", "n2", "n3")), "the keepers have followed their agents")
+
+
+def away(lab: Any, script: str, *, uid: int = USER, host: str = "n2", agents: int = 1) -> str:
+    """Run a job on ``host``, and return its output once ``agents`` agents and their keepers stand by."""
+    said = lab.run("n1", ["mosrun", "-N", host, "bash", "-ec", f"test -d /.cell; {script}"], uid, cwd=AT, check=True)
+    lab.wait_for(lambda: len(idle(lab, "n1")) == len(idle(lab, "n2") + idle(lab, "n3")) == agents, "the helpers stand by")
+    assert not said.stderr
+    return said.stdout
+
+
+def child(pid: int, name: str) -> int:
+    (found,) = [p for p in procfs.children(pid) if procfs.comm(p) == name]
+    return found
+
+
+def bytes_read(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/io").read_text().split()[1])
+
+
+def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) -> None:
+    digest = lab.run("n1", "head -c 16M /dev/urandom > input; sleep 0.1; md5sum input", USER, cwd=AT, check=True).stdout
+    assert away(lab, "md5sum input") == digest
+    first = idle(lab, "n1") + idle(lab, "n2")
+    before = bytes_read(server := child(first[0], "mig-fileserver"))
+    assert away(lab, "md5sum input") == digest
+    assert (idle(lab, "n1") + idle(lab, "n2"), before > 16 << 20, bytes_read(server) - before < 1 << 20) == (first, True, True)
+
+
+@pytest.mark.parametrize(
+    ("below", "jobs"),
+    [
+        (SHARED, 4),
+        *(pytest.param(below, 12, marks=pytest.mark.thorough) for below in (SHARED, "/dev/shm")),
+        *(pytest.param(below, 100, marks=pytest.mark.long) for below in (SHARED, "/dev/shm", AT)),
+    ],
+)
+def test_each_job_sees_what_has_changed_since_the_last(lab: Any, below: str, jobs: int) -> None:
+    lab.run("n1", ["mkdir", top := f"{below}/tree-{jobs}"], USER, check=True)
+    for seed in range(jobs):
+        change = f"{STATE} change {top} {jobs}-{seed}"
+        away(lab, change) if seed % 4 == 3 else lab.run("n1", change, USER, check=True)
+        assert away(lab, f"{STATE} show {top}") == lab.run("n1", f"{STATE} show {top}", USER, check=True).stdout, seed
+
+
+def test_a_new_file_with_a_cached_ones_inode_number_is_another_file(lab: Any) -> None:
+    numbers = "stat -c %i file link directory"
+    make = f"mkdir -p {SHARED}/reused; cd {SHARED}/reused; echo one > file; ln -s one link; mkdir directory; sleep 0.1; {numbers}"
+    before = lab.run("n1", make, USER, check=True).stdout
+    show = f"cd {SHARED}/reused; cat file; readlink link; stat -c %F directory"
+    assert away(lab, show) == "one\none\ndirectory\n"
+    replace = "rm file; echo two > file; rm link; ln -s two link; rmdir directory; : > directory"
+    after = lab.run("n1", f"cd {SHARED}/reused; {replace}; {numbers}", USER, check=True).stdout
+    assert away(lab, f"{show}; {numbers}") == f"two\ntwo\nregular empty file\n{after}", before
+
+
+def test_a_write_through_a_mapping_on_a_tmpfs_is_seen(lab: Any) -> None:
+    write = "import mmap; f = open('/dev/shm/standby', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] = m[0] + 1"
+    lab.run("n1", "echo a > /dev/shm/standby; sleep 0.1", USER, check=True)
+    assert away(lab, "cat /dev/shm/standby") == "a\n"
+    lab.run("n1", ["python3", "-S", "-c", write], USER, check=True)
+    assert away(lab, "cat /dev/shm/standby; rm /dev/shm/standby") == "b\n"
+
+
+def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
+    lab.run("n1", f"mkdir {AT}/fs; mount -t tmpfs -o uid={USER} none {AT}/fs", check=True)
+    lab.run("n1", "echo old > a.h; echo data > fs/input; sleep 0.1", USER, cwd=AT, check=True)
+    away(lab, "cat a.h a.h a.h fs/input; exec 3>fs/output 4>lock; echo result >&3; flock 4")
+    server = child(idle(lab, "n1")[0], "mig-fileserver")
+    assert [name for name in procfs.targets([server])[server].values() if name.startswith(("/usr", "/var", "/etc", "/#"))] == []
+    lab.run("n1", f"cd {AT}; flock -n lock true && echo new | dd status=none oflag=nonblock of=a.h && umount fs", check=True)
+    assert away(lab, "cat a.h; ls fs") == "new\n"
+
+
+def test_a_later_job_has_network_locks_and_a_shared_offset(lab: Any) -> None:
+    away(lab, "true")
+    first = idle(lab, "n1")
+    server = "import socket; s = socket.create_server(('', 7431)); print(flush=True); [s.accept()[0].send(b'hello\\n') for _ in 'ab']"
+    listener = lab.spawn("n1", ["python3", "-S", "-c", server], USER)
+    lab.wait_for(lambda: lab.output("n1", listener), "the server")
+    for n in range(2):
+        job = "mosrun -N n2 bash -ec 'test -d /.cell; exec 4>lock; flock -n 4; cat < /dev/tcp/127.0.0.1/7431'"
+        assert lab.run("n1", f"{{ echo {n}; {job}; echo end; }} > log; cat log", USER, cwd=AT, check=True).stdout == f"{n}\nhello\nend\n"
+        lab.wait_for(lambda: idle(lab, "n1") == first and idle(lab, "n2"), "the same agent stands by again")
+
+
+@pytest.mark.thorough
+def test_helpers_serve_one_user_and_one_host(lab: Any) -> None:
+    away(lab, "echo secret > private; chmod 600 private; cat private")
+    assert away(lab, "cat private 2>&1 || true", uid=USER + 1, agents=2) == "cat: private: Permission denied\n"
+    assert away(lab, "cat private", host="n3", agents=3) == "secret\n"
+    grouped = f"setpriv --reuid {USER} --regid {USER} --groups 1234 mosrun -N n2 id -G"
+    assert lab.run("n1", grouped, check=True).stdout == f"{USER} 1234\n"
+    lab.wait_for(lambda: len(idle(lab, "n1")) == 4, "an agent for the other groups")
+
+
+@pytest.mark.thorough
+def test_a_later_job_moves_on_takes_a_checkpoint_and_comes_home(lab: Any) -> None:
+    away(lab, "true")
+    (agent,) = idle(lab, "n1")
+    script = "exec 3>>log; flock 3; echo $$ > pid; n=0; until [ -e end ]; do echo $((n++)) >&3; sleep 0.05; done; echo done > result"
+    pid = lab.spawn("n1", ["mosrun", "-N", "n2", "bash", "-c", script], USER, cwd=AT)
+    assert int(wait_text(lab, f"{AT}/pid")) == pid
+    assert agent in [h.pid for h in helpers(lab) if h.guest == pid]
+    lab.wait_for(lambda: [e for e in lab.events("n1", kind="move", pid=pid) if e["outcome"] == "arrived"], "the end of its start")
+    lab.run("n1", ["migrate", "--checkpoint", str(pid)], USER, check=True)
+    for to in ("n3", "n2", "home"):
+        migrate(lab, pid, to)
+        assert lab.run("n1", f"flock -n {AT}/log true").returncode == 1
+    lab.run("n1", f"touch {AT}/end", check=True)
+    wait_text(lab, f"{AT}/result")
+    lines = lab.path("n1", f"{AT}/log").read_text().split()
+    assert lines == [str(n) for n in range(len(lines))]
+
+
+VICTIMS = [("n2", ""), ("n1", ""), ("n1", "mig-fileserver"), ("n1", "mig-relay"), ("n2", "mig-relay")]
+
+
+@pytest.mark.parametrize(("node", "name"), some(VICTIMS, VICTIMS[0], others=pytest.mark.thorough))
+def test_the_death_of_an_idle_helper_harms_no_job(lab: Any, node: str, name: str) -> None:
+    away(lab, "echo 1 > file")
+    (pid,), (keeper,) = idle(lab, node), idle(lab, "n2")
+    os.kill(child(pid, name) if name else pid, signal.SIGKILL)
+    lab.wait_for(lambda: keeper not in idle(lab, "n2") and pid not in idle(lab, node), "the end of the standby")
+    assert away(lab, "cat file") == "1\n"
+    assert away(lab, "cat file") == "1\n"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_no_helper_outlives_its_omdiscd_without_a_guest(lab: Any, node: str) -> None:
+    away(lab, "true")
+    lab.restart_daemon(node)
+    lab.wait_for(lambda: not idle(lab, node) and not idle(lab, "n2"), "the end of the standby")
+    assert away(lab, "echo 1") == "1\n"
+
+
+@pytest.mark.thorough
+def test_the_standby_ends_in_time(own_lab: Any) -> None:
+    lab = own_lab("--set", "standby_s=3", nodes=2)
+    lab.run("n1", "mosrun -N n2 true", USER, check=True)
+    lab.wait_for(lambda: idle(lab, "n1"), "the standby")
+    lab.wait_for(lambda: not idle(lab, "n1") + idle(lab, "n2") and not [h for h in helpers(lab) if h.guest], "its end")
