@@ -21,7 +21,7 @@ from mig.homefs.callers import AskCaller, MountPointLayer
 from mig.homefs.coherence import invalidate
 from mig.homefs.coherence.contents import SharingTracker
 from mig.homefs.coherence.dir_watch import DirectoryWatcher
-from mig.homefs.coherence.growth import GrowthLayer
+from mig.homefs.coherence.growth import Growth
 from mig.homefs.coherence.host_cache import HostCacheLayer, Policy
 from mig.homefs.coherence.invalidate import Invalidator
 from mig.homefs.coherence.mappings import Ask, Listener, SharedMappings
@@ -30,6 +30,7 @@ from mig.homefs.coherence.writeback_errors import WritebackErrors
 from mig.homefs.copy_range import CopyLayer
 from mig.homefs.guest import Guest, Key
 from mig.homefs.handles import HandleTable
+from mig.homefs.inode_numbers import NumberOwners
 from mig.homefs.locks.handover import GuestLocks
 from mig.homefs.locks.killed_cell import AskDying, is_dying
 from mig.homefs.locks.table import LockTable
@@ -41,6 +42,7 @@ from mig.homefs.special.databases import Origins
 from mig.homefs.special.file_offsets import Descriptions, SharedPositions
 from mig.homefs.special.home_only import HomeOnlyLayer
 from mig.homefs.special.o_path import OPathLayer
+from mig.homefs.special.open_names import OpenNameLayer
 from mig.homefs.special.read_only_names import ReadOnlyNameLayer
 from mig.homefs.special.service_sockets import Offer, ServiceFiles, SocketProxies
 from mig.homefs.special.synthetic import SyntheticFiles
@@ -77,6 +79,7 @@ class SharedState(Protocol):
     services: ServiceFiles
     own_pipes: set[Key]
     database_origins: Origins
+    number_owners: NumberOwners
     listener: Listener
     undo_log: UndoLog
     access_log: AccessLog
@@ -95,10 +98,12 @@ class Mount:
 
     def __init__(self, name: str, server: SharedState) -> None:
         self.name = name
-        self.nodes = NodeTable(
-            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes
-        )
         self.handles = HandleTable()
+        growth = Growth(self.handles, server.sharing, self.send_invalidations)
+        self.nodes = NodeTable(
+            server.root_fd, server.synthetic, server.validity, server.max_open, server.sharing.cache_mode, server.changes, growth,
+            server.number_owners, self.send_invalidations,
+        )  # fmt: skip
         self.fenced = False
         """Whether the mount is fenced: no further request of its host is executed."""
         self.sockets: list[socket.socket] = []
@@ -126,7 +131,7 @@ class Mount:
         self._read_only = ReadOnlyNameLayer(self.operations, server.synthetic, server.ask_caller, is_guest)
         self._home_only = HomeOnlyLayer(self.operations, server.ask_caller, server.listener.own_pipe)
         self._o_path = OPathLayer(self.operations, server.validity, server.ask_caller, partial(self.restart_lookup, locked=False))
-        self._growth = GrowthLayer(self.operations, server.sharing, self.send_invalidations)
+        self._open_names = OpenNameLayer(self.operations, server.ask_caller, self.in_order, self.restart_lookup)
         self._watches = WatchLayer(self.nodes, self.handles)
         self._host_cache = HostCacheLayer(
             self.operations, server.host_cache, server.changes, server.sharing, server.invalidate, self.send_invalidations,
@@ -180,8 +185,8 @@ class Mount:
         """Rebuild the dispatch table from its layers.  ``notes`` enables the undo log's layer."""
         self.undo_layer.switch(on=notes)
         self.operations.table = self._home_only.wrap(self._borders.wrap(self._positions.wrap(self._copies.wrap(self.operations.table))))
-        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self._growth.wrap(self.operations.table))))
-        self.operations.table = self._write_behind.wrap(self._read_only.wrap(self.operations.table))
+        self.operations.table = self._host_cache.wrap(self._watches.wrap(self._o_path.wrap(self.operations.table)))
+        self.operations.table = self._write_behind.wrap(self._read_only.wrap(self._open_names.wrap(self.operations.table)))
         if self._parts is not None:
             self.operations.table = self._parts.wrap(self.operations.table)
         if self._access_log.on:
@@ -263,9 +268,9 @@ class Mount:
         missing = self._host_cache.stale_names(directory, name) if renamed or not name else []
         return missing + self.nodes.stale(directory, name, renamed=renamed)
 
-    def used(self, file: Key) -> list[bytes]:
-        """Return the invalidations for an open or change at home of a file whose opens or attributes the host may have cached."""
-        return self._host_cache.stale_open(file) + self.nodes.stale_linked(file)
+    def used(self, file: Key, *, is_watched: bool) -> list[bytes]:
+        """Return the invalidations for an event of a file's own watch, or for the end of that."""
+        return self._host_cache.stale_open(file) + self.nodes.stale_file(file, is_watched=is_watched)
 
     def drop_host_cache(self) -> bool:
         """Revoke all replies that the host's relay has cached, and return whether it confirmed in time."""
@@ -341,6 +346,7 @@ class Mount:
 
     def _end(self) -> None:
         self._copies.close()
+        self._open_names.close()
         self._positions.close()
         self.locks.close()
         self.proxies.close()

@@ -36,6 +36,8 @@ __all__ = ["FALLOC_KEEP_SIZE", "RENAME_EXCHANGE", "Deferred", "InOrder", "Operat
 _NOT_AT_HOME = os.O_CREAT | os.O_EXCL | os.O_NOCTTY | os.O_NOFOLLOW | os.O_DIRECT | os.O_NONBLOCK | p.FMODE_EXEC
 """Flags of open(2) that the host's kernel has dealt with, or that would change how the server itself reads and writes."""
 
+_PREFETCH_MASK = os.O_ACCMODE | ioctls.TO_BE_BOUND
+"""Of these flags of open(2), a prefetch (:mod:`mig.homefs.client.prefetch`) has only O_NONBLOCK."""
 FALLOC_KEEP_SIZE = 1
 _RIGHTS = p.FATTR_MODE | p.FATTR_UID | p.FATTR_GID
 
@@ -64,6 +66,7 @@ class Operations(NameOperations):
         self._ahead: dict[int, Version | None] = {}
         self.databases = Databases(origins, warn)
         self.warn = warn  # tells the guest's user
+        self._has_warned = False
         self.keeper_answers = False  # about callers: mig.homefs.callers
         self.expires_only = False  # the host's kernel can expire a name without dropping what is mounted on it (Linux 6.2)
         self.table: dict[int, Callable[[Request], bytes | int | Deferred]] = {
@@ -94,8 +97,15 @@ class Operations(NameOperations):
         return self.nodes.attributes(r.node, to_read=bool(flags & p.GETATTR_FH))
 
     def setattr(self, r: Request) -> bytes | Deferred:
+        with self.nodes.replacing_attributes(r.node):
+            valid = self._set_attributes(r)
+        reply = self.nodes.attributes(r.node, is_applied=True)
+        # the host must know a directory's new permissions before the guest continues
+        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
+
+    def _set_attributes(self, r: Request) -> int:
+        """Execute a SETATTR, and return the mask of what it has set."""
         valid, _, fh, size, _, at, mt, _, an, mn, _, mode, _, uid, gid, _ = p.SETATTR_IN.unpack_from(r.body)
-        self.nodes.changed(r.node)
         path = self.nodes.path(r.node)
         if valid & (p.FATTR_UID | p.FATTR_GID):
             os.chown(path, uid if valid & p.FATTR_UID else -1, gid if valid & p.FATTR_GID else -1)
@@ -111,9 +121,7 @@ class Operations(NameOperations):
             a = (at, syscalls.UTIME_NOW if valid & p.FATTR_ATIME_NOW else an) if valid & p.FATTR_ATIME else (0, syscalls.UTIME_OMIT)
             m = (mt, syscalls.UTIME_NOW if valid & p.FATTR_MTIME_NOW else mn) if valid & p.FATTR_MTIME else (0, syscalls.UTIME_OMIT)
             syscalls.utimensat(path.encode(), a, m)
-        reply = self.nodes.attributes(r.node)
-        # the host must know a directory's new permissions before the guest continues
-        return reply if self.nodes.get(r.node).regular or not valid & _RIGHTS else Deferred(self.in_order, reply)
+        return int(valid)
 
     def getxattr(self, r: Request) -> bytes:
         size, _ = p.XATTR_IN.unpack_from(r.body)
@@ -190,11 +198,11 @@ class Operations(NameOperations):
         flags, mode, umask, _ = p.CREATE_IN.unpack_from(r.body)
         name = component(r.body, p.CREATE_IN.size)
         directory = self.nodes.directory(r.node).fd
-        self.nodes.changed(r.node)
         os.umask(umask)
         # NONBLOCK: something that waits (a FIFO) may have taken the name at home just now
         wanted = flags & ~_NOT_AT_HOME | flags & os.O_EXCL | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         fd = os.open(name, wanted, mode & 0o7777, dir_fd=directory)
+        self.nodes.changed(r.node)
         try:
             entry = self.nodes.adopt(os.open(f"/proc/self/fd/{fd}", os.O_PATH | os.O_CLOEXEC), r.node, name)
         except OSError:
@@ -204,7 +212,8 @@ class Operations(NameOperations):
         node = self.nodes.get(r.node)
         if node.regular:
             self._sharing.created(node.key, fd, wanted)
-        return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0)
+        size = p.ATTR.unpack_from(entry, p.ENTRY_OUT.size)[1]
+        return p.made_by(r.uid, entry) + self._opened(r, node, fd, flags, 0, size=size)
 
     def _open(self, r: Request, node: Node, mode: int, flags: int) -> bytes | Deferred:
         """Open the node's file as ``mode`` says; ``flags`` are the guest's."""
@@ -215,20 +224,21 @@ class Operations(NameOperations):
         if not node.regular:
             return self._opened(r, node, os.open(path, mode), flags, 0)
         fd = self._sharing.open(node.key, path, mode)
+        if mode & os.O_TRUNC:
+            node.host_size = 0
+            self.nodes.changed(node.id)
         now, standing = version(os.fstat(fd)), self._sharing.cache_mode(node.key)
         kept = node.version == now or (standing is CacheMode.ALONE and node.handles and node.opened == now)
         node.opened = now if standing is CacheMode.ALONE and not mode & os.O_ACCMODE else None
         keeps = standing in (CacheMode.ALONE, CacheMode.UNKNOWN) and kept
-        known, node.version = (
-            node.sent_version if node.attrs_until > time.monotonic() else now,
-            now if standing is CacheMode.UNKNOWN else None,
-        )
-        reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0)
-        if known == now and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
+        is_known = node.attrs_until <= time.monotonic() or node.has_version(now)
+        node.version = now if standing is CacheMode.UNKNOWN else None
+        reply = self._opened(r, node, fd, flags, p.FOPEN_KEEP_CACHE if keeps else 0, size=now[2])
+        if is_known and not (standing is CacheMode.SHARED and self._is_cached(node.key)):
             return reply
         return Deferred(partial(self._invalidate, node.key), reply)
 
-    def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int) -> bytes:
+    def _opened(self, r: Request, node: Node, fd: int, flags: int, reply: int, size: int = 0) -> bytes:
         node.handles += 1
         if flags & os.O_ACCMODE == os.O_WRONLY and flags & os.O_APPEND:
             # bypass the host's page cache, whose idea of the end of the file is wrong when others append too
@@ -245,7 +255,21 @@ class Operations(NameOperations):
         salt = self.databases.salt(node, fd, flags, r.uid) if node.regular and not generated else 0
         opened = OpenFile(fd, r.node, flags, r.pid, node.key, close=ends, salt=salt, generated=generated, no_flush=no_flush)
         opened.is_renumbered = self.databases.is_restoring(r.uid) and self.databases.renumbered
-        return p.OPEN_OUT.pack(self.handles.add(opened), reply | p.FOPEN_NOFLUSH * no_flush, 0)
+        if self.databases.is_leaving_home(r.uid):
+            self._check_number(node, fd, flags)
+        handle = self.handles.add(opened)
+        if size > node.host_size:
+            self.nodes.growth.opened(node, opened, size)
+        return p.OPEN_OUT.pack(handle, reply | p.FOPEN_NOFLUSH * no_flush, 0)
+
+    def _check_number(self, node: Node, fd: int, flags: int) -> None:
+        """Warn, once, if a file that the guest has brought along from home has another inode number here."""
+        has_no_descriptor = flags & (os.O_ACCMODE | p.ONLY_MAPPED) == p.ONLY_MAPPED or flags & _PREFETCH_MASK == os.O_NONBLOCK
+        if self._has_warned or has_no_descriptor or node.virtual or not self.nodes.numbers.is_displaced(node.key, node.number):
+            return
+        self._has_warned = True
+        what = f"its open file {os.readlink(f'/proc/self/fd/{fd}')} has another inode number away from home"
+        self.warn(f"{what}, because a file on another file system has the same; it may have taken its file for a new one")
 
     def opened_ahead(self) -> tuple[set[int], set[int]]:
         """Classify the files that the next host opened before the guest was frozen.  Returns the unchanged nodes and those to
@@ -277,13 +301,15 @@ class Operations(NameOperations):
         fh, offset, size, flags, *_ = p.READ_IN.unpack_from(r.body)
         data = r.body[p.READ_IN.size : p.READ_IN.size + size]
         self.nodes.mark_cached(r.node)
+        if not flags & p.WRITE_CACHE:  # first, or its event could pass for home's; the host drops size and times even if it fails
+            self.nodes.changed(r.node)
         if flags & p.WRITE_CACHE:
             n = self._mapped.write_back((f := self.handles.file(fh)).key, f.fd, f.flags, data, offset)
         elif r.through >= 0:
             n = os.write(r.through, data)
         else:
             n = self.handles.write(fh, data, offset)
-        self.nodes.changed(r.node, offset + n)
+        self.nodes.changed(r.node, 0 if flags & p.WRITE_CACHE else offset + n)
         return p.WRITE_OUT.pack(n, 0)
 
     def lseek(self, r: Request) -> bytes:
