@@ -178,9 +178,9 @@ class Config:
     # Jobs that may be on their way here to start (mosrun -b) at once.  More: bursts spread faster; cost: half a CPU second for each.  Eight
     # keep two CPUs busy for two seconds, until the next load report.
     starts: int = 8
-    # Seconds (0 to 3600) for which a guest's agent, keeper and mount wait for the same user's next job between the same two nodes, which
-    # then starts sooner and finds its files cached.  0: they exit with their guest.  Cost: about 35 MiB at home and 20 MiB on the host for
-    # each, and at most 32 wait on a node.  A minute spans the gaps of a build.
+    # Seconds (0 to 3600) for which a guest's agent, keeper and mount wait for the same user's next job between the same two nodes; 0: they
+    # exit with their guest.  Longer: more jobs start sooner and find their files cached; cost: about 35 MiB at home and 20 MiB on the host
+    # for each, with at most 32 on a node.  A minute spans the gaps of a build.
     standby_s: float = 60.0
     # Guards for checkpointed jobs (mosrun -A) that name none: the first available node of this list.  The guard stores replicas of their
     # checkpoints and files, and takes them over if this machine stays down (docs/guards.md).  Cost: disk space there.
