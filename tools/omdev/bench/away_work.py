@@ -17,8 +17,11 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from mig import standby
+
 DATA = Path("/var/tmp/away")
-PLACES = HOME, GUEST, SSH = "at home", "guest", "ssh + sshfs"
+PLACES = HOME, FIRST, GUEST, SSH = "at home", "first guest", "guest", "ssh + sshfs"
+"""The first guest starts its helpers and has empty caches. The next one finds them standing by."""
 FARMS = ONE_NODE, BEST, BALANCED, PARALLEL = "one node", "mosrun -b", "mosrun make", "parallel --sshlogin"
 CROWDS = PLAIN, POOLED = "without the pool", "under mosrun"
 CROWD = 6
@@ -28,7 +31,7 @@ Times = dict[str, dict[str, list[float]]]
 ROUND_TRIP = "round trip"
 """The workload and place under which the part ``delayed`` reports the link's own delay."""
 JOBS_PER_NODE = 2
-_SETTLE_S = 0.2  # a guest's helpers exit after it, and would compete with the next run
+_SETTLE_S = 0.3  # a guest's helpers clean up after it, and would compete with the next run
 
 
 class Size(NamedTuple):
@@ -98,6 +101,17 @@ def _time(argv: list[str]) -> float:
     return took
 
 
+def _end_standby() -> None:
+    """Make this user's idle agents exit, by giving each a job and killing that."""
+    while subprocess.run(["pgrep", "-x", standby.NAME], stdout=subprocess.DEVNULL, check=False).returncode == 0:
+        argv = ["mosrun", "-N", "n2", "sh", "-c", "echo; exec sleep 60"]
+        with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as job:
+            assert job.stdout is not None
+            job.stdout.readline()
+            job.kill()
+        time.sleep(3 * _SETTLE_S)
+
+
 def _prepare_kinds(size: Size) -> None:
     Path("one.cc").write_text(_CXX)
     Path("src").mkdir()
@@ -115,10 +129,13 @@ def measure_kinds(size: Size, host: str) -> Times:
     found: Times = {}
     for title, script in kinds(size).items():
         bash = ["bash", "-ec", script]
-        commands = {HOME: bash, GUEST: ["mosrun", "-N", "n2", *bash], SSH: ["ssh", host, f"cd {DATA} && exec {shlex.join(bash)}"]}
+        away = ["mosrun", "-N", "n2", *bash]
+        commands = {HOME: bash, FIRST: away, GUEST: away, SSH: ["ssh", host, f"cd {DATA} && exec {shlex.join(bash)}"]}
         found[title] = {place: [] for place in PLACES}
         for _ in range(size.rounds):
             for place, argv in commands.items():
+                if place == FIRST:
+                    _end_standby()
                 found[title][place].append(_time(argv))
     return found
 
