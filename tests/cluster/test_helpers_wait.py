@@ -26,5 +26,5 @@ def test_a_move_waits_for_the_helpers(lab: Any) -> None:
 
 def parent_of_agent(lab: Any, pid: int) -> int:
     """The parent, on n1, of the agent of process ``pid``."""
-    agent = int(lab.run("n1", ["pgrep", "-f", f"mig[.]agent[.]main --pid {pid}$"], check=True).stdout.split()[0])
+    agent = int(lab.run("n1", ["pgrep", "-f", f"mig[.]agent[.]main --pid {pid}( |$)"], check=True).stdout.split()[0])
     return int(lab.run("n1", ["ps", "-o", "ppid=", "-p", str(agent)], check=True).stdout)

@@ -17,5 +17,5 @@ def test_no_helper_of_a_guest_is_called_python(lab):
 def test_the_agent_and_the_file_server_share_one_relay(lab):
     pid = lab.spawn("n1", ["sleep", "600"])
     migrate(lab, pid, "n2")
-    agent = lab.run("n1", ["pgrep", "-f", f"mig[.]agent[.]main --pid {pid}$"], check=True).stdout.split()[0]
+    agent = lab.run("n1", ["pgrep", "-f", f"mig[.]agent[.]main --pid {pid}( |$)"], check=True).stdout.split()[0]
     assert lab.run("n1", ["pgrep", "-c", "-s", agent, "-x", "mig-relay"]).stdout == "1\n"

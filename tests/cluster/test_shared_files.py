@@ -157,7 +157,7 @@ def test_a_look_at_a_guest_that_waits_for_shared_memory_does_not_keep_it_waiting
         guest.move("n2")
         guest.do("m[100] = 1")
         other.do(MAPS + "; f.write(b'changed'); f.flush()")
-        agent = lab.run("n1", ["pgrep", "-f", f"mig.agent.main --pid {guest.pid}$"], check=True).stdout.strip()
+        agent = lab.run("n1", ["pgrep", "-f", f"mig.agent.main --pid {guest.pid}( |$)"], check=True).stdout.strip()
         server = int(lab.run("n1", ["pgrep", "-P", agent, "-f", "mig.agent.fileserver"], check=True).stdout)
         lab.signal("n1", server, signal.SIGSTOP)
         try:

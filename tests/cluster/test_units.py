@@ -163,7 +163,7 @@ def kill_agent(job: Job) -> None:
     """Its deputy and guest end with it, and omdiscd restarts the job."""
     job.wait_for(job.saved, "it has a checkpoint")
     before = len(job.events("recover"))
-    job.machine.sh(f"kill -KILL $(pgrep -f '[m]ig.agent.main --pid {job.pid}$')")
+    job.machine.sh(f"kill -KILL $(pgrep -f '[m]ig.agent.main --pid {job.pid}( |$)')")
     stored = job.wait_for(lambda: [e for e in job.events("recover")[before:] if e["outcome"] == "stored"], "it is restarted")
     job.pid = stored[0]["pid"]
     job.goes_on()
