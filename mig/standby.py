@@ -95,7 +95,7 @@ class Standby:
         module, name = sys.argv[0], procfs.comm(os.getpid())
         priority.ordinary()
         libc.set_name(NAME)
-        spawn.set_title([sys.executable, "-m", module])
+        spawn.set_title([sys.executable, "-m", __name__])
         try:
             self._sock.send(wire.dumps(Idle(key=key).to_map()))  # atomic: a packet
             if self._sock not in readable(self._sock, *until):

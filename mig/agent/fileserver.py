@@ -23,7 +23,7 @@ import sys
 import threading
 from collections.abc import Iterator
 
-from mig import logs, process_names, spawn, timeouts, wire
+from mig import logs, process_names, spawn, standby, timeouts, wire
 from mig.agent.resources.fileserver_queries import QueryClient
 from mig.checkpoints.files.recorder import Recorder
 from mig.errors import BadInput, MigError
@@ -162,8 +162,10 @@ def answer(server: HomeServer, listener: ClientListener, recorder: Recorder, m: 
             result = server.undo(to, directory)
             return f.Undone(conflicts=result.conflicts, files=result.files, bytes=result.bytes)
         case f.Park():
+            libc.set_name(standby.NAME)
             return f.Parked(done=server.park())
         case f.Unpark(token=token, deputy=deputy, questions=fd) if isinstance(server.listener, QueryClient):
+            process_names.apply("mig.agent.fileserver")
             os.dup2(out := libc.pidfd_getfd(os.getppid(), 2), 2)
             os.dup2(out, 1)
             os.close(out)

@@ -29,6 +29,7 @@ OUR_MODULES = {
     "mig.agent.main": "a home agent",
     "mig.agent.fileserver": "a home agent's file server",
     "mig.cell.keeper": "a keeper",
+    "mig.standby": "an idle agent or keeper",
     "omdiscd.command": "omdiscd",
     "omtools.moslab.cli": "moslab",
 }

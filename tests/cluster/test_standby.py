@@ -19,6 +19,7 @@ from tests.support.waiting import some
 
 USER = 1000
 AT = "/var/tmp/standby"
+FILE_SERVER = "mig-standby"
 STATE = f"{PYTHON} {GUESTS}/tree_state.py"
 
 
@@ -66,7 +67,7 @@ def test_the_next_job_has_the_same_helpers_and_finds_its_input_cached(lab: Any) 
     digest = lab.run("n1", "head -c 16M /dev/urandom > input; sleep 0.1; md5sum input", USER, cwd=AT, check=True).stdout
     assert away(lab, "md5sum input") == digest
     first = idle(lab, "n1") + idle(lab, "n2")
-    before = bytes_read(server := child(first[0], "mig-fileserver"))
+    before = bytes_read(server := child(first[0], FILE_SERVER))
     assert away(lab, "md5sum input") == digest
     assert (idle(lab, "n1") + idle(lab, "n2"), before > 16 << 20, bytes_read(server) - before < 1 << 20) == (first, True, True)
 
@@ -110,7 +111,7 @@ def test_home_notices_nothing_of_a_parked_mount(lab: Any) -> None:
     lab.run("n1", f"mkdir {AT}/fs; mount -t tmpfs -o uid={USER} none {AT}/fs", check=True)
     lab.run("n1", "echo old > a.h; echo data > fs/input; sleep 0.1", USER, cwd=AT, check=True)
     away(lab, "cat a.h a.h a.h fs/input; exec 3>fs/output 4>lock; echo result >&3; flock 4")
-    server = child(idle(lab, "n1")[0], "mig-fileserver")
+    server = child(idle(lab, "n1")[0], FILE_SERVER)
     assert [name for name in procfs.targets([server])[server].values() if name.startswith(("/usr", "/var", "/etc", "/#"))] == []
     lab.run("n1", f"cd {AT}; flock -n lock true && echo new | dd status=none oflag=nonblock of=a.h && umount fs", check=True)
     assert away(lab, "cat a.h; ls fs") == "new\n"
@@ -157,7 +158,7 @@ def test_a_later_job_moves_on_takes_a_checkpoint_and_comes_home(lab: Any) -> Non
     assert lines == [str(n) for n in range(len(lines))]
 
 
-VICTIMS = [("n2", ""), ("n1", ""), ("n1", "mig-fileserver"), ("n1", "mig-relay"), ("n2", "mig-relay")]
+VICTIMS = [("n2", ""), ("n1", ""), ("n1", FILE_SERVER), ("n1", "mig-relay"), ("n2", "mig-relay")]
 
 
 @pytest.mark.parametrize(("node", "name"), some(VICTIMS, VICTIMS[0], others=pytest.mark.thorough))

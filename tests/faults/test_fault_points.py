@@ -142,7 +142,7 @@ def _of_home(lab: LabUnderTest, *arguments: str, module: str = "mig.agent.main")
     found = []
     for line in lab.run(HOME, ["ps", "-eo", "pid,args"]).stdout.splitlines():
         pid, _, command = line.strip().partition(" ")
-        if f"-m {module}" in command and command.endswith(" ".join(arguments)):
+        if f"-m {module}" in command and f" {' '.join(arguments)}".rstrip() + " " in f"{command} ":
             found.append(int(pid))
     return found
 

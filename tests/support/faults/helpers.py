@@ -47,7 +47,8 @@ def helpers(lab: LabUnderTest) -> list[Helper]:
 
 def idle(lab: LabUnderTest, node: str) -> list[int]:
     """The agents and keepers of a node that stand by, as the machine sees them."""
-    return [pid for pid in _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path)) if _name(pid) == standby.NAME]
+    pids = _processes(Path(lab.lab.node_cgroup(lab.lab.node(node)).path))
+    return [pid for pid in pids if _name(pid) == standby.NAME and _kind(pid) != "mig.agent.fileserver"]
 
 
 def _name(pid: int | None) -> str:
@@ -91,7 +92,7 @@ def _kind(pid: int) -> str:
     except OSError:
         return ""  # it ended just now
     if (m := _MODULE.search(command)) and not m[1].startswith(b"omdiscd."):
-        is_fork = name.startswith("mig-") and name not in set(process_names.NAMES.values()) - {"mig-pager"}
+        is_fork = name.startswith("mig-") and name not in {*process_names.NAMES.values(), standby.NAME} - {"mig-pager"}
         return name if is_fork else m[1].decode()
     if b"\0swrk\0" in command or b"criu: " in command:  # it takes another title when it begins to work
         return "criu"
