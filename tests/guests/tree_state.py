@@ -17,7 +17,7 @@ def show() -> None:
     for name in NAMES * 2:  # the second open of a header is cached
         try:
             st = os.lstat(name)
-            about = [st.st_ino, oct(st.st_mode), st.st_size, st.st_mtime_ns, st.st_nlink]
+            about = [st.st_ino % 2**32, oct(st.st_mode), st.st_size, st.st_mtime_ns, st.st_nlink]  # the rest tells file systems apart
             if stat.S_ISLNK(st.st_mode):
                 about.append(os.readlink(name))
             elif stat.S_ISDIR(st.st_mode):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import signal
 import stat
 import subprocess
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from mig.kernel import procfs
 from tests.cluster.conftest import LabUnderTest
-from tests.support.faults.helpers import helpers
+from tests.support.faults.helpers import helpers, idle
 from tests.support.lab.memory_limits import outside
 
 STATE = "/var/lib/mig"
@@ -20,7 +21,10 @@ Illness = Callable[[LabUnderTest, str], contextlib.AbstractContextManager[None]]
 
 
 def _servants(lab: LabUnderTest, node: str) -> set[int]:
-    """omdiscd, its nursery, and all helpers."""
+    """omdiscd, its fork server, and all helpers. Idle ones are killed, so that a move needs new processes."""
+    for pid in idle(lab, node):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
     daemon = outside(lab, node, lab.daemon_pid(node))
     return {daemon, *procfs.children(daemon), *(h.pid for h in helpers(lab) if h.node == node)}
 
