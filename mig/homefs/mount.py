@@ -160,7 +160,7 @@ class Mount:
         self.operations.table = dict.fromkeys(self.operations.table, _refuse)
         self._changes.catch_up()
         stale = self.nodes.stale_entries()
-        messages = self._host_cache.all_stale(opens=False) + [invalidate.stale_name(*name) for s in stale for name in s.names]
+        messages = self._host_cache.all_stale() + [invalidate.stale_name(*name) for s in stale for name in s.names]
         self.invalidator.notify(messages, in_order=False)
         if not self.expire():
             return False
@@ -171,10 +171,9 @@ class Mount:
 
     def unpark(self, server: SharedState) -> None:
         """Serve the next guest."""
-        previous, self._is_inherited = self._host_cache, True
+        self._is_inherited = True
         self._begin(server)
         self.operations.expires_only = True
-        self._host_cache.inherit(previous)
 
     @property
     def is_abandoned(self) -> bool:
@@ -263,9 +262,9 @@ class Mount:
             return
         self.invalidator.after(forgotten, locked=locked)
 
-    def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]:
+    def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]:
         """Return the invalidations for one change at home (:meth:`NodeTable.stale`)."""
-        missing = self._host_cache.stale_names(directory, name) if renamed or not name else []
+        missing = self._host_cache.stale_names(directory, name) if added or not name else []
         return missing + self.nodes.stale(directory, name, renamed=renamed)
 
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]:

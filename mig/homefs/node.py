@@ -77,6 +77,7 @@ class Node:
     sent_version: Version | None = None  # of the attributes sent last
     sent_ownership: tuple[int, int, int, int] = (0, 0, 0, 0)  # likewise, less the links that the guest has removed since
     dropped: int = 0  # CTIME or MODSIZE: which of those the host's kernel has dropped, because the guest has changed them
+    is_overtaken: bool = False  # a reply has overtaken the event of a change, which must still revoke the relay's older attributes
     changed: float = 0.0  # monotonic: when the guest itself changed its attributes last
     host_size: int = 0  # a lower bound of its size in the host's kernel: mig.homefs.coherence.growth
     read: bool = False  # the host has had some of its contents
@@ -86,6 +87,7 @@ class Node:
     lent: bool = False  # only an ancestor of a file that the guest holds; not usable by itself
     parked: bool = False  # of an earlier guest: mig.homefs.parking
     stable: bool = False  # a directory, symbolic link or code file whose changes are reported: the host may cache it for longer
+    has_stable_name: bool = False  # it is stable, or a regular file in such a directory: the host may cache its entry for longer
     passable: tuple[int, int, int] = (0, 0, 0)  # mode, owner and group at the time when its entries were sent
 
     def has_version(self, now: Version) -> bool:
@@ -112,21 +114,22 @@ class CacheTimeouts:
 
     def of_entry(self, node: Node) -> float:
         """Return the timeout of an entry that leads to ``node``."""
-        return self.stable_s if node.stable else self.entry_s
+        return self.stable_s if node.has_stable_name else self.entry_s
 
     def of_attributes(self, node: Node) -> float:
         """Return the timeout of the attributes of ``node``."""
         return self.stable_s if node.stable else self.attr_s
 
-    def _timeout(self, node: Node, usual: tuple[int, int], *, keep: bool) -> tuple[int, int]:
-        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else usual
+    def _timeout(self, node: Node, *, keep: bool) -> tuple[int, int]:
+        return (0, 0) if not keep else (self.stable_s, 0) if node.stable else self._attr
 
     def entry(self, node: Node, st: os.stat_result, *, keep_name: bool, keep: bool) -> bytes:
         """Pack struct fuse_entry_out.  ``keep_name`` lets the host cache the entry, ``keep`` the attributes."""
-        (es, en), (as_, an) = self._timeout(node, self._entry, keep=keep_name), self._timeout(node, self._attr, keep=keep)
+        es, en = (0, 0) if not keep_name else (self.stable_s, 0) if node.has_stable_name else self._entry
+        as_, an = self._timeout(node, keep=keep)
         return p.ENTRY_OUT.pack(node.id, 0, es, as_, en, an) + pack_attr(node.number, st, hidden=self.hidden.get(node.key, 0))
 
     def attributes(self, node: Node, st: os.stat_result, *, keep: bool, back_ns: int = 0) -> bytes:
         """Pack struct fuse_attr_out.  ``keep`` lets the host cache it; ``back_ns`` is subtracted from the mtime."""
-        timeout = self._timeout(node, self._attr, keep=keep)
+        timeout = self._timeout(node, keep=keep)
         return p.ATTR_OUT.pack(*timeout, 0) + pack_attr(node.number, st, back_ns, self.hidden.get(node.key, 0))

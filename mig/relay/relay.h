@@ -76,6 +76,13 @@ void report_handshake(struct conn *c, int what, const char *text);
 void pump(struct conn *c);
 long now_ms(void);
 
+/* attributes.c; generation: changes when what is cached of the node is revoked */
+struct fuse_in_header;
+int attributes_await(const struct fuse_in_header *in, uint32_t generation);  /* whether to ask for attributes with this request */
+size_t attributes_take(uint64_t node, uint64_t unique, unsigned char *message, size_t n); /* removes them; returns the new length */
+int attributes_answer(int device, const struct fuse_in_header *in, uint32_t generation); /* 0: home must answer this GETATTR */
+void attributes_forget(const struct fuse_in_header *in, uint32_t flags);     /* home executes it; flags: the first word of its body */
+
 /* barrier.c */
 void barrier_connect(int fd);       /* take ownership of the socket to the file server */
 void barrier_receive(void);         /* that socket is readable */
@@ -98,10 +105,33 @@ void behind_output(struct conn *c);        /* data or EOF was just read from the
 void cache_attach(struct conn *c, int fd); /* fd: the mount's shared memory */
 void cache_detach(struct conn *c);
 uint32_t cache_invalidations(const struct cache *k, uint64_t node); /* changes with each invalidation of the node */
+uint32_t cache_all_invalidations(const struct cache *k);            /* changes before that of any node */
 size_t cache_request(struct conn *c, unsigned char *message, size_t n); /* returns the length to send instead; 0: it was answered */
 size_t cache_reply(struct conn *c, unsigned char *message, size_t n);   /* removes home's additions; returns the new length */
 int cache_timeout(struct conn *c);                            /* milliseconds until cache_overdue has something; -1: never */
 size_t cache_overdue(struct conn *c, unsigned char *message); /* writes messages for home, and returns their length */
+
+/* listing.c */
+struct listing {
+	uint64_t node, serial; /* node 0: there is none */
+	uint32_t uid, gid, generation, count, room;
+	long sent_at;
+	uint64_t *keys;        /* sorted */
+};
+uint64_t listing_key(const unsigned char *name, size_t room); /* 0: the name is not ASCII, or has no end within room */
+int listing_lacks(const struct listing *l, uint64_t key);
+void listing_add(struct listing *l, uint64_t key);            /* clears the listing if it cannot hold that name */
+void listing_add_all(struct listing *l, const unsigned char *names, size_t size); /* each ends with a zero byte */
+void listing_remove(struct listing *l, uint64_t key);
+void listing_clear(struct listing *l);
+
+/* new_files.c */
+struct fuse_setattr_in;
+struct fuse_attr_out;
+void new_file_created(const unsigned char *entry, uint64_t handle); /* entry: the struct fuse_entry_out of its CREATE */
+void new_file_written(uint64_t node, uint64_t end);
+uint64_t new_file_set(uint64_t node, const struct fuse_setattr_in *set, struct fuse_attr_out *reply); /* its handle; 0: ask home */
+void new_files_forget(const struct fuse_in_header *in); /* the request goes to home, or closes its file */
 
 /* watchdog.c */
 void watchdog_arm(const int fds[3]);

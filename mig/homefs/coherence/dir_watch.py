@@ -10,6 +10,7 @@ import logging
 import os
 import select
 import threading
+import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
@@ -21,12 +22,15 @@ log = logging.getLogger(__name__)
 
 MOUNT_TABLE = "/proc/self/mountinfo"
 """The mount table, which reports POLLPRI once to each open file after a mount or unmount."""
+_ADDED = inotify.IN_CREATE | inotify.IN_MOVED_TO
+_UNIQUE = inotify.NAMES | inotify.IN_OPEN | inotify.IN_IGNORED | inotify.IN_Q_OVERFLOW
+"""The events that say more than that something has changed."""
 
 
 class WatchedMount(Protocol):
     """A mount as the watcher sees it: it computes the invalidations for a change and sends them to its host."""
 
-    def stale(self, directory: Key, name: bytes, *, renamed: bool) -> list[bytes]: ...
+    def stale(self, directory: Key, name: bytes, *, renamed: bool, added: bool) -> list[bytes]: ...
     def used(self, file: Key, *, is_watched: bool) -> list[bytes]: ...
     def all_stale(self) -> list[bytes]: ...
     def send_invalidations(self, messages: Iterable[bytes]) -> None: ...
@@ -45,6 +49,8 @@ class DirectoryWatcher:
         self.dirty = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """An eventfd that is readable from before events are read until :meth:`mark_clean`."""
         self._is_dirty = False
+        self.checked_at = 0.0
+        """When a request last checked for events (monotonic)."""
         self.batches = 0
         """The number of batches of events whose invalidations have been sent."""
         self._mount_table, self._mounted = os.open(MOUNT_TABLE, os.O_RDONLY | os.O_CLOEXEC), select.poll()
@@ -84,9 +90,10 @@ class DirectoryWatcher:
             self._watches[watch] = directory
         return True
 
-    def forget_directories(self) -> None:
-        """Stop watching all directories.  No host may have entries or attributes cached."""
+    def remove_all(self) -> None:
+        """Stop watching all directories and files.  No host may have entries, attributes or opens cached."""
         with self._lock:
+            self.files.end_all()
             for watch in self._watches.keys() - {-1} if self._watcher else ():
                 inotify.remove_watch(self.fd, watch)
             self._watches, self._directories, self._reliable = {}, {}, set()
@@ -100,6 +107,7 @@ class DirectoryWatcher:
 
     def is_caught_up(self) -> bool:
         """Return whether no event is pending or being processed."""
+        self.checked_at = time.monotonic()
         return self._watcher is None or not (self._watcher.pending() or self._lock.locked())
 
     def catch_up(self) -> None:
@@ -114,24 +122,36 @@ class DirectoryWatcher:
                 if not self._is_dirty:
                     self._is_dirty = True
                     os.eventfd_write(self.dirty, 1)
-                messages: dict[WatchedMount, list[bytes]] = {m: [] for m in self._mounts()}
-                for event in self._watcher.read():
-                    if event.mask & inotify.IN_Q_OVERFLOW:
-                        self.files.end_all()
-                        for mount, stale in messages.items():
-                            stale += mount.all_stale()
-                    elif (file := self.files.heard(event)) is not None:
-                        for mount, stale in messages.items():
-                            stale += mount.used(file, is_watched=not event.mask & (inotify.IN_OPEN | inotify.IN_IGNORED))
-                    elif event.mask & inotify.IN_IGNORED:
-                        self._ended(event.watch)
-                    elif (directory := self._watches.get(event.watch)) is not None:
-                        for mount, stale in messages.items():
-                            stale += mount.stale(directory, event.name, renamed=bool(event.mask & inotify.NAMES))
-                for mount, stale in messages.items():
+                mounts = list(self._mounts())
+                for mount, stale in zip(mounts, self._invalidations(mounts, self._watcher.read()), strict=True):
                     if stale:
                         mount.send_invalidations(dict.fromkeys(stale))
                 self.batches += 1
+
+    def _invalidations(self, mounts: list[WatchedMount], events: list[inotify.Event]) -> list[list[bytes]]:
+        """Return each mount's invalidations for ``events``.  They follow from the present state, so a repeated change adds none."""
+        out: list[list[bytes]] = [[] for _ in mounts]
+        seen = set()
+        for event in events:
+            watch, mask, name = event
+            if not mask & _UNIQUE:
+                if (watch, name) in seen:
+                    continue
+                seen.add((watch, name))
+            if (directory := self._watches.get(watch)) is not None and watch >= 0:
+                if mask & inotify.IN_IGNORED:
+                    self._ended(watch)
+                    continue
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.stale(directory, name, renamed=bool(mask & inotify.NAMES), added=bool(mask & _ADDED))
+            elif mask & inotify.IN_Q_OVERFLOW:
+                self.files.end_all()
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.all_stale()
+            elif (file := self.files.heard(event)) is not None:
+                for mount, stale in zip(mounts, out, strict=True):
+                    stale += mount.used(file, is_watched=not mask & _UNIQUE)
+        return out
 
     def mark_clean(self, batches: int) -> None:
         """Record that hosts have applied the invalidations of the first ``batches`` batches, and reset ``dirty`` if those are all."""
