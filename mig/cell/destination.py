@@ -30,6 +30,7 @@ from mig.cell.resources import databases, local_calls
 from mig.cell.resources.network import CellNetwork
 from mig.cell.resources.proxies import Proxies
 from mig.cell.resources.services import Services
+from mig.cell.resources.watches import WatchMonitor
 from mig.cell.restore import file_offsets
 from mig.cell.restore.file_offsets import SharedOffsets
 from mig.cell.restore.home_locks import HomeLocks
@@ -79,6 +80,7 @@ class DestinationKeeper(KeeperBase):
         self.doubts: list[str] = []
         """A sentence for each reason, not yet reported, why the guest's result cannot be trusted."""
         self.directory_locks: Counter | None = None
+        self.watches: WatchMonitor | None = None
         self.stale_offsets = local_calls.StaleOffsets()
         self._databases: list[str] = []  # at home: those with a connection from a host
         self.mode = request.kind
@@ -233,7 +235,7 @@ class DestinationKeeper(KeeperBase):
             pins=True,
             shm=True,
         )  # fmt: skip
-        counting = asyncio.ensure_future(asyncio.to_thread(self._count_directory_locks))  # waits while another counter is being closed
+        counting = asyncio.ensure_future(asyncio.to_thread(self._trace_local_calls))  # waits while another counter is being closed
         await asyncio.to_thread(self.prepared.read_ahead)
         await self._send(prepared)
         img = str(self.work / "img")
@@ -316,9 +318,10 @@ class DestinationKeeper(KeeperBase):
         self.doubts += [f"{lost}, so another process may have used the file meanwhile" for lost in locks.lost]
         await self._answer_go(self.guest.pid, helpers)
 
-    def _count_directory_locks(self) -> None:
+    def _trace_local_calls(self) -> None:
         if self.mode == "remote":
             self.directory_locks = local_calls.count_directory_locks(self.prepared.device)
+            self.watches = WatchMonitor(self.prepared.cell.guest_cgroup.path, self.prepared.root, self.prepared.device, self.tell_agent)
 
     async def _shared_positions(self, img: str) -> dict[int, Mark]:
         """Prepare the restore of open files that share their offset with processes at home, and return their marks by index."""
@@ -453,6 +456,8 @@ class DestinationKeeper(KeeperBase):
             self.positions.close()
         if self.directory_locks is not None:
             self.directory_locks.close()
+        if self.watches is not None:
+            self.watches.close()
         self.stale_offsets.close()
         self.memory.close()
         self.shared.close()

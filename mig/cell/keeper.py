@@ -27,7 +27,6 @@ from mig.cell.destination import DestinationKeeper
 from mig.cell.host_source import HostSource, look
 from mig.cell.namespaces.cell import Exited, Stopped
 from mig.cell.resources import callers, mmap_conflict
-from mig.cell.resources.watches import WatchMonitor
 from mig.cell.split.splitter import Splitter
 from mig.cell.stored import StoredKeeper
 from mig.cell.survivors import Survivors
@@ -118,7 +117,8 @@ class Keeper(DestinationKeeper):
         self._tasks.spawn(self.network.watch())
         if away:
             self._tasks.spawn(lasting(self._report_ipc, 1.0))
-            self._tasks.spawn(lasting(partial(WatchMonitor().run, self.guest, self.prepared.root, self.prepared.device, self.tell_agent)))
+        if self.watches is not None:
+            self._tasks.spawn(lasting(partial(self.watches.run, self.guest)))
         await self.over.wait()
         self._direct_signals.close()
         self.services.close()
@@ -151,6 +151,8 @@ class Keeper(DestinationKeeper):
             at = await asyncio.to_thread(self.positions.read) if self.positions is not None else {}
             if self.mode == "remote" and not pending.munmap_waits():
                 await pending.drain(self.prepared.device)
+            if self.watches is not None:
+                await self.watches.finish()
             if left := self.ipc.created():
                 await self.tell_agent(home.IpcObjects(objects=left, final=True))
             await short_writes.wait_for_background()  # for its warnings

@@ -24,9 +24,9 @@ _USE_CLOCKID, _WRITE_BACKWARD = 1 << 25, 1 << 27
 _SAMPLE_TID, _SAMPLE_TIME, _SAMPLE_RAW, _RECORD_SAMPLE = 2, 4, 1024, 9
 _PERF_FLAG_PID_CGROUP, _PERF_FLAG_FD_CLOEXEC = 4, 8
 _IOC_ENABLE, _IOC_SET_FILTER = 0x2400, 0x40082406
-_ATTR = struct.Struct("=IIQQQ8xQ44xi")  # type, size, config, sample_period, sample_type, flags, clockid
+_ATTR = struct.Struct("=IIQQQ8xQI40xi")  # type, size, config, sample_period, sample_type, flags, wakeup_events, clockid
 _SAMPLE = struct.Struct("=I2xHi4xQ4x")  # type, size, pid, time; the tracepoint's fields follow
-_DATA_HEAD, _RING_BYTES = 1024, 8 * mmap.PAGESIZE
+_DATA_HEAD = 1024
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -63,31 +63,41 @@ class Sample(NamedTuple):
 
 
 class Recorder:
-    """The latest hits of the tracepoint ``event`` that match ``condition``, in ``thread`` or else in all processes.
+    """The latest hits of the tracepoint ``event`` that match ``condition``, in ``thread``, in ``cgroup``, or else in all processes.
 
-    ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps some hundred hits, and overwrites the oldest. The
-    constructor raises ``OSError`` like that of :class:`Counter`.
+    ``fields`` names the tracepoint's fields of type int to record. Each CPU keeps about 60 hits in each of its ``pages`` (a power of two),
+    and overwrites the oldest. With ``wakes``, each hit makes one of :attr:`fds` readable for one poll. The constructor raises ``OSError``
+    like that of :class:`Counter`.
     """
 
-    def __init__(self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None) -> None:
+    def __init__(
+        self, event: str, condition: str, fields: Iterable[str], *, thread: int | None = None, cgroup: str = "", pages: int = 8,
+        wakes: bool = False,
+    ) -> None:  # fmt: skip
+        self._ring_bytes = pages * mmap.PAGESIZE
         layout = dict(re.findall(r" (\w+);\toffset:(\d+);", _describe(event, "format")))
         self._offsets = [_SAMPLE.size + int(layout[name]) for name in fields]
-        attr = _attributes(event, _USE_CLOCKID | _WRITE_BACKWARD, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW)
-        self._fds = _open(event, condition, attr, None if thread is None else [thread], "")
+        attr = _attributes(event, _USE_CLOCKID | _WRITE_BACKWARD, sample=_SAMPLE_TID | _SAMPLE_TIME | _SAMPLE_RAW, wakes=wakes)
+        self._fds = _open(event, condition, attr, None if thread is None else [thread], cgroup)
         try:  # a buffer that is mapped read-only is overwritten
-            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + _RING_BYTES, prot=mmap.PROT_READ) for fd in self._fds]
+            self._rings = [mmap.mmap(fd, mmap.PAGESIZE + self._ring_bytes, prot=mmap.PROT_READ) for fd in self._fds]
         except OSError:
             _close_later(self._fds)
             raise
 
+    @property
+    def fds(self) -> list[int]:
+        """The descriptors to poll."""
+        return list(self._fds)
+
     def read(self, since_ns: int = 0) -> Iterator[Sample]:
         """Yield the recorded hits since that time, each CPU's latest first."""
         for ring in self._rings:
-            head = int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little") % _RING_BYTES
+            head = int.from_bytes(ring[_DATA_HEAD : _DATA_HEAD + 8], "little") % self._ring_bytes
             data, at = ring[mmap.PAGESIZE + head :] + ring[mmap.PAGESIZE : mmap.PAGESIZE + head], 0
-            while at + _SAMPLE.size <= _RING_BYTES:
+            while at + _SAMPLE.size <= self._ring_bytes:
                 kind, size, pid, time_ns = _SAMPLE.unpack_from(data, at)
-                if not size or at + size > _RING_BYTES or (kind == _RECORD_SAMPLE and time_ns < since_ns):
+                if not size or at + size > self._ring_bytes or (kind == _RECORD_SAMPLE and time_ns < since_ns):
                     break
                 if kind == _RECORD_SAMPLE:
                     yield Sample(time_ns, pid, tuple(struct.unpack_from("=i", data, at + offset)[0] for offset in self._offsets))
@@ -101,9 +111,9 @@ class Recorder:
         _close_later(fds)
 
 
-def _attributes(event: str, flags: int, sample: int = 0) -> bytes:
+def _attributes(event: str, flags: int, sample: int = 0, *, wakes: bool = False) -> bytes:
     number, clock = int(_describe(event, "id")), time.CLOCK_MONOTONIC if flags & _USE_CLOCKID else 0
-    return _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, number, bool(sample), sample, _DISABLED | flags, clock)
+    return _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, number, bool(sample), sample, _DISABLED | flags, wakes, clock)
 
 
 def _open(event: str, condition: str, attr: bytes, threads: Iterable[int] | None, cgroup: str) -> list[int]:

@@ -89,3 +89,32 @@ def test_events_on_contents_and_attributes_arrive_from_home(lab: Any) -> None:
         assert not s.ask("select.select([instance], [], [], 0)[0]")
         assert any("watch for reads" in e.get("reason", "") for e in lab.events("n1", kind="error", pid=s.pid))
         lab.run("n1", ["rm", "-rf", top], 1000)
+
+
+def test_a_watch_that_is_too_short_to_be_monitored_is_reported(lab: Any) -> None:
+    with servant(lab) as s:
+        s.move("n2")
+        s.do("import ctypes; libc = ctypes.CDLL(None); instance = libc.inotify_init()")
+        s.do(f"for _ in range(50): libc.inotify_rm_watch(instance, libc.inotify_add_watch(instance, b'/usr', {IN_CREATE}))")
+        assert s.end() == 0 and "an inotify watch ended before home could monitor its file" in s.last_words()
+
+
+@pytest.mark.parametrize("is_disturbed", [True, pytest.param(False, marks=pytest.mark.thorough)])
+def test_a_short_watch_is_reported_if_it_has_missed_an_event(lab: Any, is_disturbed: bool) -> None:
+    with servant(lab) as s:
+        s.do(WATCHER)
+        top = s.ask("top")
+        s.move("n2")
+        s.do("instance = libc.inotify_init()")
+        s.do(f"watch('inbox', {IN_CREATE})")
+        if is_disturbed:
+            lab.path("n1", f"{top}/inbox/new").touch()
+        else:  # the failure of a later watch shows that the keeper has seen the first
+            s.do(f"first, instance = instance, libc.inotify_init(); watch('own', {IN_CREATE})")
+            lab.path("n1", f"{top}/own/new").touch()
+            s.do("event(); os.close(first)")
+        s.do("os.close(instance)")
+        s.end()
+        about_first = [line for line in s.last_words().splitlines() if "inotify" in line and f"{top}/own" not in line]
+        assert bool(about_first) == is_disturbed
+        lab.run("n1", ["rm", "-r", top], 1000)

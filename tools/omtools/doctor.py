@@ -139,8 +139,8 @@ def _tracepoints(root: bool) -> Check:
             tracepoints.Counter(event, condition, threads=[os.getpid()]).close()
     except OSError as e:
         remedy = "use a kernel with CONFIG_FTRACE_SYSCALLS, without lockdown=confidentiality" if root else "run it as root"
-        return Check("tracepoints", None, f"{e.strerror}: locks and seeks that go wrong for a guest are not reported", remedy)
-    return Check("tracepoints", True, "locks and seeks can be counted")
+        return Check("tracepoints", None, f"{e.strerror}: locks, seeks and watches that go wrong for a guest are not reported", remedy)
+    return Check("tracepoints", True, "locks, seeks and watches can be counted")
 
 
 def _freezer(root: bool) -> Check:

@@ -1,5 +1,5 @@
-"""Count the guest's system calls on home's files that the host's kernel executes without telling home: flock(2) on a directory, and
-lseek(2).
+"""Count the guest's system calls on home's files that the host's kernel executes without telling home: flock(2) on a directory,
+lseek(2) and inotify_add_watch(2).
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from mig.kernel import procfs, tracepoints
-from mig.kernel.tracepoints import Counter
+from mig.kernel.tracepoints import Counter, Recorder
 
 log = logging.getLogger(__name__)
 
-_LSEEK = "syscalls/sys_enter_lseek"
+_LSEEK, _ADD_WATCH = "syscalls/sys_enter_lseek", "syscalls/sys_exit_inotify_add_watch"
 _MAX_DESCRIPTORS = 100
 """The most descriptors in one filter, whose text has to fit in a page."""
 
@@ -22,6 +22,15 @@ _MAX_DESCRIPTORS = 100
 def count_directory_locks(device: int) -> Counter | None:
     """Count the locks that this kernel grants on the mount ``device``. Those of regular files are home's and never get there."""
     return _count("filelock/flock_lock_inode", f"s_dev == {tracepoints.kernel_device(device)} && ret == 0")
+
+
+def record_new_watches(cgroup: Path) -> Recorder | None:
+    """Record the watch descriptors that inotify_add_watch(2) returns. This slows down every system call on the host."""
+    try:
+        return Recorder(_ADD_WATCH, "ret >= 0", ["ret"], cgroup=str(cgroup), pages=1, wakes=True)
+    except OSError as e:
+        log.warning("the tracepoint %s cannot be used: %s", _ADD_WATCH, e)
+        return None
 
 
 def count_absolute_seeks(cgroup: Path, fds: Collection[int]) -> Counter | None:

@@ -2,7 +2,8 @@
 
 The host's kernel sees only operations on the host, and has no interface to inject events. So the keeper replays an event on a file's
 contents or attributes by an operation that home's file server ignores. For any other event the watch is removed, which the guest reads as
-``IN_IGNORED``, and its user gets an error. Home's side is :mod:`mig.homefs.special.watches`.
+``IN_IGNORED``, and its user gets an error. A watch that ends before an event can reach it causes a warning. Home's side is
+:mod:`mig.homefs.special.watches`.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import reduce
 from operator import or_
+from pathlib import Path
 from typing import NamedTuple
 
 from mig.cell.guest import Guest
+from mig.cell.resources import local_calls
 from mig.homefs.special.watches import MAX_MISSED, MISSED, REPLAY_FLAGS, REPLAY_TIME, WATCH, Missed
 from mig.kernel import handles, inotify, libc, procfs, syscalls
 from mig.messages.home import Notice
@@ -32,6 +35,10 @@ _POLL_S, _FAST_POLL_S = 0.5, 0.1
 """Seconds between two polls: before and after the guest has first had a watch."""
 _MAX_LOAD = 0.005
 """The largest share of a CPU that the polling may take. The interval grows for a guest with many descriptors."""
+_TICK_S = 0.02
+"""Seconds by which a file's timestamp, which comes from the kernel's coarse clock, may precede its change."""
+_REPEATED_S = 1.0
+"""Seconds after a replay in which a watch may end without getting the same event again."""
 _UNMOUNTED = (errno.ENOTCONN, errno.ECONNABORTED)
 _REMEDY = "run it at home (mosrun -h), or let it poll"
 _OMIT = 0, syscalls.UTIME_OMIT
@@ -56,73 +63,149 @@ class Watch(NamedTuple):
 
 
 class WatchMonitor:
-    """Polls the inotify watches of a guest on a host."""
+    """Follows the inotify watches of a guest on a host. ``root`` is the mount of home's files, and ``device`` its device number.
 
-    def __init__(self) -> None:
-        self._registered: set[tuple[int, int]] = set()  # node and mask
-        self._scanned_at = 0.0
-        self._has_watched = False
-        self._unmonitored = ""  # why home cannot monitor a watched file
-        self._cpu_s = 0.0
+    Create it before the guest runs in ``cgroup``. The constructor blocks while another process closes a tracepoint.
+    """
 
-    async def run(self, guest: Guest, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
-        """Poll until cancelled. ``root`` is the mount of home's files, and ``device`` its device number."""
+    def __init__(self, cgroup: Path, root: str, device: int, tell: Callable[[Message], Awaitable[None]]) -> None:
+        self._root, self._device, self._tell = root, device, tell
+        self._added = local_calls.record_new_watches(cgroup)
+        self._added_ns = 0  # the time up to which those records have been read
+        self._unseen: set[tuple[int, int]] = set()  # added during the last scan, which has not found them
+        self._watches: list[Watch] = []
+        self._undelivered: list[Missed] = []
+        self._replayed: dict[Missed, float] = {}  # when
         self._scanned_at = time.monotonic()  # the guest brings no watches along
-        has_failed = has_warned = has_readers = False  # each is reported once, so that a recursive watcher floods no log
-        while True:
-            await asyncio.sleep(max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD))
+        self._has_watched = False
+        self._warnings: dict[str, str] = {}  # by subject: each is reported once, so that a recursive watcher floods no log
+        self._reported: set[str] = set()
+        self._cpu_s = 0.0
+        self._lock = asyncio.Lock()
+
+    async def run(self, guest: Guest) -> None:
+        """Poll until cancelled, and also as soon as the guest adds a watch."""
+        loop, is_added = asyncio.get_running_loop(), asyncio.Event()
+        for fd in (fds := self._added.fds if self._added is not None else []):
+            loop.add_reader(fd, is_added.set)
+        try:
+            while True:
+                interval = max(_FAST_POLL_S if self._has_watched else _POLL_S, self._cpu_s / _MAX_LOAD)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(interval):
+                        await is_added.wait()
+                is_added.clear()
+                if not await self._check(guest.pids):
+                    return
+                await asyncio.sleep(self._cpu_s)  # a guest that adds watches all the time gets at most half a CPU for that
+        finally:
+            for fd in fds:
+                loop.remove_reader(fd)
+
+    async def finish(self) -> None:
+        """After the guest's exit, report what its last watches have missed."""
+        async with self._lock:
+            self._unseen |= self._take_added()
+        if self._has_watched or self._unseen:
+            await self._check(list)
+
+    def close(self) -> None:
+        """Stop recording new watches. Idempotent."""
+        if self._added is not None:
+            self._added.close()
+
+    async def _check(self, pids: Callable[[], list[int]]) -> bool:
+        """Poll once, and report and remove the watches that have failed. Returns False if home's files are no longer mounted."""
+        async with self._lock:
             try:
-                failed = await asyncio.to_thread(self._poll, guest.pids(), root, device)
+                failed = await asyncio.to_thread(self._poll, pids)
             except OSError as e:
                 if e.errno in _UNMOUNTED:
-                    return
+                    return False
                 raise
-            if self._unmonitored and not has_warned:
-                has_warned = True
-                why = f"its inotify watches report no changes by programs at home, and home cannot detect any ({self._unmonitored})"
-                await tell(Notice(kind="error", text=f"{why}; {_REMEDY}", prints=True))
-            if not has_readers and any(mask & _READS for _, mask in self._registered):
-                has_readers = True
-                why = "an inotify watch for reads or opens did not report those of programs at home in its first half second"
-                await tell(Notice(kind="error", text=f"{why}; run it at home (mosrun -h) if it needs them", prints=True))
+            for subject, text in self._warnings.items():
+                await self._report(subject, Notice(kind="error", text=text, prints=True))
             for watch, path in failed.items():
-                if not has_failed:  # before the removal, after which the guest may exit at once
-                    has_failed = True
-                    why = f"inotify could not report what a program at home did to {path}, so the watch was removed"
-                    await tell(Notice(kind="error", text=f"{why}; {_REMEDY}", unreliable=True))
+                why = f"inotify could not report what a program at home did to {path}, so the watch was removed"
+                # Before the removal, after which the guest may exit at once.
+                await self._report("removed", Notice(kind="error", text=f"{why}; {_REMEDY}", unreliable=True))
                 with contextlib.suppress(ProcessLookupError):
                     _remove(watch)
+            return True
 
-    def _poll(self, pids: list[int], root: str, device: int) -> dict[Watch, str]:
+    async def _report(self, subject: str, notice: Notice) -> None:
+        if subject not in self._reported:
+            self._reported.add(subject)
+            await self._tell(notice)
+
+    def _poll(self, pids: Callable[[], list[int]]) -> dict[Watch, str]:
         """Register new watches at home, and replay events, and return the watches that have failed, with their paths. Blocking."""
         # Before the scan, which then finds each watch that is older than these events. It may also find one that is slightly younger.
-        missed = list(_missed(root)) if self._has_watched else []
-        began, now = time.thread_time(), time.monotonic()
-        instances = [(pid, fd) for pid, its in procfs.targets(pids).items() for fd, to in its.items() if to == "anon_inode:inotify"]
-        watches = [w for pid, fd in instances for w in _watches(pid, fd, device)]
-        self._cpu_s = time.thread_time() - began
-        since, self._scanned_at = self._scanned_at, now
-        known, self._registered = self._registered, {(w.node, w.mask) for w in watches}
-        for node, mask in self._registered - known:
+        missed = self._undelivered + (list(_missed(self._root)) if self._has_watched else [])
+        since, self._scanned_at = self._scanned_at - _TICK_S, time.monotonic()
+        before, self._watches = self._watches, self._scan(pids)
+        current = {(w.node, w.mask) for w in self._watches}
+        for node, mask in current - {(w.node, w.mask) for w in before}:
             self._has_watched = True
-            self._register(root, node, mask, since)
-        return _deliver(missed, watches, root)
+            self._register(node, mask, since)
+        ended = [w for w in before if (w.node, w.mask) not in current]
+        self._undelivered = list(_missed(self._root)) if ended else []
+        self._check_ended(ended, missed + self._undelivered)
+        failed = _deliver(missed, self._watches, self._root)
+        self._watches = [w for w in self._watches if w not in failed]
+        self._replayed |= {m: self._scanned_at for m in missed if any(_affects(m, w) for w in self._watches)}
+        return failed
 
-    def _register(self, root: str, node: int, mask: int, since: float) -> None:
+    def _scan(self, pids: Callable[[], list[int]]) -> list[Watch]:
+        """Return the guest's watches on home's files, and warn of any watch that has come and gone since the last scan."""
+        began = time.thread_time()
+        added = self._unseen | self._take_added()
+        instances = [(pid, fd) for pid, its in procfs.targets(pids()).items() for fd, to in its.items() if to == "anon_inode:inotify"]
+        found = [entry for pid, fd in instances for entry in _watches(pid, fd)]
+        self._cpu_s = time.thread_time() - began
+        seen = {(w.pid, w.wd) for _, w in found}
+        self._unseen = self._take_added() - seen
+        if added - seen:
+            why = "an inotify watch ended before home could monitor its file, so it reported no changes by programs at home"
+            self._warnings["unseen"] = f"{why}; run it at home (mosrun -h) if it needs them"
+        return [w for device, w in found if device == self._device and w.mask]
+
+    def _take_added(self) -> set[tuple[int, int]]:
+        """Return the process and number of each watch that was added since the last call."""
+        samples = list(self._added.read(self._added_ns)) if self._added is not None else []
+        self._added_ns = max((sample.time_ns + 1 for sample in samples), default=self._added_ns)
+        return {(sample.pid, sample.values[0]) for sample in samples}
+
+    def _check_ended(self, ended: list[Watch], missed: list[Missed]) -> None:
+        """Warn if a watch has ended while an event for it was on its way, unless the guest has just had the same event."""
+        self._replayed = {m: at for m, at in self._replayed.items() if at > self._scanned_at - _REPEATED_S}
+        if late := next((m for m in missed if m not in self._replayed and any(_affects(m, w) for w in ended)), None):
+            why = f"an inotify watch on {os.fsdecode(late.path)} ended before it could report what a program at home did at about that time"
+            self._warnings["late"] = f"{why}; {_REMEDY}"
+
+    def _register(self, node: int, mask: int, since: float) -> None:
+        if mask & _READS:
+            why = "an inotify watch for reads or opens did not report those of programs at home in its first milliseconds"
+            self._warnings["reads"] = f"{why}; run it at home (mosrun -h) if it needs them"
         try:
-            os.getxattr(root, WATCH + b"%d.%d.%d" % (node, mask, (time.monotonic() - since) * 1000))
+            os.getxattr(self._root, WATCH + b"%d.%d.%d" % (node, mask, (time.monotonic() - since) * 1000))
         except OSError as e:
             if e.errno in _UNMOUNTED:
                 raise
             if e.errno not in (errno.ENOENT, errno.ESTALE):
-                self._unmonitored = str(e.strerror)
+                why = f"its inotify watches report no changes by programs at home, and home cannot detect any ({e.strerror})"
+                self._warnings["unmonitored"] = f"{why}; {_REMEDY}"
+
+
+def _affects(missed: Missed, watch: Watch) -> bool:
+    return watch.node in (missed.directory, missed.file) and bool(watch.mask & missed.mask)
 
 
 def _deliver(all_missed: list[Missed], watches: list[Watch], root: str) -> dict[Watch, str]:
     """Replay the missed events, and return the watches for which that is not possible, with their paths."""
     failed: dict[Watch, str] = {}
     for missed in all_missed:
-        affected = [w for w in watches if w.node in (missed.directory, missed.file) and w.mask & missed.mask and w not in failed]
+        affected = [w for w in watches if _affects(missed, w) and w not in failed]
         replayable = _REPLAYABLE if missed.is_exact else 0
         failed |= {w: os.fsdecode(missed.path) for w in affected if w.mask & missed.mask & ~replayable}
         if rest := [w for w in affected if w not in failed]:
@@ -160,19 +243,18 @@ def _replay(root: str, handle: bytes, name: bytes, events: int) -> None:
             os.close(os.open(path, REPLAY_FLAGS | os.O_CLOEXEC))
 
 
-def _watches(pid: int, fd: int, device: int) -> Iterator[Watch]:
-    """Yield the watches of an inotify instance on files of ``device``."""
+def _watches(pid: int, fd: int) -> Iterator[tuple[int, Watch]]:
+    """Yield the watches of an inotify instance, each with its file's device. The node is valid only for a file of home."""
     lines = []
     with contextlib.suppress(ProcessLookupError):
         lines = procfs.descriptor(pid, fd).extra.get("inotify wd", [])
     for line in lines:
         fields = dict(word.split(":") for word in f"wd:{line}".split())
         sdev, mask = int(fields["sdev"], 16), int(fields["mask"], 16) & inotify.IN_ALL_EVENTS
-        if mask and os.makedev(sdev >> 20, sdev & 0xFFFFF) == device:
-            data = bytes.fromhex(fields["f_handle"])
-            high, low = struct.unpack_from("=II", data)  # see fuse_encode_fh
-            handle = struct.pack("=Ii", len(data), int(fields["fhandle-type"], 16)) + data
-            yield Watch(pid, fd, int(fields["wd"], 16), high << 32 | low, mask, handle)
+        data = bytes.fromhex(fields.get("f_handle", ""))
+        high, low = struct.unpack_from("=II", data.ljust(8, b"\0"))  # see fuse_encode_fh
+        handle = struct.pack("=Ii", len(data), int(fields.get("fhandle-type", "0"), 16)) + data
+        yield os.makedev(sdev >> 20, sdev & 0xFFFFF), Watch(pid, fd, int(fields["wd"], 16), high << 32 | low, mask, handle)
 
 
 def _missed(root: str) -> Iterator[Missed]:
